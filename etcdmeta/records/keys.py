@@ -15,7 +15,6 @@ The functions here return keys relative to the cluster's prefix, such as ``state
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from urllib.parse import unquote_to_bytes
@@ -320,6 +319,31 @@ The ids and names are the arguments of the function above that returns the key. 
 policy id), for a shard group (database id, policy id, start, group id).
 """
 
+_LAYOUTS = {
+    RecordKind.CLUSTER: CLUSTER,
+    RecordKind.GENERATION: GENERATION,
+    RecordKind.DATABASE_NAME: b"state/name/db/%b",
+    RecordKind.USER_NAME: b"state/name/user/%b",
+    RecordKind.HOST_NAME: b"state/name/host/%b",
+    RecordKind.IDENTITY_NAME: b"state/name/identity/%b",
+    RecordKind.NODE: b"state/node/%016x",
+    RecordKind.USER: b"state/user/%016x",
+    RecordKind.DATABASE: b"state/db/%016x/info",
+    RecordKind.POLICY_NAME: b"state/db/%016x/name/%b",
+    RecordKind.QUERY: b"state/db/%016x/cq/%b",
+    RecordKind.GRANT: b"state/db/%016x/grant/%016x",
+    RecordKind.POLICY: b"state/db/%016x/rp/%016x/info",
+    RecordKind.SUBSCRIPTION: b"state/db/%016x/rp/%016x/sub/%b",
+    RecordKind.PLAN: b"state/plan/%016x",
+    RecordKind.PLAN_MOVES: b"state/plan/%016x/moves/%016x",
+    RecordKind.IMPORT: b"state/import/%016x",
+    RecordKind.LIVENESS: b"state/live/%016x",
+    RecordKind.PROGRESS: b"state/progress/%016x/%016x/%016x/%016x",
+}
+"""The keys of all records except shard groups. ``%016x`` stands for an id, ``%b`` for an encoded name."""
+_KINDS = {layout: kind for kind, layout in _LAYOUTS.items()}
+_WORDS = frozenset(part for layout in _KINDS for part in layout.split(b"/") if part.isalpha())
+
 _ID_PATTERN = rb"([0-9a-f]{16})"
 _GROUP_KEY = re.compile(rb"state/db/%b/rp/%b/group/%b/%b" % (_ID_PATTERN, _ID_PATTERN, _ID_PATTERN, _ID_PATTERN))
 _UNKNOWN = (RecordKind.OTHER, ())
@@ -335,48 +359,22 @@ def parse_key(key: bytes) -> RecordRef:
     if group_key is not None:
         d, p, start, g = group_key.groups()
         return RecordKind.GROUP, (int(d, 16), int(p, 16), int(start, 16) - _SIGN_BIT, int(g, 16))
+    layout: list[bytes] = []
+    ids: list[int | str] = []
     try:
-        match key.split(b"/"):
-            case [b"state", b"cluster"]:
-                return RecordKind.CLUSTER, ()
-            case [b"state", b"progress", d, p, s, n]:
-                return RecordKind.PROGRESS, (_parse_id(d), _parse_id(p), _parse_id(s), _parse_id(n))
-            case [b"state", b"live", n]:
-                return RecordKind.LIVENESS, (_parse_id(n),)
-            case [b"state", b"node", n]:
-                return RecordKind.NODE, (_parse_id(n),)
-            case [b"state", b"plan", i]:
-                return RecordKind.PLAN, (_parse_id(i),)
-            case [b"state", b"plan", i, b"moves", n]:
-                return RecordKind.PLAN_MOVES, (_parse_id(i), _parse_id(n))
-            case [b"state", b"import", i]:
-                return RecordKind.IMPORT, (_parse_id(i),)
-            case [b"state", b"user", u]:
-                return RecordKind.USER, (_parse_id(u),)
-            case [b"state", b"name", b"db", name]:
-                return RecordKind.DATABASE_NAME, (decode_name(name),)
-            case [b"state", b"name", b"user", name]:
-                return RecordKind.USER_NAME, (decode_name(name),)
-            case [b"state", b"name", b"host", name]:
-                return RecordKind.HOST_NAME, (decode_name(name),)
-            case [b"state", b"name", b"identity", name]:
-                return RecordKind.IDENTITY_NAME, (decode_name(name),)
-            case [b"state", b"db", d, b"info"]:
-                return RecordKind.DATABASE, (_parse_id(d),)
-            case [b"state", b"db", d, b"name", name]:
-                return RecordKind.POLICY_NAME, (_parse_id(d), decode_name(name))
-            case [b"state", b"db", d, b"cq", name]:
-                return RecordKind.QUERY, (_parse_id(d), decode_name(name))
-            case [b"state", b"db", d, b"grant", u]:
-                return RecordKind.GRANT, (_parse_id(d), _parse_id(u))
-            case [b"state", b"db", d, b"rp", p, b"info"]:
-                return RecordKind.POLICY, (_parse_id(d), _parse_id(p))
-            case [b"state", b"db", d, b"rp", p, b"sub", name]:
-                return RecordKind.SUBSCRIPTION, (_parse_id(d), _parse_id(p), decode_name(name))
-            case _:
-                return _UNKNOWN
+        for part in key.split(b"/"):
+            if part in _WORDS:
+                layout.append(part)
+            elif part.startswith(b"="):
+                layout.append(b"%b")
+                ids.append(decode_name(part))
+            else:
+                layout.append(b"%016x")
+                ids.append(_parse_id(part))
     except ValueError:
         return _UNKNOWN
+    kind = _KINDS.get(b"/".join(layout))
+    return _UNKNOWN if kind is None else (kind, tuple(ids))
 
 
 def _parse_id(digits: bytes) -> int:
@@ -389,30 +387,6 @@ def _parse_id(digits: bytes) -> int:
 def format_key(ref: RecordRef) -> bytes:
     """The relative key of a record: the inverse of `parse_key`. Raises KeyError for `RecordKind.OTHER`."""
     kind, ids = ref
-    if kind is RecordKind.CLUSTER:
-        return CLUSTER
-    if kind is RecordKind.GENERATION:
-        return GENERATION
-    return _KEY_FORMATTERS[kind](*ids)
-
-
-_KEY_FORMATTERS: dict[RecordKind, Callable[..., bytes]] = {
-    RecordKind.DATABASE_NAME: database_name,
-    RecordKind.USER_NAME: user_name,
-    RecordKind.HOST_NAME: host_name,
-    RecordKind.IDENTITY_NAME: identity_name,
-    RecordKind.NODE: node,
-    RecordKind.USER: user,
-    RecordKind.DATABASE: database_info,
-    RecordKind.POLICY_NAME: policy_name,
-    RecordKind.QUERY: query,
-    RecordKind.GRANT: grant,
-    RecordKind.POLICY: policy_info,
-    RecordKind.SUBSCRIPTION: subscription,
-    RecordKind.GROUP: group,
-    RecordKind.PLAN: plan,
-    RecordKind.PLAN_MOVES: plan_moves,
-    RecordKind.IMPORT: import_,
-    RecordKind.LIVENESS: liveness,
-    RecordKind.PROGRESS: progress,
-}
+    if kind is RecordKind.GROUP:
+        return group(*map(int, ids))
+    return _LAYOUTS[kind] % tuple([encode_name(part) if isinstance(part, str) else part for part in ids])
