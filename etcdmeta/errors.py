@@ -40,7 +40,6 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── ReplicationFactorTooLow (also InvalidInput)
     │   ├── DurationTooLow (also InvalidInput)
     │   ├── IncompatibleDurations
-    │   ├── PolicyIsDefault
     │   ├── TransitionRefused
     │   │   ├── StaleAttempt
     │   │   └── ServiceWouldEnd
@@ -289,10 +288,6 @@ class DurationTooLow(Refused, InvalidInput):
 
 class IncompatibleDurations(Refused):
     """A retention policy must keep data at least as long as one of its shard groups covers."""
-
-
-class PolicyIsDefault(Refused):
-    """Not raised by this version: the default retention policy can be dropped."""
 
 
 class TransitionRefused(Refused):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -116,7 +116,9 @@ class Command(BaseModel):
     """
 
     # hide_input_in_errors: pydantic's own errors would show the values of secret fields.
-    model_config = ConfigDict(frozen=True, extra="forbid", arbitrary_types_allowed=True, hide_input_in_errors=True)
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", arbitrary_types_allowed=True, hide_input_in_errors=True, ser_json_bytes="base64"
+    )
 
     NAME: ClassVar[str]
 
@@ -160,8 +162,12 @@ class Command(BaseModel):
         return self
 
     def public_fields(self) -> dict[str, Any]:
-        """Returns the fields as JSON values, without the secret ones."""
-        return self.model_dump(mode="json", exclude=set(self.SECRET_FIELDS))
+        """Returns the fields as JSON values, without the secret ones.
+
+        The candidates for a new cluster (see `InitCluster`) are left out, too: a retry proposes other ones.
+        """
+        candidates = ("cluster_id", "epoch") if self.INITIALISES_CLUSTER else ()
+        return self.model_dump(mode="json", exclude={*self.SECRET_FIELDS, *candidates})
 
     def fingerprint(self) -> bytes:
         """Returns a SHA-256 of the name and the public fields.
@@ -232,11 +238,6 @@ class TransactionBuilder:
         """Writes a record with changed fields. It must not have been modified, so that no other change is lost."""
         self.require_mod_revision(key, record.mod_revision)
         return self.put(key, encode_record(record.model_copy(update=changes)))
-
-    def put_all(self, pairs: Iterable[tuple[bytes, bytes]]) -> TransactionBuilder:
-        """Puts many keys, given as (key, value)."""
-        self._writes.update({key: Put(key, value) for key, value in pairs})
-        return self
 
     def delete(self, key: bytes) -> TransactionBuilder:
         self._writes[key] = Delete(key)
@@ -312,7 +313,8 @@ def check_reason(reason: str, *, required_for: str | None = None) -> str:
 
 # --- Quarantined records: stored values that cannot be decoded (failure mode F13, schemas/README.md).
 #
-# A snapshot does not contain them. A command must not take them for absent, so it calls one of these functions first.
+# A snapshot does not contain them. A command must not take them for absent, so it calls one of these functions before
+# it relies on a list of records. The snapshot's look-ups by name raise `RecordUnreadable` themselves.
 # ``what`` begins the error message: "cannot check whether node 3 owns shards".
 
 
@@ -324,11 +326,6 @@ def find_unreadable_keys(snapshot: Snapshot, start: bytes, end: bytes) -> tuple[
 def require_readable_range(snapshot: Snapshot, start: bytes, end: bytes, what: str) -> None:
     """Raises `RecordUnreadable` if a record in [start, end) is quarantined."""
     _raise_if_unreadable(find_unreadable_keys(snapshot, start, end), what)
-
-
-def require_readable_key(snapshot: Snapshot, key: bytes, what: str) -> None:
-    """Raises `RecordUnreadable` if the record under ``key`` is quarantined."""
-    _raise_if_unreadable((key,) if key in snapshot.unreadable else (), what)
 
 
 def require_readable_groups(snapshot: Snapshot, what: str) -> None:

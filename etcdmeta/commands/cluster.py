@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sized
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.errors import InvalidInput, NotInitialised, OldAgentsRunning, PrefixNotEmpty
@@ -37,10 +37,6 @@ class InitCluster(Command):
 
     cluster_id: int
     epoch: int
-
-    def public_fields(self) -> dict[str, Any]:
-        """Leaves out the candidates: a retry of the same operation proposes other ones."""
-        return self.model_dump(mode="json", exclude={"cluster_id", "epoch"})
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         cluster = context.snapshot.cluster

@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from etcdmeta.commands.base import (
-    Command,
-    CommandContext,
-    PreparedTransaction,
-    TransactionBuilder,
-    require_readable_key,
-    unchanged,
-)
+from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.policy import describe_policy, new_policy
 from etcdmeta.errors import DatabaseExists
 from etcdmeta.model.durations import Duration
@@ -62,10 +55,8 @@ class CreateDatabase(Command):
             DEFAULT_REPLICAS if self.replicas is None else self.replicas,
             self.group_duration,
         )
-        snapshot = context.snapshot
         name_key = keys.database_name(self.name)
-        require_readable_key(snapshot, name_key, f"cannot check whether database {self.name!r} exists")
-        existing = snapshot.find_database(self.name)
+        existing = context.snapshot.find_database(self.name)
         if existing is not None:
             return self._check_existing(existing)
 
@@ -141,7 +132,6 @@ class DropDatabase(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         name_key = keys.database_name(self.name)
-        require_readable_key(context.snapshot, name_key, f"cannot check whether database {self.name!r} exists")
         database = context.snapshot.database(self.name)
         builder = TransactionBuilder()
         builder.require_mod_revision(name_key, database.name_revision)

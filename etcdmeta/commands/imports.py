@@ -11,9 +11,9 @@ Agents only accept `AbortImport`, so the others need not check the records that 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
 from etcdmeta.commands.base import (
     Command,
@@ -31,7 +31,7 @@ from etcdmeta.model.entities import Import, ImportState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_id_counter, encode_record
+from etcdmeta.records.codec import encode_id_counter
 from etcdmeta.records.keys import RecordKind
 
 MAX_ENDED_IMPORTS: Final = 50
@@ -45,8 +45,6 @@ source."""
 
 EncodedRecord = tuple[bytes, bytes]
 """A key, relative to the cluster's prefix, and its value."""
-
-_BYTES_AS_BASE64 = ConfigDict(ser_json_bytes="base64")
 
 
 class BeginImport(Command):
@@ -75,10 +73,6 @@ class BeginImport(Command):
     cluster_id: int = 0
     epoch: int = 0
 
-    def public_fields(self) -> dict[str, Any]:
-        """Leaves out the candidates, as in `InitCluster`."""
-        return self.model_dump(mode="json", exclude={"cluster_id", "epoch"})
-
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
         record = self.record.model_copy(update={"started_at": context.now, "changed_at": context.now})
@@ -93,9 +87,8 @@ class BeginImport(Command):
         builder = TransactionBuilder()
         if snapshot.cluster is None:
             init_cluster(builder, snapshot, self.cluster_id, self.epoch)
-        builder.require_absent(keys.import_(record.id))
+        builder.create(record)
         builder.require_unchanged_range(*keys.IMPORTS_RANGE, snapshot.revision)
-        builder.put(keys.import_(record.id), encode_record(record))
         for kind, highest in record.raised.items():
             builder.require_mod_revision(keys.id_counter(kind), self.counters.get(kind, 0))
             builder.put(keys.id_counter(kind), encode_id_counter(highest))
@@ -135,7 +128,6 @@ class LoadImport(Command):
     """
 
     NAME: ClassVar[str] = "load import"
-    model_config = _BYTES_AS_BASE64
 
     import_id: int
     records: tuple[EncodedRecord, ...]
@@ -168,7 +160,6 @@ class PublishImport(Command):
     NAME: ClassVar[str] = "publish import"
     KEPT_IN_LEDGER: ClassVar[bool] = True
     SECRET_FIELDS: ClassVar[frozenset[str]] = frozenset({"secrets"})
-    model_config = _BYTES_AS_BASE64
 
     import_id: int
     records: tuple[EncodedRecord, ...] = ()

@@ -85,10 +85,6 @@ class JoinNode(Command):
     cluster_id: int
     epoch: int
 
-    def public_fields(self) -> dict[str, Any]:
-        """Leaves out the candidates, as in `InitCluster`."""
-        return self.model_dump(mode="json", exclude={"cluster_id", "epoch", *self.SECRET_FIELDS})
-
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
         self._check_fields()

@@ -63,10 +63,6 @@ class AddNode(Command):
     cluster_id: int
     epoch: int
 
-    def public_fields(self) -> dict[str, Any]:
-        """Leaves out the candidates, as in `InitCluster`."""
-        return self.model_dump(mode="json", exclude={"cluster_id", "epoch", *self.SECRET_FIELDS})
-
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_node_address(self.host)
         check_labels(self.labels)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
 from etcdmeta.commands.base import (
     Command,
@@ -66,8 +66,6 @@ MAX_ENDED_PLANS: Final = 50
 
 MAX_PLANS_DELETED_AT_ONCE: Final = 10
 
-_BYTES_AS_BASE64 = ConfigDict(ser_json_bytes="base64")
-
 
 class CreatePlan(Command):
     """Stores a plan with its moves, or with the first pages of them.
@@ -90,7 +88,6 @@ class CreatePlan(Command):
 
     NAME: ClassVar[str] = "create plan"
     KEPT_IN_LEDGER: ClassVar[bool] = True
-    model_config = _BYTES_AS_BASE64
 
     kind: PlanKind
     moves: bytes = b""
@@ -151,8 +148,7 @@ class CreatePlan(Command):
         )
         if is_complete:
             plan = _propose(plan, moves, context.now)
-        builder = TransactionBuilder().require_absent(keys.plan(plan_id))
-        builder.put(keys.plan(plan_id), encode_record(plan))
+        builder = TransactionBuilder().create(plan)
         _put_pages(builder, plan_id, 0, moves)
         _delete_oldest_ended(builder, snapshot)
         return builder.build(
@@ -175,7 +171,6 @@ class AddPlanMoves(Command):
     """
 
     NAME: ClassVar[str] = "add plan moves"
-    model_config = _BYTES_AS_BASE64
 
     plan_id: int
     page: int

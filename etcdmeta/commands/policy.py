@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, Final
 
-from etcdmeta.commands.base import (
-    Command,
-    CommandContext,
-    PreparedTransaction,
-    TransactionBuilder,
-    require_readable_key,
-    unchanged,
-)
+from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import RetentionPolicy
@@ -49,11 +42,9 @@ class CreatePolicy(Command):
     default: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        check_name(self.name, "retention policy")
         policy = new_policy(self.name, self.duration, self.replicas, self.group_duration)
         database = context.snapshot.database(self.database)
         name_key = keys.policy_name(database.id, self.name)
-        _require_readable_policy(context, database, self.name)
         existing = database.find_policy(self.name)
         if existing is not None:
             return self._check_existing(existing, policy)
@@ -123,12 +114,12 @@ class AlterPolicy(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
-        policy = _get_policy(context, database, self.name)
+        policy = database.policy(self.name)
         builder = TransactionBuilder()
         builder.require_mod_revision(keys.policy_info(database.id, policy.id), policy.mod_revision)
         update = self._changed_settings(policy.record)
         if self.new_name is not None and self.new_name != self.name:
-            self._rename(builder, context, policy, self.new_name)
+            self._rename(builder, policy, self.new_name)
             update["name"] = self.new_name
         changed = [f"{field.replace('_', ' ')}: {_format_value(value)}" for field, value in update.items()]
         if self.default and not policy.is_default:
@@ -154,10 +145,9 @@ class AlterPolicy(Command):
         settings = {"duration": duration, "replicas": replicas, "group_duration": group_duration}
         return {field: value for field, value in settings.items() if value != getattr(record, field)}
 
-    def _rename(self, builder: TransactionBuilder, context: CommandContext, policy: PolicyView, new_name: str) -> None:
+    def _rename(self, builder: TransactionBuilder, policy: PolicyView, new_name: str) -> None:
         check_name(new_name, "retention policy")
         new_key = keys.policy_name(policy.database.id, new_name)
-        _require_readable_policy(context, policy.database, new_name)
         if policy.database.find_policy(new_name) is not None:
             raise PolicyExists(
                 f"policy {new_name!r} already exists in database {self.database!r}",
@@ -189,7 +179,7 @@ class SetDefaultPolicy(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
-        policy = _get_policy(context, database, self.name)
+        policy = database.policy(self.name)
         result = {"database_id": database.id, "policy_id": policy.id}
         if policy.is_default:
             return unchanged(f"policy {self.name!r} is already the default", result)
@@ -220,7 +210,7 @@ class DropPolicy(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
-        policy = _get_policy(context, database, self.name)
+        policy = database.policy(self.name)
         builder = TransactionBuilder()
         builder.require_mod_revision(keys.policy_name(database.id, self.name), policy.name_revision)
         builder.require_create_revision(keys.policy_info(database.id, policy.id), policy.create_revision)
@@ -278,22 +268,6 @@ def describe_policy(policy: RetentionPolicy) -> str:
         f"{policy.name!r} (duration {policy.duration.influxql()}, replication factor {policy.replicas}, "
         f"shard groups of {policy.group_duration.influxql()})"
     )
-
-
-def _get_policy(context: CommandContext, database: DatabaseView, name: str) -> PolicyView:
-    """Raises `PolicyNotFound`, `RecordUnreadable`."""
-    _require_readable_policy(context, database, name)
-    return database.policy(name)
-
-
-def _require_readable_policy(context: CommandContext, database: DatabaseView, name: str) -> None:
-    """Raises `RecordUnreadable` if a quarantined record hides whether the policy exists."""
-    what = f"cannot check whether policy {name!r} exists"
-    require_readable_key(context.snapshot, keys.policy_name(database.id, name), what)
-    row = context.snapshot.tables.databases[database.id].names.get(name)
-    if row is not None:
-        policy_id = context.snapshot.decoder.named_id(row)
-        require_readable_key(context.snapshot, keys.policy_info(database.id, policy_id), what)
 
 
 def _settings(policy: RetentionPolicy) -> tuple[Duration, int, Duration]:

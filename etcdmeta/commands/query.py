@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from etcdmeta.commands.base import (
-    Command,
-    CommandContext,
-    PreparedTransaction,
-    TransactionBuilder,
-    require_readable_key,
-    unchanged,
-)
+from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.errors import InvalidInput, QueryExists
 from etcdmeta.model.entities import ContinuousQuery
 from etcdmeta.model.names import check_printable_name
@@ -41,8 +34,6 @@ class CreateContinuousQuery(Command):
         check_printable_name(self.name, "continuous query")
         _check_text(self.query)
         database = context.snapshot.database(self.database)
-        key = keys.query(database.id, self.name)
-        require_readable_key(context.snapshot, key, f"cannot check whether query {self.name!r} exists")
         result = {"database_id": database.id}
         existing = database.find_query(self.name)
         if existing is not None:
@@ -78,7 +69,6 @@ class DropContinuousQuery(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
         key = keys.query(database.id, self.name)
-        require_readable_key(context.snapshot, key, f"cannot check whether query {self.name!r} exists")
         query = database.query(self.name)
         builder = TransactionBuilder().require_mod_revision(key, query.mod_revision).delete(key)
         return builder.build(

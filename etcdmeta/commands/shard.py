@@ -7,7 +7,7 @@ other copies remain. For the moves of a plan, `etcdmeta.model.moves` decides tha
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, ClassVar
 
@@ -34,7 +34,6 @@ from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus, check_owner_transition
 from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_record
 
 DEFAULT_FAILURE_REASON = "set by hand"
 """Stored if an operator sets an owner to failed and gives no reason."""
@@ -93,9 +92,9 @@ class FinishCopy(Command):
         owner = edit.owner(self.node_id)
         check_attempt(edit, owner, self.attempt)
         if owner.serves:
-            return unchanged(
+            return edit.unchanged(
                 f"node {owner.node_id} has already finished attempt {owner.attempt} to copy shard {edit.shard.id}",
-                edit.result(owner.node_id, attempt=owner.attempt),
+                owner,
             )
         if owner.status == OwnerStatus.FAILED:
             raise _stale_attempt(edit, self.node_id, self.attempt, "the copy has failed")
@@ -147,10 +146,7 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
         )
     existing = shard.owner(target)
     if existing is not None and existing.status == OwnerStatus.COPYING and existing.source == source:
-        return unchanged(
-            f"node {target} is already copying shard {shard.id} from node {source}",
-            edit.result(target, attempt=existing.attempt),
-        )
+        return edit.unchanged(f"node {target} is already copying shard {shard.id} from node {source}", existing)
     if existing is not None and existing.status in {*SERVING_STATUSES, OwnerStatus.COPYING}:
         is_copying = existing.status == OwnerStatus.COPYING
         raise OwnerExists(
@@ -179,8 +175,8 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
         )
     attempt, now, group = shard.last_attempt + 1, edit.context.now, edit.group
     update = {"status": OwnerStatus.COPYING, "source": source, "attempt": attempt, "since": now, "reason": ""}
-    owner = ShardOwner(node_id=target) if existing is None else existing
-    edit.put_owner(owner.model_copy(update=update), last_attempt=attempt)
+    owner = (existing or ShardOwner(node_id=target)).model_copy(update=update)
+    edit.put_owner(owner, last_attempt=attempt)
     progress = CopyProgress(
         database_id=group.database_id,
         policy_id=group.policy_id,
@@ -189,13 +185,8 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
         attempt=attempt,
         updated=now,
     )
-    edit.builder.require_absent(edit.progress_key(target))
-    edit.builder.put(edit.progress_key(target), encode_record(progress))
-    return edit.build(
-        f"node {target} copies shard {shard.id} from node {source}, attempt {attempt}",
-        target,
-        attempt=attempt,
-    )
+    edit.builder.create(progress)
+    return edit.build(f"node {target} copies shard {shard.id} from node {source}, attempt {attempt}", owner)
 
 
 def finish_copy(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
@@ -204,9 +195,7 @@ def finish_copy(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
     edit.delete_progress(owner)
     edit.set_status(owner, OwnerStatus.ACTIVE)
     return edit.build(
-        f"node {owner.node_id} is now an active owner of shard {edit.shard.id} (attempt {owner.attempt})",
-        owner.node_id,
-        attempt=owner.attempt,
+        f"node {owner.node_id} is now an active owner of shard {edit.shard.id} (attempt {owner.attempt})", owner
     )
 
 
@@ -217,12 +206,8 @@ def remove_owner(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
     edit.delete_progress(owner)
     edit.remove_owner(owner.node_id)
     has_owners = bool(edit.shard.owners)
-    transaction = edit.build(
-        describe_removal(edit, owner),
-        owner.node_id,
-        notices=[] if has_owners else [f"shard {edit.shard.id} has no owners any more"],
-        attempt=owner.attempt,
-    )
+    notices = [] if has_owners else [f"shard {edit.shard.id} has no owners any more"]
+    transaction = edit.build(describe_removal(edit, owner), owner, notices)
     return replace(transaction, lasting=not has_owners)  # the ledger must show who removed the last owner
 
 
@@ -280,10 +265,7 @@ class SetOwnerStatus(Command):
             return begin_copy(edit, self.source, self.node_id)
         owner = edit.owner(self.node_id)
         if owner.status == status:
-            return unchanged(
-                f"node {owner.node_id} is already {status} at shard {edit.shard.id}",
-                edit.result(owner.node_id, attempt=owner.attempt),
-            )
+            return edit.unchanged(f"node {owner.node_id} is already {status} at shard {edit.shard.id}", owner)
         if owner.status == OwnerStatus.COPYING and status == OwnerStatus.ACTIVE:
             return finish_copy(edit, owner)
         if status == OwnerStatus.FAILED:
@@ -295,11 +277,7 @@ def change_status(edit: ShardEdit, owner: ShardOwner, status: OwnerStatus, reaso
     """Changes the status of an owner that serves, to active or leaving."""
     check_owner_transition(owner.status, status)
     edit.set_status(owner, status, reason)
-    return edit.build(
-        f"node {owner.node_id} is {status} at shard {edit.shard.id}; it was {owner.status}",
-        owner.node_id,
-        attempt=owner.attempt,
-    )
+    return edit.build(f"node {owner.node_id} is {status} at shard {edit.shard.id}; it was {owner.status}", owner)
 
 
 class FailOwner(Command):
@@ -330,9 +308,8 @@ class FailOwner(Command):
         if self.attempt is not None:
             check_attempt(edit, owner, self.attempt)
         if owner.status == OwnerStatus.FAILED:
-            return unchanged(
-                f"node {owner.node_id} has already failed at shard {edit.shard.id}: {owner.reason}",
-                edit.result(owner.node_id, attempt=owner.attempt),
+            return edit.unchanged(
+                f"node {owner.node_id} has already failed at shard {edit.shard.id}: {owner.reason}", owner
             )
         return _fail_owner(edit, owner, self.reason, force=self.force)
 
@@ -371,21 +348,15 @@ class RemoveOwner(Command):
         self._check_remaining_owners(edit, rule)
         edit.require_policy_unchanged()
         edit.remove_owner(owner.node_id)
-        notices, deleted_at = [], None
+        notices = []
         if not any(shard.owners for shard in edit.updated_group.shards):
-            deleted_at = context.now
+            edit.group = edit.group.model_copy(update={"deleted_at": context.now})
             notices.append(f"no shard of group {edit.group.id} has an owner any more: the group is marked as deleted")
         elif not edit.shard.owners:
             notices.append(f"shard {edit.shard.id} has no owners any more")
         forced = {"forced_reason": self.reason} if self.force else {}
-        return edit.build(
-            describe_removal(edit, owner) + (f", forced: {self.reason}" if self.force else ""),
-            owner.node_id,
-            deleted_at=deleted_at,
-            notices=notices,
-            attempt=owner.attempt,
-            **forced,
-        )
+        summary = describe_removal(edit, owner) + (f", forced: {self.reason}" if self.force else "")
+        return edit.build(summary, owner, notices, **forced)
 
     def _check_remaining_owners(self, edit: ShardEdit, rule: str) -> None:
         """Raises `ServiceWouldEnd` if too few copies would remain."""
@@ -426,11 +397,7 @@ def _fail_owner(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: bool)
         )
     edit.delete_progress(owner)
     edit.set_status(owner, OwnerStatus.FAILED, reason)
-    return edit.build(
-        f"node {owner.node_id} failed at shard {edit.shard.id}: {reason}",
-        owner.node_id,
-        attempt=owner.attempt,
-    )
+    return edit.build(f"node {owner.node_id} failed at shard {edit.shard.id}: {reason}", owner)
 
 
 # --- What these commands and `etcdmeta.commands.plan.AdvanceMove` share
@@ -439,7 +406,7 @@ def _fail_owner(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: bool)
 class ShardEdit:
     """Changes the owners of one shard, and builds the transaction.
 
-    ``shard`` is the shard with all changes so far; ``group`` is its group as it is in the snapshot. The transaction
+    ``shard`` is the shard with all changes so far; ``group`` is its group without these changes. The transaction
     compares ``mod(group)`` and writes the group.
 
     Raises `ShardNotFound`, and `TransitionRefused` if the group is deleted, since its files will be deleted soon.
@@ -493,48 +460,35 @@ class ShardEdit:
             owners = tuple(owner if old.node_id == owner.node_id else old for old in owners)
         self.shard = self.shard.model_copy(update={"owners": owners, **shard_fields})
 
-    def set_status(self, owner: ShardOwner, status: OwnerStatus, reason: str = "") -> ShardOwner:
-        """Changes the status of an owner, and returns the changed owner. Only a failed owner keeps its source."""
+    def set_status(self, owner: ShardOwner, status: OwnerStatus, reason: str = "") -> None:
+        """Changes the status of an owner. Only a failed owner keeps its source."""
         source = {} if status == OwnerStatus.FAILED else {"source": None}
         changed = owner.model_copy(update={"status": status, "since": self.context.now, "reason": reason, **source})
         self.put_owner(changed)
-        return changed
 
     def remove_owner(self, node_id: int) -> None:
         self.shard = self.shard.model_copy(update={"owners": self.other_owners(node_id)})
 
-    def progress_key(self, node_id: int) -> bytes:
-        """Returns the key for the progress of a copy to this node."""
-        return keys.progress(self.group.database_id, self.group.policy_id, self.shard.id, node_id)
-
     def delete_progress(self, owner: ShardOwner) -> None:
         """Deletes the progress of a copy that ends, for whatever reason. That tells the node to stop copying."""
         if owner.status == OwnerStatus.COPYING:
-            self.builder.delete(self.progress_key(owner.node_id))
+            self.builder.delete(
+                keys.progress(self.group.database_id, self.group.policy_id, self.shard.id, owner.node_id)
+            )
 
     def require_policy_unchanged(self) -> None:
         """Compares ``mod(rp/P/info)``. For the removal of an owner, which depends on the number of copies wanted."""
         policy = self.policy
-        self.builder.require_mod_revision(
-            keys.policy_info(self.group.database_id, self.group.policy_id), policy.mod_revision
-        )
+        self.builder.require_mod_revision(keys.policy_info(policy.database.id, policy.id), policy.mod_revision)
 
-    def build(
-        self,
-        summary: str,
-        node_id: int,
-        *,
-        deleted_at: int | None = None,
-        notices: Sequence[str] = (),
-        **result: Any,
-    ) -> PreparedTransaction:
-        """Returns the transaction. ``deleted_at``: also mark the group as deleted. ``result``: see `result`."""
-        group = self.updated_group
-        if deleted_at is not None:
-            group = group.model_copy(update={"deleted_at": deleted_at})
-        update_group(self.builder, group)
-        return self.builder.build(summary, self.result(node_id, **result), notices=notices)
+    def build(self, summary: str, owner: ShardOwner, notices: Sequence[str] = (), **more: Any) -> PreparedTransaction:
+        """Returns the transaction of a command that concerns this owner. ``more``: further values of its result."""
+        update_group(self.builder, self.updated_group)
+        return self.builder.build(summary, self._result(owner) | more, notices=notices)
 
-    def result(self, node_id: int, **more: Any) -> Mapping[str, Any]:
-        """Returns the result of a command that concerns this shard and this node."""
-        return {"shard_id": self.shard.id, "node_id": node_id, **more}
+    def unchanged(self, summary: str, owner: ShardOwner) -> PreparedTransaction:
+        """Returns an empty transaction, for an owner that already is as requested."""
+        return unchanged(summary, self._result(owner))
+
+    def _result(self, owner: ShardOwner) -> dict[str, Any]:
+        return {"shard_id": self.shard.id, "node_id": owner.node_id, "attempt": owner.attempt}

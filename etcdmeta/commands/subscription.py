@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from etcdmeta.commands.base import (
-    Command,
-    CommandContext,
-    PreparedTransaction,
-    TransactionBuilder,
-    require_readable_key,
-    unchanged,
-)
+from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.errors import InvalidInput, SubscriptionExists
 from etcdmeta.model.entities import Subscription
 from etcdmeta.model.names import check_destination, check_printable_name, mask_passwords
@@ -51,8 +44,6 @@ class CreateSubscription(Command):
             check_destination(destination)
         policy = context.snapshot.policy(self.database, self.policy)
         database = policy.database
-        key = keys.subscription(database.id, policy.id, self.name)
-        require_readable_key(context.snapshot, key, f"cannot check whether subscription {self.name!r} exists")
         result = {"database_id": database.id, "policy_id": policy.id}
         existing = policy.find_subscription(self.name)
         if existing is not None:
@@ -96,7 +87,6 @@ class DropSubscription(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         policy = context.snapshot.policy(self.database, self.policy)
         key = keys.subscription(policy.database.id, policy.id, self.name)
-        require_readable_key(context.snapshot, key, f"cannot check whether subscription {self.name!r} exists")
         subscription = policy.subscription(self.name)
         builder = TransactionBuilder().require_mod_revision(key, subscription.mod_revision)
         _require_policy_unchanged(builder, policy, is_default=not self.policy)

@@ -11,18 +11,11 @@ from typing import ClassVar, Final
 
 from pydantic import Field
 
-from etcdmeta.commands.base import (
-    Command,
-    CommandContext,
-    PreparedTransaction,
-    TransactionBuilder,
-    require_readable_key,
-    unchanged,
-)
+from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.errors import InvalidInput, RecordUnreadable, UserExists
 from etcdmeta.model.entities import Grant, User
 from etcdmeta.model.names import check_printable_name
-from etcdmeta.model.snapshot import DatabaseView, Snapshot
+from etcdmeta.model.snapshot import DatabaseView
 from etcdmeta.model.states import Privilege
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_secret
@@ -54,9 +47,7 @@ class CreateUser(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_printable_name(self.name, "user")
         _check_hash(self.password_hash)
-        snapshot = context.snapshot
-        _require_readable_user(snapshot, self.name)
-        existing = snapshot.find_user(self.name)
+        existing = context.snapshot.find_user(self.name)
         if existing is not None:
             return self._check_existing(existing)
         user_id = context.ids.take(user=1)["user"][0]
@@ -94,7 +85,7 @@ class DropUser(Command):
     name: str
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        user = _get_user(context, self.name)
+        user = context.snapshot.user(self.name)
         builder = TransactionBuilder()
         name_key = keys.user_name(self.name)
         builder.require_mod_revision(name_key, context.snapshot.user_name_revision(self.name))
@@ -121,7 +112,7 @@ class SetPassword(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         _check_hash(self.password_hash)
-        user = _get_user(context, self.name)
+        user = context.snapshot.user(self.name)
         builder = TransactionBuilder().require_create_revision(keys.user(user.id), user.create_revision)
         builder.put(keys.secret(user.id), encode_secret(self.password_hash))
         return builder.build(f"set the password of user {self.name!r}", {"user_id": user.id})
@@ -143,7 +134,7 @@ class SetAdmin(Command):
     admin: bool
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        user = _get_user(context, self.name)
+        user = context.snapshot.user(self.name)
         result = {"user_id": user.id}
         if user.admin == self.admin:
             return unchanged(f"user {self.name!r} is {'already' if self.admin else 'not'} an admin", result)
@@ -175,7 +166,7 @@ class GrantPrivilege(Command):
                 rule="the privilege is read, write or all",
                 remedy="`etcdmeta user revoke` removes privileges",
             )
-        user = _get_user(context, self.user)
+        user = context.snapshot.user(self.user)
         database = context.snapshot.database(self.database)
         present = _find_grant(context, user, database)
         if present is not None and present.privilege == self.privilege:
@@ -205,7 +196,7 @@ class RevokePrivilege(Command):
     privilege: Privilege = Privilege.ALL
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        user = _get_user(context, self.user)
+        user = context.snapshot.user(self.user)
         database = context.snapshot.database(self.database)
         present = _find_grant(context, user, database)
         remaining = Privilege.NONE if present is None else self._remaining_privilege(present.privilege)
@@ -227,25 +218,9 @@ class RevokePrivilege(Command):
         return Privilege.from_number(present.number & ~self.privilege.number)
 
 
-def _get_user(context: CommandContext, name: str) -> User:
-    """Raises `UserNotFound`, `RecordUnreadable`."""
-    _require_readable_user(context.snapshot, name)
-    return context.snapshot.user(name)
-
-
-def _require_readable_user(snapshot: Snapshot, name: str) -> None:
-    """Raises `RecordUnreadable` if a quarantined record hides whether the user exists."""
-    what = f"cannot check whether user {name!r} exists"
-    require_readable_key(snapshot, keys.user_name(name), what)
-    row = snapshot.tables.user_names.get(name)
-    if row is not None:
-        require_readable_key(snapshot, keys.user(snapshot.decoder.named_id(row)), what)
-
-
 def _find_grant(context: CommandContext, user: User, database: DatabaseView) -> Grant | None:
     """Raises `RecordUnreadable`."""
-    what = f"cannot check the privileges of user {user.name!r}"
-    require_readable_key(context.snapshot, keys.grant(database.id, user.id), what)
+    context.snapshot.require_readable(f"the privileges of user {user.name!r}", "grant", database.id, user.id)
     return database.grant(user.id)
 
 

@@ -219,13 +219,6 @@ class ShardGroup(Record):
         """Whether the group accepts points of that time. A deleted group accepts none."""
         return not self.is_deleted and self.start <= time < self.effective_end
 
-    def overlaps(self, low: int, high: int) -> bool:
-        """Whether the group's time span overlaps [low, high], both inclusive.
-
-        Truncation is ignored, as in InfluxDB: older points may lie anywhere in the span.
-        """
-        return self.start <= high and self.end > low
-
     def shard_for(self, point_hash: int) -> Shard:
         """The shard that stores a point: InfluxDB takes the hash modulo the number of shards."""
         return self.shards[point_hash % len(self.shards)]

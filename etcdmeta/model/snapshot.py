@@ -629,11 +629,6 @@ class DatabaseView:
         row = self.snapshot.tables.database_names.get(self.name)
         return 0 if row is None else row[1]
 
-    def policy_name_revision(self, name: str) -> int:
-        """etcd's mod revision of the key that reserves a policy name. 0 if the name is free."""
-        row = self._table.names.get(name)
-        return 0 if row is None else row[1]
-
     @property
     def _info(self) -> Row:
         assert self._table.info is not None  # there are no views of invisible databases
@@ -766,7 +761,8 @@ class PolicyView:
     @property
     def name_revision(self) -> int:
         """etcd's mod revision of the key that reserves the name."""
-        return self.database.policy_name_revision(self.name)
+        row = self.snapshot.tables.databases[self.database.id].names.get(self.name)
+        return 0 if row is None else row[1]
 
     @property
     def _info(self) -> Row:

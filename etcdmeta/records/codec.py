@@ -230,7 +230,7 @@ def encode_name_ref(record_id: int) -> bytes:
 
 
 def encode_entity(entity: Record) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the keys and values that store a database, policy, query, subscription, user, grant or node.
+    """Yields the keys and values that store a record.
 
     The first is the record itself. If its name must be unique, a second key reserves the name.
     """
@@ -356,9 +356,6 @@ class RecordDecoder:
 
     def moves(self, row: Row) -> tuple[Move, ...]:
         return decode_moves(row[0])
-
-    def group_owners(self, value: bytes) -> tuple[int, ...]:
-        return tuple([o.node_id for s in pb.ShardGroup.FromString(value).shards for o in s.owners])
 
     def group_placements(self, value: bytes) -> tuple[ShardOwners, ...]:
         m = pb.ShardGroup.FromString(value)

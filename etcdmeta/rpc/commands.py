@@ -16,51 +16,25 @@ Commands contain hashes of passwords and of nodes' secrets. Errors therefore nev
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from functools import cache
+from importlib import import_module
+from pkgutil import iter_modules
 from types import UnionType
 from typing import Any, Final, Union, get_args, get_origin
 
 from google.protobuf import struct_pb2
 
-from etcdmeta.commands import (
-    cluster,
-    database,
-    group,
-    group_maintenance,
-    imports,
-    join,
-    node,
-    plan,
-    policy,
-    query,
-    shard,
-    subscription,
-    user,
-)
+from etcdmeta import commands
+from etcdmeta.commands import imports
 from etcdmeta.commands.base import Command
 from etcdmeta.errors import InvalidInput, InvalidTime, UnknownCommand
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
 from etcdmeta.model.times import parse_time
 from etcdmeta.rpc.pb import agent_pb2 as pb
 
-_MODULES: Final = (
-    cluster,
-    database,
-    group,
-    group_maintenance,
-    imports,
-    join,
-    node,
-    plan,
-    policy,
-    query,
-    shard,
-    subscription,
-    user,
-)
+_MODULES: Final = [import_module(found.name) for found in iter_modules(commands.__path__, "etcdmeta.commands.")]
 _NEED_ETCD: Final = (imports.BeginImport, imports.LoadImport, imports.PublishImport)
 COMMANDS: Final[Mapping[str, type[Command]]] = {
     command.NAME: command
@@ -271,7 +245,7 @@ def _read_encoded_text(what: str, fields: struct_pb2.Struct) -> str:
 def _decode_base64(what: str, text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         raise _invalid_value(what, "the value is base64 text") from None
 
 

@@ -106,15 +106,9 @@ def error_from_status(status: status_pb2.Status) -> EtcdMetaError:
         remedy=metadata.get("remedy"),
         **arguments,
     )
-    if incident := incident_id(status):
+    if incident := metadata.get("incident"):
         error.add_note(f"see incident {incident} in the agent's log")
     return error
-
-
-def incident_id(status: status_pb2.Status) -> str:
-    """Id of the log entry with the details of the error; empty if there is none."""
-    info = _find_error_info(status)
-    return info.metadata.get("incident", "") if info is not None else ""
 
 
 def grpc_code(error: EtcdMetaError) -> int:

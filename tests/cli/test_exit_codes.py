@@ -17,7 +17,7 @@ CODES = {
     "NodeNotFound": 3, "QueryNotFound": 3, "SubscriptionNotFound": 3, "UserNotFound": 3, "NotInitialised": 3,
     "DatabaseExists": 4, "PolicyExists": 4, "QueryExists": 4, "SubscriptionExists": 4, "UserExists": 4,
     "NodeExists": 4, "OwnerExists": 4, "NodesRequired": 4, "ReplicationFactorTooLow": 4, "DurationTooLow": 4,
-    "IncompatibleDurations": 4, "PolicyIsDefault": 4, "TransitionRefused": 4, "StaleAttempt": 4,
+    "IncompatibleDurations": 4, "TransitionRefused": 4, "StaleAttempt": 4,
     "ServiceWouldEnd": 4, "NodeUnavailable": 4, "NodeOwnsShards": 4, "CommandTooLarge": 4, "RecordUnreadable": 4,
     "ReadOnly": 4, "PrefixNotEmpty": 4, "ClusterDestroyed": 4, "ClusterRestored": 4, "ConflictPersists": 4,
     "Fenced": 4, "OperationIdReused": 4, "NodeIdentityRefused": 4, "NodeRemoved": 4, "NodeAlreadyRunning": 4,

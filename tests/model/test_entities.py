@@ -83,15 +83,6 @@ def test_group_contains(deleted_at: int | None, truncated_at: int | None, time: 
     assert group.is_deleted == (deleted_at is not None)
 
 
-@pytest.mark.parametrize(
-    ("low", "high", "meets"),
-    [(-5, -1, False), (-5, 0, True), (9, 99, True), (10, 99, False), (3, 3, True), (-5, 99, True)],
-)
-def test_group_overlaps(low: int, high: int, meets: bool) -> None:
-    assert make_group(1, 0, 10).overlaps(low, high) is meets
-    assert make_group(1, 0, 10, truncated_at=1).overlaps(low, high) is meets, "truncation is ignored"
-
-
 @given(st.integers(0, 2**64 - 1), st.integers(1, 50))
 def test_shard_for_a_point_hash(point_hash: int, count: int) -> None:
     group = make_group(1, 0, 10, 7, shards=count)

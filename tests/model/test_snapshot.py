@@ -220,7 +220,7 @@ def test_groups_of_a_policy(builder: SnapshotBuilder) -> None:
 def test_groups_between(builder: SnapshotBuilder, low: int, high: int, expected: list[int]) -> None:
     policy = builder.build().policy("metrics")
     assert ids(policy.groups_between(low, high)) == expected
-    assert [g.id for g in policy.groups() if g.overlaps(low, high)] == expected
+    assert [g.id for g in policy.groups() if g.start <= high and g.end > low] == expected
 
 
 def test_group_truncated_at_its_start(builder: SnapshotBuilder) -> None:

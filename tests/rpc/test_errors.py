@@ -21,7 +21,6 @@ from etcdmeta.rpc.errors import (
     error_from_status,
     error_to_status,
     grpc_code,
-    incident_id,
     iter_error_classes,
 )
 
@@ -186,7 +185,7 @@ def test_an_unexpected_exception_becomes_a_defect_without_details() -> None:
     arrived = error_from_status(status)
     assert type(arrived) is errors.Defect
     assert "f00d" in str(arrived)
-    assert incident_id(status) == "f00d"
+    assert error_from_status(status).__notes__ == ["see incident f00d in the agent's log"]
     assert arrived.__notes__ == ["see incident f00d in the agent's log"]
 
 
