@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from etcdmeta.backup.create import read_metadata
 from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
+from etcdmeta.cli import cluster_document
 from etcdmeta.cli.cluster_document import is_document, read_document, write_document
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import Duration
@@ -21,8 +22,10 @@ from etcdmeta.model.entities import (
     ClusterRecord,
     ContinuousQuery,
     Database,
+    FrozenModel,
     Grant,
     Node,
+    Record,
     RetentionPolicy,
     Shard,
     ShardGroup,
@@ -159,6 +162,28 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
     assert (again.password_hashes, again.max_ids) == (metadata.password_hashes, metadata.max_ids)
     content.decode()  # there are no lone surrogates, which other programs would lose
     VALIDATOR.validate(json.loads(content))
+
+
+@pytest.mark.parametrize(
+    ("model", "in_document", "exceptions"),
+    [
+        (Database, cluster_document.DocumentDatabase, {"default_policy_id"}),
+        (RetentionPolicy, cluster_document.DocumentPolicy, {"group_duration"}),
+        (ContinuousQuery, cluster_document.DocumentQuery, set()),
+        (Subscription, cluster_document.DocumentSubscription, set()),
+        (ShardGroup, cluster_document.DocumentGroup, set()),
+        (Shard, cluster_document.DocumentShard, set()),
+        (ShardOwner, cluster_document.DocumentOwner, set()),
+        (User, cluster_document.DocumentUser, set()),
+        (Grant, cluster_document.DocumentGrant, set()),
+        (Node, cluster_document.DocumentNode, {"identity_hash", "reports_liveness"}),
+    ],
+)
+def test_no_field_of_a_record_is_forgotten(model: type[FrozenModel], in_document: Any, exceptions: set[str]) -> None:
+    """``exceptions``: fields that have another name in a document, or that are left out on purpose."""
+    implied = {"database_id", "policy_id", "user_id", "place", *Record.model_fields}
+    missing = model.model_fields.keys() - in_document.__dataclass_fields__.keys() - implied - exceptions
+    assert not missing, f"export and import would lose these fields: add them to {in_document.__name__}"
 
 
 def test_missing_optional_keys_have_defaults() -> None:
