@@ -128,13 +128,9 @@ class Duration(int):
         nanoseconds = int(self)
         if nanoseconds == 0:
             return "0s"
-        for unit, name in ((SECOND, ""), (MILLISECOND, "ms"), (MICROSECOND, "µs")):
-            if nanoseconds >= unit:
-                if name:
-                    return _format_decimal(nanoseconds, unit) + name
-                break
-        else:
-            return f"{nanoseconds}ns"
+        for unit, name in ((NANOSECOND, "ns"), (MICROSECOND, "µs"), (MILLISECOND, "ms")):
+            if nanoseconds < 1000 * unit:
+                return _format_decimal(nanoseconds, unit) + name
         minutes, below_a_minute = divmod(nanoseconds, MINUTE)
         hours, minutes = divmod(minutes, 60)
         seconds = _format_decimal(below_a_minute, SECOND) + "s"

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import StrEnum
 from types import MappingProxyType
-from typing import Annotated, Protocol
+from typing import Annotated, Protocol, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer
 
@@ -29,10 +29,12 @@ from etcdmeta.model.states import (
 )
 
 Id = Annotated[int, Field(ge=0, lt=2**64)]
-Labels = Annotated[
-    Mapping[str, str],
-    AfterValidator(lambda labels: MappingProxyType(dict(labels))),
-    PlainSerializer(dict, return_type=dict[str, str]),
+K = TypeVar("K")
+V = TypeVar("V")
+FrozenMapping = Annotated[
+    Mapping[K, V],
+    AfterValidator(lambda items: MappingProxyType(dict(items))),
+    PlainSerializer(dict),
 ]
 
 
@@ -299,7 +301,7 @@ class Node(Record):
 
     id: Id
     host: str
-    labels: Labels = Field(default_factory=lambda: MappingProxyType({}))
+    labels: FrozenMapping[str, str] = Field(default_factory=lambda: MappingProxyType({}))
     state: Annotated[NodeState | str, KNOWN_FIRST] = NodeState.JOINED
     identity_hash: bytes = Field(default=b"", repr=False, exclude=True)
     reports_liveness: bool = False

@@ -59,7 +59,7 @@ class MoveAssessment(NamedTuple):
     """The state of a move, and what to do next.
 
     ``next_step`` is None if nothing can be done now. ``blocked_reason`` says why the move cannot continue. It is empty
-    if the move can continue, waits for its copy, or is settled.
+    if the move can continue, waits for its copy or for the plan's limits (see `limit_reason`), or is settled.
     """
 
     state: MoveState
@@ -117,14 +117,6 @@ def assess_move(snapshot: Snapshot, plan: MovePlan, move: Move) -> MoveAssessmen
         reason = f"no node serves shard {move.shard_id}, so the plan removes none of its copies"
         return MoveAssessment(state, None, reason if is_running else "")
     return assessment
-
-
-def blocked_reason(snapshot: Snapshot, plan: MovePlan, move: Move) -> str:
-    """Why the move cannot continue now. Empty if it can, is copying, or is settled.
-
-    A move that only waits because of the plan's limits is not blocked: see `limit_reason`.
-    """
-    return assess_move(snapshot, plan, move).blocked_reason
 
 
 def limit_reason(snapshot: Snapshot, plan: MovePlan, move: Move, load: CopyLoad | None = None) -> str:

@@ -7,15 +7,14 @@ How far a move is, is not stored: `etcdmeta.model.moves` derives it from the own
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Annotated, Final, NamedTuple
 
-from pydantic import AfterValidator, Field, PlainSerializer
+from pydantic import Field
 
 from etcdmeta.errors import PlanConflict
-from etcdmeta.model.entities import KNOWN_FIRST, FrozenModel, Id, Record
+from etcdmeta.model.entities import KNOWN_FIRST, FrozenMapping, FrozenModel, Id, Record
 
 MOVES_PER_PAGE: Final = 500
 """Moves in one stored record: about 10 KB, far below the limit of a transaction."""
@@ -57,19 +56,6 @@ class PlanState(StrEnum):
 ACTIVE_PLAN_STATES: Final = frozenset({PlanState.RUNNING, PlanState.PAUSED, PlanState.ABORTING})
 ENDED_PLAN_STATES: Final = frozenset({PlanState.ABORTED, PlanState.DONE, PlanState.UNDONE})
 
-OwnerCounts = Annotated[
-    Mapping[int, int],
-    AfterValidator(lambda counts: MappingProxyType(dict(counts))),
-    PlainSerializer(dict, return_type=dict[int, int]),
-]
-"""Number of owned shards by node id."""
-NodeStates = Annotated[
-    Mapping[int, str],
-    AfterValidator(lambda states: MappingProxyType(dict(states))),
-    PlainSerializer(dict, return_type=dict[int, str]),
-]
-"""Node state by node id."""
-
 
 class Move(NamedTuple):
     """Moves one shard from one owner to another.
@@ -103,7 +89,7 @@ class MovePlan(Record):
     - ``undoes``, ``undone_by``: ids of other plans, 0 for none.
     - ``note``: why the plan is stuck, or why it ended.
 
-    Times are nanoseconds since 1970.
+    The keys of the mappings are node ids. Times are nanoseconds since 1970.
     """
 
     id: Id
@@ -119,9 +105,9 @@ class MovePlan(Record):
     subjects: tuple[int, ...] = ()
     replacement: int = 0
     remove_subjects: bool = False
-    prior_states: NodeStates = Field(default_factory=lambda: MappingProxyType({}))
-    before: OwnerCounts = Field(default_factory=lambda: MappingProxyType({}))
-    after: OwnerCounts = Field(default_factory=lambda: MappingProxyType({}))
+    prior_states: FrozenMapping[int, str] = Field(default_factory=lambda: MappingProxyType({}))
+    before: FrozenMapping[int, int] = Field(default_factory=lambda: MappingProxyType({}))
+    after: FrozenMapping[int, int] = Field(default_factory=lambda: MappingProxyType({}))
     undoes: int = 0
     undone_by: int = 0
     note: str = ""
@@ -144,48 +130,26 @@ class MovePlan(Record):
 # --- Transitions of a plan's state. The commands in `etcdmeta.commands.plan` check the rules against their snapshot.
 
 
-@dataclass(frozen=True, slots=True)
-class PlanTransition:
-    """An allowed change of a plan's state, and its rule as a sentence for error messages."""
-
-    before: PlanState
-    after: PlanState
-    rule: str
-
-
-PLAN_TRANSITIONS: Final[tuple[PlanTransition, ...]] = (
-    PlanTransition(PlanState.DRAFTING, PlanState.PROPOSED, "a plan is proposed when all of its moves are stored"),
-    PlanTransition(PlanState.DRAFTING, PlanState.ABORTED, "a plan that has not started is aborted immediately"),
-    PlanTransition(PlanState.PROPOSED, PlanState.RUNNING, "two active plans cannot move the same owner"),
-    PlanTransition(PlanState.PROPOSED, PlanState.ABORTED, "a plan that has not started is aborted immediately"),
-    PlanTransition(PlanState.RUNNING, PlanState.PAUSED, "a running plan can be paused; running copies continue"),
-    PlanTransition(PlanState.PAUSED, PlanState.RUNNING, "two active plans cannot move the same owner"),
-    PlanTransition(PlanState.RUNNING, PlanState.ABORTING, "started moves are finished or cancelled before a plan ends"),
-    PlanTransition(PlanState.PAUSED, PlanState.ABORTING, "started moves are finished or cancelled before a plan ends"),
-    PlanTransition(PlanState.RUNNING, PlanState.DONE, "a plan is done when each of its moves is done or void"),
-    PlanTransition(PlanState.ABORTING, PlanState.ABORTED, "a plan is aborted when none of its moves is in progress"),
-    PlanTransition(PlanState.DONE, PlanState.UNDONE, "a plan is undone when the plan that undoes it is done"),
-    PlanTransition(PlanState.ABORTED, PlanState.UNDONE, "a plan is undone when the plan that undoes it is done"),
-)
+_NEXT_STATES: Final[Mapping[str, tuple[PlanState, ...]]] = {
+    PlanState.DRAFTING: (PlanState.PROPOSED, PlanState.ABORTED),
+    PlanState.PROPOSED: (PlanState.RUNNING, PlanState.ABORTED),
+    PlanState.RUNNING: (PlanState.PAUSED, PlanState.ABORTING, PlanState.DONE),
+    PlanState.PAUSED: (PlanState.RUNNING, PlanState.ABORTING),
+    PlanState.ABORTING: (PlanState.ABORTED,),
+    PlanState.DONE: (PlanState.UNDONE,),
+    PlanState.ABORTED: (PlanState.UNDONE,),
+}
 
 
-def check_plan_transition(plan: MovePlan, after: PlanState) -> PlanTransition:
-    """The transition of the plan to the state ``after``.
-
-    Raises `PlanConflict` if there is none, also from a state that only a newer version knows.
-    """
-    for row in plan_transitions_from(plan.state):
-        if row.after == after:
-            return row
-    allowed = ", ".join(row.after for row in plan_transitions_from(plan.state))
+def check_plan_transition(plan: MovePlan, after: PlanState) -> None:
+    """Raises `PlanConflict` if the plan cannot get the state ``after``, or has one that only a newer version knows."""
+    following = _NEXT_STATES.get(plan.state, ())
+    if after in following:
+        return
+    allowed = ", ".join(following)
     raise PlanConflict(
         f"plan {plan.id} is {plan.state} and cannot become {after}",
         value=str(plan.state),
         rule=f"after {plan.state}, the next state is one of: {allowed}" if allowed else f"{plan.state} is final",
         remedy="make a new plan" if plan.has_ended else f"`etcdmeta plan show {plan.id}` shows its progress",
     )
-
-
-def plan_transitions_from(state: PlanState | str) -> tuple[PlanTransition, ...]:
-    """The transitions that start at this state. None for a state that only a newer version knows."""
-    return tuple(row for row in PLAN_TRANSITIONS if row.before == state)

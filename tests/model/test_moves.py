@@ -13,7 +13,6 @@ from etcdmeta.model.moves import (
     MoveState,
     MoveStep,
     assess_move,
-    blocked_reason,
     choose_source,
     is_settled,
     move_state,
@@ -137,12 +136,12 @@ def test_state_and_next_step(
     assert assess_move(snapshot, ABORTING, move).next_step is aborting
     assert is_settled(snapshot, ABORTING, move) == (aborting is None)
     stuck = running is None and state not in {MoveState.DONE, MoveState.VOID, MoveState.COPYING}
-    assert bool(blocked_reason(snapshot, RUNNING, move)) == stuck
+    assert bool(assess_move(snapshot, RUNNING, move).blocked_reason) == stuck
 
 
 def test_new_owner_accepts_no_shards() -> None:
     before_copy = {OLD: "active", OTHER: "active"}
-    assert "draining" in blocked_reason(make_snapshot(before_copy, target="draining"), RUNNING, MOVED)
+    assert "draining" in assess_move(make_snapshot(before_copy, target="draining"), RUNNING, MOVED).blocked_reason
     assert move_state(make_snapshot(before_copy, target="removing"), MOVED) is MoveState.VOID
     copying = make_snapshot({OLD: "active", NEW: "copying"}, target="removing")
     assert assess_move(copying, RUNNING, MOVED) == (MoveState.COPYING, MoveStep.CANCEL_COPY, "")
@@ -152,15 +151,17 @@ def test_new_owner_accepts_no_shards() -> None:
 
 def test_blocked_by_nodes_that_are_down() -> None:
     before_copy = {OLD: "active", OTHER: "active"}
-    assert "down" in blocked_reason(make_snapshot(before_copy, down=(NEW,)), RUNNING, MOVED)
-    assert "down" in blocked_reason(make_snapshot(before_copy, down=(OLD, OTHER)), RUNNING, MOVED)
-    assert "down" in blocked_reason(make_snapshot({**before_copy, NEW: "active"}, down=(NEW,)), RUNNING, MOVED)
+    assert "down" in assess_move(make_snapshot(before_copy, down=(NEW,)), RUNNING, MOVED).blocked_reason
+    assert "down" in assess_move(make_snapshot(before_copy, down=(OLD, OTHER)), RUNNING, MOVED).blocked_reason
+    assert (
+        "down" in assess_move(make_snapshot({**before_copy, NEW: "active"}, down=(NEW,)), RUNNING, MOVED).blocked_reason
+    )
     # If the old owner is down, it can be removed although another owner has failed.
     assert assess_move(
         make_snapshot({OLD: "active", OTHER: "failed", NEW: "active"}, down=(OLD,)), RUNNING, MOVED
     ).next_step
     all_active = make_snapshot({OLD: "active", NEW: "active", OTHER: "active"}, down=(NEW, OTHER))
-    assert "up" in blocked_reason(all_active, RUNNING, REMOVED)
+    assert "up" in assess_move(all_active, RUNNING, REMOVED).blocked_reason
 
 
 FROM_OLD = {OLD: "active", NEW: "active", OTHER: "active", TARGET: "copying"}
@@ -172,7 +173,7 @@ def test_source_of_another_copy_is_not_removed(move: Move, status: str) -> None:
     owners = {**FROM_OLD, OLD: status}
     blocked = make_snapshot(owners, source=OLD)
     assert assess_move(blocked, RUNNING, move).next_step is None
-    assert blocked_reason(blocked, RUNNING, move) == f"node {TARGET} copies shard 1 from node {OLD}"
+    assert assess_move(blocked, RUNNING, move).blocked_reason == f"node {TARGET} copies shard 1 from node {OLD}"
     # While the plan is aborting, a move does not wait. The old owner stays instead.
     stays = MoveStep.CANCEL_LEAVING if status == "leaving" else None
     assert assess_move(blocked, ABORTING, move).next_step is stays

@@ -21,7 +21,7 @@ from etcdmeta.commands.shard import BeginCopy, FailOwner, FinishCopy, RemoveOwne
 from etcdmeta.errors import MoveBlocked, NotFound, PlanConflict, Refused
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
-from etcdmeta.model.moves import blocked_reason, is_settled
+from etcdmeta.model.moves import assess_move, is_settled
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.placement import (
@@ -395,7 +395,9 @@ def test_undo_after_manual_changes_keeps_all_shards_available(simulation: PlanSi
     event(simulation.carry_out(undo_id))
     plan = simulation.snapshot.plan(undo_id)
     for move in simulation.snapshot.plan_moves(undo_id):
-        assert is_settled(simulation.snapshot, plan, move) or blocked_reason(simulation.snapshot, plan, move)
+        assert (
+            is_settled(simulation.snapshot, plan, move) or assess_move(simulation.snapshot, plan, move).blocked_reason
+        )
     for shard in before.keys() - dict(undo.left_out).keys() - changed:
         assert active(before[shard]) <= active(simulation.owners()[shard]) <= before[shard].keys()
 
