@@ -7,8 +7,10 @@ import secrets
 import shutil
 import tempfile
 import time
+from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from etcdmeta.embedded.binaries import Binaries, find_binaries
 from etcdmeta.embedded.member import (
@@ -17,20 +19,15 @@ from etcdmeta.embedded.member import (
     ClusterConfig,
     DataDirectoryMismatch,
     EtcdctlFailed,
+    MemberAddress,
     MemberDidNotStart,
-    MemberOptions,
     MemberProcess,
     TlsFiles,
     run_etcdctl,
-    run_etcdutl,
+    run_program,
 )
 from etcdmeta.embedded.ports import PortLease, PortsTaken, is_free
 from etcdmeta.embedded.reaper import Reaper
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from types import TracebackType
-
 
 _MAX_PORT_TRIES = 5
 _PORTS_PER_MEMBER = 10
@@ -45,6 +42,10 @@ class Cluster:
     Without ``port``, free ports are chosen. With ``port``, member *i* listens for clients on ``port`` + 10 *i*, and for
     other members on the next port.
 
+    - ``unsafe_no_fsync``: faster, but data is lost if the machine (not only the process) crashes. Needs etcd 3.5.
+    - ``quota_bytes``: the limit for the size of the data. Without it, etcd's default applies.
+    - ``extra_args``: additional flags of etcd. They override the others.
+
     The members end when this process ends, even if it is killed. Not thread-safe.
     """
 
@@ -57,7 +58,6 @@ class Cluster:
         host: str = "127.0.0.1",
         unsafe_no_fsync: bool = False,
         quota_bytes: int | None = None,
-        snapshot_count: int | None = None,
         tls: TlsFiles | None = None,
         extra_args: Sequence[str] = (),
         binaries: Binaries | None = None,
@@ -66,16 +66,23 @@ class Cluster:
         if members < 1:
             raise ValueError(f"a cluster needs at least one member, not {members}")
         self.binaries = binaries or find_binaries()
+        self.tls = tls
+        """The certificate files that a client needs. None without TLS."""
+        self.members: tuple[MemberProcess, ...] = ()
+        """All members, including those that are not running."""
         self._count = members
         self._host = host
         self._port = port
         self._given_directory = data_dir
-        self._options = MemberOptions(unsafe_no_fsync, quota_bytes, snapshot_count, tls, tuple(extra_args))
-        self._members: tuple[MemberProcess, ...] = ()
+        self._flags = [] if tls is None else tls.server_arguments()
+        if unsafe_no_fsync and self.binaries.version >= (3, 5, 0):
+            self._flags.append("--unsafe-no-fsync=true")
+        if quota_bytes is not None:
+            self._flags.append(f"--quota-backend-bytes={quota_bytes}")
+        self._flags += extra_args
         self._directory: Path | None = None
         self._config: ClusterConfig | None = None
-        self._ports: PortLease | None = None
-        self._reaper: Reaper | None = None
+        self._resources = ExitStack()
         self._credentials: tuple[str, str] | None = None
 
     # --- Start and end
@@ -84,9 +91,7 @@ class Cluster:
         self.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def start(self, timeout: float = START_TIMEOUT_SECONDS) -> None:
@@ -94,14 +99,14 @@ class Cluster:
 
         Raises `MemberDidNotStart`, `PortsTaken` or `DataDirectoryMismatch`. In this case no member stays running.
         """
-        if self._reaper is not None:
+        if self.members:
             raise ValueError("the cluster has already been started")
         deadline = time.monotonic() + timeout
         try:
             for last_try in (*[False] * (_MAX_PORT_TRIES - 1), True):
                 self._prepare()
                 try:
-                    self._start_members(range(self._count), deadline)
+                    self._start_members(deadline - time.monotonic())
                     return
                 except MemberDidNotStart as error:
                     if last_try or not self._is_port_conflict(error):
@@ -115,42 +120,28 @@ class Cluster:
         """End the members, and remove the data unless ``data_dir`` was given. Further calls do nothing."""
         if self._given_directory is not None:
             self.stop()
-        for member in self._members:
+        for member in self.members:
             member.kill()
-        if self._directory is not None and self._given_directory is None:
-            shutil.rmtree(self._directory)
-        self._release()
-
-    def detach(self) -> tuple[int, ...]:
-        """Let the members continue when this process ends, and keep the data. Returns their process ids."""
-        pids = tuple(pid for member in self._members if (pid := member.release()) is not None)
-        self._release()
-        return pids
-
-    def _release(self) -> None:
-        if self._reaper is not None:
-            self._reaper.close()
-        if self._ports is not None:
-            self._ports.release()
-        self._members, self._directory, self._config = (), None, None
-        self._reaper, self._ports, self._credentials = None, None, None
+        self._resources.close()
+        self.members, self._directory, self._config, self._credentials = (), None, None, None
 
     def _prepare(self) -> None:
-        self._reaper = Reaper()
+        reaper = Reaper()
+        self._resources.callback(reaper.close)
         if self._given_directory is None:
             self._directory = Path(tempfile.mkdtemp(prefix="etcdmeta-etcd-"))
-            self._reaper.add_directory(self._directory)
+            self._resources.callback(shutil.rmtree, self._directory)
+            reaper.add_directory(self._directory)
         else:
             self._directory = self._given_directory.absolute()
             self._directory.mkdir(parents=True, exist_ok=True)
-        scheme = "http" if self._options.tls is None else "https"
-        stored = ClusterConfig.load(self._directory, scheme)
-        if stored is None:
+        scheme = "http" if self.tls is None else "https"
+        config = ClusterConfig.load(self._directory, scheme)
+        if config is None:
             config = ClusterConfig.from_ports(secrets.token_hex(8), self._host, self._choose_ports(), scheme)
             config.save(self._directory)
         else:
-            config = stored
-            self._check_config(stored)
+            self._check_config(config)
         self._config = config
         for address in config.members:
             for port in (address.client_port, address.peer_port):
@@ -160,14 +151,27 @@ class Cluster:
                         value=port,
                         remedy="stop the process that uses it, or choose another port with --port",
                     )
-        self._members = tuple(
-            MemberProcess(address, self._directory / address.name, self._options.tls) for address in config.members
-        )
+        self.members = tuple(self._create_member(config, address, reaper) for address in config.members)
+
+    def _create_member(self, config: ClusterConfig, address: MemberAddress, reaper: Reaper) -> MemberProcess:
+        directory = self.directory / address.name
+        command = [
+            str(self.binaries.etcd),
+            f"--data-dir={directory / 'data'}",
+            f"--listen-client-urls={address.client_url}",
+            f"--advertise-client-urls={address.client_url}",
+            f"--listen-peer-urls={address.peer_url}",
+            "--logger=zap",
+            *config.bootstrap_arguments(address),
+            *self._flags,
+        ]
+        return MemberProcess(address, directory, command, self.tls, reaper)
 
     def _choose_ports(self) -> tuple[int, ...]:
         if self._port is None:
-            self._ports = PortLease(self._host, 2 * self._count)
-            return self._ports.ports
+            lease = PortLease(self._host, 2 * self._count)
+            self._resources.callback(lease.release)
+            return lease.ports
         firsts = [self._port + _PORTS_PER_MEMBER * i for i in range(self._count)]
         return tuple(port for first in firsts for port in (first, first + 1))
 
@@ -184,20 +188,15 @@ class Cluster:
             )
 
     def _is_port_conflict(self, error: MemberDidNotStart) -> bool:
-        chosen_here = self._ports is not None and self._given_directory is None
+        chosen_here = self._port is None and self._given_directory is None
         return chosen_here and "address already in use" in str(error)
 
     # --- The cluster as a whole
 
     @property
-    def members(self) -> tuple[MemberProcess, ...]:
-        """All members, including those that are not running."""
-        return self._members
-
-    @property
     def endpoints(self) -> tuple[str, ...]:
         """The client address of each member as ``host:port``."""
-        return tuple(member.endpoint for member in self._members)
+        return tuple(member.endpoint for member in self.members)
 
     @property
     def directory(self) -> Path:
@@ -206,30 +205,25 @@ class Cluster:
             raise ValueError("the cluster was not started")
         return self._directory
 
-    @property
-    def tls(self) -> TlsFiles | None:
-        """The certificate files that a client needs. None without TLS."""
-        return self._options.tls
-
     def stop(self) -> None:
         """End the members with SIGTERM. They can be restarted with the same data and ports."""
         # One after the other: a leader first transfers its leadership, and would wait 7 s for a stopping member.
-        for member in self._members:
+        for member in self.members:
             member.stop()
 
     # --- Single members
 
     def kill(self, index: int) -> None:
         """Send SIGKILL. `restart` starts the member again."""
-        self._members[index].kill()
+        self.members[index].kill()
 
     def freeze(self, index: int) -> None:
         """Send SIGSTOP: connections stay open, but the member does not respond until `thaw`."""
-        self._members[index].freeze()
+        self.members[index].freeze()
 
     def thaw(self, index: int) -> None:
         """Send SIGCONT. The member may need some time before it serves: see `wait_until_serving`."""
-        self._members[index].thaw()
+        self.members[index].thaw()
 
     def restart(self, index: int, *, timeout: float = START_TIMEOUT_SECONDS, wait: bool = True) -> None:
         """Start a member again and wait until it serves. If it is running, it is stopped first.
@@ -238,18 +232,16 @@ class Cluster:
 
         Raises `MemberDidNotStart`.
         """
-        self._members[index].stop()
-        deadline = time.monotonic() + timeout
+        self.members[index].stop()
+        self.members[index].start()
         if wait:
-            self._start_members([index], deadline)
-        else:
-            self._start_member(index)
+            self.wait_until_serving(index, timeout=timeout)
 
     def wait_until_serving(self, *indices: int, timeout: float = START_TIMEOUT_SECONDS) -> None:
         """Wait until these members, or all, answer linearizable reads. Raises `MemberDidNotStart`."""
         deadline = time.monotonic() + timeout
         for index in indices or range(self._count):
-            self._members[index].wait_until_serving(deadline)
+            self.members[index].wait_until_serving(deadline)
 
     def leader(self, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> int:
         """The index of the leader, according to a running member. Raises `MemberDidNotStart` if there is none."""
@@ -264,23 +256,15 @@ class Cluster:
             time.sleep(0.05)  # etcd does not notify clients of an election
         raise MemberDidNotStart(f"the members did not elect a leader within {timeout:g} s", value=self.endpoints)
 
-    def _start_members(self, indices: Sequence[int], deadline: float) -> None:
-        for index in indices:
-            self._start_member(index)
-        for index in indices:
-            self._members[index].wait_until_serving(deadline)
-
-    def _start_member(self, index: int) -> None:
-        if self._reaper is None or self._config is None:
-            raise ValueError("the cluster was not started")
-        member = self._members[index]
-        command = [str(self.binaries.etcd), *self._config.arguments(member.address, member.data)]
-        member.start([*command, *self._options.arguments(self.binaries)], self._reaper)
+    def _start_members(self, timeout: float) -> None:
+        for member in self.members:
+            member.start()
+        self.wait_until_serving(timeout=timeout)
 
     def _statuses(self) -> dict[int, tuple[int, int]]:
         """For each serving member by index: its id, and the id of the leader that it follows."""
         found: dict[int, tuple[int, int]] = {}
-        for index, member in enumerate(self._members):
+        for index, member in enumerate(self.members):
             if member.state == "running" and member.serves(1.0):
                 answer = self.etcdctl("endpoint", "status", "--write-out=json", endpoints=[member.endpoint])
                 status = json.loads(answer)[0]["Status"]
@@ -301,7 +285,7 @@ class Cluster:
         By default it connects to the running members. ``timeout`` is in seconds. Raises `EtcdctlFailed`.
         """
         if endpoints is None:
-            endpoints = [member.endpoint for member in self._members if member.state == "running"]
+            endpoints = [member.endpoint for member in self.members if member.state == "running"]
         return run_etcdctl(
             self.binaries.etcdctl,
             arguments,
@@ -324,7 +308,7 @@ class Cluster:
 
     def snapshot(self, path: Path) -> None:
         """Write a backup of one member's data to a file. Raises `EtcdctlFailed`."""
-        running = [member.endpoint for member in self._members if member.state == "running"]
+        running = [member.endpoint for member in self.members if member.state == "running"]
         self.etcdctl("snapshot", "save", str(path), endpoints=running[:1])
 
     def restore(self, path: Path, timeout: float = START_TIMEOUT_SECONDS) -> None:
@@ -335,24 +319,22 @@ class Cluster:
         """
         if self._config is None:
             raise ValueError("the cluster was not started")
-        restored = [member.data.with_name(member.data.name + ".restored") for member in self._members]
+        program = self.binaries.etcdutl or self.binaries.etcdctl
+        restored = [member.data.with_name(member.data.name + ".restored") for member in self.members]
         try:
-            for member, directory in zip(self._members, restored, strict=True):
-                arguments = (
-                    *("snapshot", "restore", str(path), f"--name={member.name}", f"--data-dir={directory}"),
-                    *self._config.bootstrap_arguments(member.address),
-                )
-                run_etcdutl(self.binaries.etcdutl or self.binaries.etcdctl, arguments)
+            for member, directory in zip(self.members, restored, strict=True):
+                command = [str(program), "snapshot", "restore", str(path), f"--data-dir={directory}"]
+                run_program(command + self._config.bootstrap_arguments(member.address), "", DEFAULT_TIMEOUT_SECONDS)
         except EtcdctlFailed:
             for directory in restored:
                 shutil.rmtree(directory, ignore_errors=True)
             raise
-        for member in self._members:
+        for member in self.members:
             member.kill()
-        for member, directory in zip(self._members, restored, strict=True):
+        for member, directory in zip(self.members, restored, strict=True):
             shutil.rmtree(member.data)
             directory.rename(member.data)
-        self._start_members(range(self._count), time.monotonic() + timeout)
+        self._start_members(timeout)
 
     def enable_auth(self, password: str, user: str = "root") -> None:
         """Create the root user and enable authentication. From then on, the methods of this class use this user.

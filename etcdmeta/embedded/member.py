@@ -1,4 +1,4 @@
-"""`MemberProcess`: one etcd process. Also its options, the addresses of all members, and calls of etcdctl."""
+"""`MemberProcess`: one etcd process. Also the addresses of all members, and calls of etcdctl."""
 
 from __future__ import annotations
 
@@ -6,27 +6,16 @@ import http.client
 import json
 import os
 import re
-import secrets
-import select
 import signal
-import socket
 import ssl
 import subprocess
-import sys
-import tempfile
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
 
+from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Unavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from etcdmeta.embedded.binaries import Binaries
-    from etcdmeta.embedded.reaper import Reaper
-
 
 START_TIMEOUT_SECONDS = 60.0
 _CONFIG_FILE = "cluster.json"
@@ -44,20 +33,19 @@ class EtcdctlFailed(EtcdMetaError):
     """etcdctl or etcdutl failed, or did not end in time."""
 
 
-# --- Options and addresses
+# --- Certificates and addresses
 
 
 @dataclass(frozen=True)
 class TlsFiles:
     """Certificate files (PEM) for the connections between clients and members.
 
-    The members connect to each other without TLS.
+    Clients must show a certificate. The members connect to each other without TLS.
     """
 
     ca: Path
     cert: Path
     key: Path
-    require_client_cert: bool = True
 
     def client_context(self) -> ssl.SSLContext:
         """The TLS context of a client that uses the same certificate."""
@@ -69,41 +57,16 @@ class TlsFiles:
 
     def server_arguments(self) -> list[str]:
         """etcd's flags."""
-        arguments = [f"--cert-file={self.cert}", f"--key-file={self.key}"]
-        if self.require_client_cert:
-            arguments += [f"--trusted-ca-file={self.ca}", "--client-cert-auth=true"]
-        return arguments
+        return [
+            f"--cert-file={self.cert}",
+            f"--key-file={self.key}",
+            f"--trusted-ca-file={self.ca}",
+            "--client-cert-auth=true",
+        ]
 
     def client_arguments(self) -> list[str]:
         """etcdctl's flags."""
         return [f"--cacert={self.ca}", f"--cert={self.cert}", f"--key={self.key}"]
-
-
-@dataclass(frozen=True)
-class MemberOptions:
-    """The options of every member. If an option is None, etcd's default applies."""
-
-    unsafe_no_fsync: bool = False
-    """Faster, but data is lost if the machine (not only the process) crashes. Ignored before etcd 3.5."""
-    quota_bytes: int | None = None
-    snapshot_count: int | None = None
-    """The number of Raft entries between two snapshots. With a small number, a lagging member needs a snapshot."""
-    tls: TlsFiles | None = None
-    extra_args: tuple[str, ...] = ()
-    """Additional flags of etcd. They override the others."""
-
-    def arguments(self, binaries: Binaries) -> list[str]:
-        """etcd's flags."""
-        arguments: list[str] = []
-        if self.unsafe_no_fsync and binaries.version >= (3, 5, 0):
-            arguments.append("--unsafe-no-fsync=true")
-        if self.quota_bytes is not None:
-            arguments.append(f"--quota-backend-bytes={self.quota_bytes}")
-        if self.snapshot_count is not None:
-            arguments.append(f"--snapshot-count={self.snapshot_count}")
-        if self.tls is not None:
-            arguments += self.tls.server_arguments()
-        return [*arguments, *self.extra_args]
 
 
 @dataclass(frozen=True)
@@ -148,28 +111,13 @@ class ClusterConfig:
         members = (MemberAddress(f"etcd-{i}", host, *pair, scheme) for i, pair in enumerate(pairs, start=1))
         return cls(token, tuple(members))
 
-    @property
-    def initial_cluster(self) -> str:
-        """The value of etcd's flag ``--initial-cluster``."""
-        return ",".join(f"{address.name}={address.peer_url}" for address in self.members)
-
-    def arguments(self, address: MemberAddress, data: Path) -> list[str]:
-        """etcd's flags for one member."""
+    def bootstrap_arguments(self, address: MemberAddress) -> list[str]:
+        """The flags that define a member of a new cluster, for etcd and for ``etcdutl snapshot restore``."""
+        peers = ",".join(f"{member.name}={member.peer_url}" for member in self.members)
         return [
             f"--name={address.name}",
-            f"--data-dir={data}",
-            f"--listen-client-urls={address.client_url}",
-            f"--advertise-client-urls={address.client_url}",
-            f"--listen-peer-urls={address.peer_url}",
-            "--logger=zap",
-            *self.bootstrap_arguments(address),
-        ]
-
-    def bootstrap_arguments(self, address: MemberAddress) -> list[str]:
-        """The flags that define a new cluster. ``etcdutl snapshot restore`` needs them, too."""
-        return [
             f"--initial-advertise-peer-urls={address.peer_url}",
-            f"--initial-cluster={self.initial_cluster}",
+            f"--initial-cluster={peers}",
             f"--initial-cluster-token={self.token}",
         ]
 
@@ -206,40 +154,29 @@ _MAX_LOG_MESSAGES = 4
 
 
 class MemberProcess:
-    """One member of a `Cluster`. Not thread-safe."""
+    """One member of a `Cluster`. ``command`` is etcd with its flags. Not thread-safe."""
 
-    def __init__(self, address: MemberAddress, directory: Path, tls: TlsFiles | None) -> None:
+    def __init__(
+        self, address: MemberAddress, directory: Path, command: Sequence[str], tls: TlsFiles | None, reaper: Reaper
+    ) -> None:
         self.address = address
+        self.name = address.name
+        self.endpoint = address.endpoint
+        """``host:port`` for clients."""
         self.directory = directory
+        self.data = directory / "data"
+        """etcd's data directory."""
+        self.log = directory / "log"
+        """The file with the output of the process, from all of its starts."""
+        self._command = command
         self._tls = tls
+        self._reaper = reaper
         self._process: subprocess.Popen[bytes] | None = None
-        self._reaper: Reaper | None = None
-        self._start_notice: _StartNotice | None = None
         self._frozen = False
         self._log_start = 0
 
     def __repr__(self) -> str:
-        return f"<Member {self.address.name} {self.endpoint} {self.state}>"
-
-    @property
-    def name(self) -> str:
-        """The name that etcd uses for the member."""
-        return self.address.name
-
-    @property
-    def endpoint(self) -> str:
-        """``host:port`` for clients."""
-        return self.address.endpoint
-
-    @property
-    def data(self) -> Path:
-        """etcd's data directory."""
-        return self.directory / "data"
-
-    @property
-    def log(self) -> Path:
-        """The file with the output of the process, from all of its starts."""
-        return self.directory / "log"
+        return f"<Member {self.name} {self.endpoint} {self.state}>"
 
     @property
     def pid(self) -> int | None:
@@ -253,35 +190,34 @@ class MemberProcess:
             return "down"
         return "frozen" if self._frozen else "running"
 
-    def start(self, command: Sequence[str], reaper: Reaper) -> None:
+    def start(self) -> None:
         """Start the process without waiting. See `wait_until_serving`."""
         if self.pid is not None:
             return
         self.directory.mkdir(parents=True, exist_ok=True)
-        if self._start_notice is not None:
-            self._start_notice.close()
-        self._start_notice = notices = _StartNotice()
         self._frozen = False
         with self.log.open("ab") as log:
             self._log_start = log.tell()
-            self._process = notices.spawn(command, log)
-        self._reaper = reaper
-        reaper.add_process(self._process.pid)
+            # In its own session, so that Ctrl-C does not reach it.
+            self._process = subprocess.Popen(
+                self._command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=_environment(),
+                start_new_session=True,
+            )
+        self._reaper.add_process(self._process.pid)
 
     def wait_until_serving(self, deadline: float) -> None:
         """Wait until the member answers a linearizable read. That requires a majority of members and a leader.
 
         ``deadline`` is a value of ``time.monotonic()``. Raises `MemberDidNotStart`.
         """
-        if self._start_notice is not None:
-            self._start_notice.wait(deadline)
         while self.pid is not None and time.monotonic() < deadline:
             if self.serves(min(_HEALTH_TIMEOUT_SECONDS, deadline - time.monotonic())):
-                if self._start_notice is not None:
-                    self._start_notice.close()
-                    self._start_notice = None
                 return
-            time.sleep(0.05)  # there is no leader yet, and etcd does not notify clients of an election
+            time.sleep(0.05)  # it does not listen yet, or there is no leader
         what = "did not serve in time" if self.pid is not None else "ended while starting"
         raise MemberDidNotStart(f"{self.name} {what}: {self.last_log_messages()}", value=self.endpoint)
 
@@ -329,12 +265,6 @@ class MemberProcess:
         self._signal_running(signal.SIGCONT)
         self._frozen = False
 
-    def release(self) -> int | None:
-        """Give up control of the process and return its id. From then on, the caller must end it."""
-        pid = self.pid
-        self._process = None
-        return pid
-
     def last_log_messages(self) -> str:
         """The last warnings and errors since the last start, for an error message."""
         try:
@@ -354,82 +284,23 @@ class MemberProcess:
         self._process.send_signal(number)
 
     def _end(self, number: signal.Signals) -> None:
-        if self._process is not None and self._process.poll() is None:
-            self._process.send_signal(number)
-        self._reap()
-
-    def _reap(self) -> None:
         process = self._process
         if process is None:
             return
+        process.send_signal(number)  # does nothing if it has ended
         try:
             process.wait(_STOP_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait(_STOP_TIMEOUT_SECONDS)
-        if self._reaper is not None:
-            self._reaper.remove_process(process.pid)
-        if self._start_notice is not None:
-            self._start_notice.close()
-            self._start_notice = None
+        self._reaper.remove_process(process.pid)
         self._process = None
         self._frozen = False
 
 
-class _StartNotice:
-    """Wakes up the process that starts etcd when etcd is ready or has ended.
-
-    etcd reports that it is ready by systemd's protocol: it sends ``READY=1`` to the socket in ``NOTIFY_SOCKET``. A pipe
-    that only etcd keeps open shows when it has ended.
-    """
-
-    def __init__(self) -> None:
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self._socket_directory: str | None = None
-        if sys.platform == "linux":
-            self._address = f"@etcdmeta-{secrets.token_hex(8)}"
-            self._socket.bind("\0" + self._address[1:])
-        else:
-            # Not in the data directory, because the path of a socket is limited to about 100 characters.
-            self._socket_directory = tempfile.mkdtemp(prefix="etcdmeta-")
-            self._address = os.path.join(self._socket_directory, "ready")
-            self._socket.bind(self._address)
-        self._ended = -1
-
-    def spawn(self, command: Sequence[str], log: IO[bytes]) -> subprocess.Popen[bytes]:
-        """Start etcd in its own session, so that Ctrl-C does not reach it, and without our ``ETCD…`` variables."""
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD")}
-        environment["NOTIFY_SOCKET"] = self._address
-        # Only the child has the writing end. The kernel closes it when the child ends for any reason.
-        self._ended, writing_end = os.pipe()
-        try:
-            return subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=environment,
-                start_new_session=True,
-                pass_fds=(writing_end,),
-            )
-        finally:
-            os.close(writing_end)
-
-    def wait(self, deadline: float) -> None:
-        """Wait until etcd is ready, has ended, or the deadline has passed. The caller must check which."""
-        select.select([self._socket.fileno(), self._ended], [], [], max(0.0, deadline - time.monotonic()))
-
-    def close(self) -> None:
-        """Close the file descriptors. Further calls do nothing."""
-        self._socket.close()
-        if self._ended >= 0:
-            os.close(self._ended)
-            self._ended = -1
-        if self._socket_directory is not None:
-            for file in Path(self._socket_directory).iterdir():
-                file.unlink()
-            Path(self._socket_directory).rmdir()
-            self._socket_directory = None
+def _environment() -> dict[str, str]:
+    """Our variables, except those that would configure etcd's programs or make them notify our systemd."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("ETCD", "NOTIFY_SOCKET"))}
 
 
 # --- etcdctl and etcdutl. They always get a timeout, and never a password on the command line.
@@ -457,19 +328,13 @@ def run_etcdctl(
         *(tls.client_arguments() if tls else ()),
         *arguments,
     ]
-    environment = {"ETCDCTL_API": "3"}  # old versions of etcdctl otherwise use their v2 commands
-    if credentials is not None:
-        environment["ETCDCTL_USER"] = ":".join(credentials)
-    return _run(command, environment, stdin, timeout + _EXIT_TIMEOUT_SECONDS)
+    login = {} if credentials is None else {"ETCDCTL_USER": ":".join(credentials)}
+    return run_program(command, stdin, timeout + _EXIT_TIMEOUT_SECONDS, **login)
 
 
-def run_etcdutl(program: Path, arguments: Sequence[str], timeout: float = DEFAULT_TIMEOUT_SECONDS) -> str:
-    """Run etcdutl and return its output. ``timeout`` is in seconds. Raises `EtcdctlFailed`."""
-    return _run([str(program), *arguments], {"ETCDCTL_API": "3"}, "", timeout)
-
-
-def _run(command: list[str], extra_environment: dict[str, str], stdin: str, timeout: float) -> str:
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD")}
+def run_program(command: Sequence[str], stdin: str, timeout: float, **variables: str) -> str:
+    """Run etcdctl or etcdutl and return its output. ``timeout`` is in seconds. Raises `EtcdctlFailed`."""
+    variables["ETCDCTL_API"] = "3"  # old versions of etcdctl otherwise use their v2 commands
     try:
         done = subprocess.run(
             command,
@@ -477,7 +342,7 @@ def _run(command: list[str], extra_environment: dict[str, str], stdin: str, time
             capture_output=True,
             text=True,
             check=False,
-            env=environment | extra_environment,
+            env=_environment() | variables,
             timeout=timeout,
         )
     except subprocess.TimeoutExpired as error:

@@ -35,40 +35,21 @@ from __future__ import annotations
 
 import random
 import secrets
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from functools import partial
 
 import pytest
 
-from etcdmeta.embedded import Cluster, EtcdNotInstalled, find_binaries
+from etcdmeta.embedded import Binaries, Cluster, EtcdNotInstalled, find_binaries
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.proxy import Proxy
 from etcdmeta.testing.stores import DEFAULT_TIMEOUT_SECONDS, local_store
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from etcdmeta.embedded import Binaries, TlsFiles
-
-
 _SEED_BITS = 32
 
-
-class ClusterFactory(Protocol):
-    """Starts a `Cluster` and stops it after the test. The parameters are those of `Cluster`."""
-
-    def __call__(
-        self,
-        members: int = 3,
-        *,
-        data_dir: Path | None = None,
-        unsafe_no_fsync: bool = True,
-        quota_bytes: int | None = None,
-        snapshot_count: int | None = None,
-        tls: TlsFiles | None = None,
-        extra_args: Sequence[str] = (),
-    ) -> Cluster: ...
+ClusterFactory = Callable[..., Cluster]
+"""Starts a `Cluster` with these arguments, and stops it after the test. ``unsafe_no_fsync`` is True by default."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -129,31 +110,9 @@ def etcd_store(etcd_cluster: Cluster, etcd_prefix: str) -> Iterator[MetaStore]:
 @pytest.fixture
 def etcd_cluster_factory(etcd_binaries: Binaries) -> Iterator[ClusterFactory]:
     """Starts etcd clusters for this test, which may kill, freeze, compact and restore them."""
+    create = partial(Cluster, unsafe_no_fsync=True, binaries=etcd_binaries)
     with ExitStack() as running:
-
-        def make(
-            members: int = 3,
-            *,
-            data_dir: Path | None = None,
-            unsafe_no_fsync: bool = True,
-            quota_bytes: int | None = None,
-            snapshot_count: int | None = None,
-            tls: TlsFiles | None = None,
-            extra_args: Sequence[str] = (),
-        ) -> Cluster:
-            cluster = Cluster(
-                members,
-                data_dir=data_dir,
-                unsafe_no_fsync=unsafe_no_fsync,
-                quota_bytes=quota_bytes,
-                snapshot_count=snapshot_count,
-                tls=tls,
-                extra_args=extra_args,
-                binaries=etcd_binaries,
-            )
-            return running.enter_context(cluster)
-
-        yield make
+        yield lambda members=3, **options: running.enter_context(create(members, **options))
 
 
 @pytest.fixture

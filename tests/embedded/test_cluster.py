@@ -1,6 +1,5 @@
 """`Cluster`: etcd members are started, killed, frozen, restored, and end together with their owner."""
 
-import contextlib
 import json
 import os
 import signal
@@ -201,13 +200,12 @@ print(json.dumps([str(cluster.directory), cluster.members[0].pid]), flush=True)
 cluster.freeze(0)  # otherwise it would end by itself when its data is deleted
 print("frozen", flush=True)
 sys.stdin.read()
-{end}
 """
 
 
-def run_owner(end: str) -> tuple[subprocess.Popen[str], Path, int]:
+def run_owner() -> tuple[subprocess.Popen[str], Path, int]:
     owner = subprocess.Popen(
-        [sys.executable, "-c", OWNER.format(end=end)],
+        [sys.executable, "-c", OWNER],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -229,7 +227,7 @@ def is_gone(pid: int) -> bool:
 @pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 def test_members_and_data_are_removed_when_the_owner_dies(number: signal.Signals) -> None:
-    owner, directory, pid = run_owner("")
+    owner, directory, pid = run_owner()
     try:
         with owner:
             owner.send_signal(number)
@@ -241,21 +239,3 @@ def test_members_and_data_are_removed_when_the_owner_dies(number: signal.Signals
     finally:
         if not is_gone(pid):
             os.kill(pid, signal.SIGKILL)
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
-def test_detached_members_continue_without_their_owner() -> None:
-    owner, directory, pid = run_owner("cluster.detach()")
-    try:
-        with owner:
-            owner.communicate(timeout=TIMEOUT)
-        assert not is_gone(pid)
-        assert directory.exists()
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-        end = time.monotonic() + TIMEOUT
-        while not is_gone(pid):
-            assert time.monotonic() < end
-            time.sleep(0.02)
-        subprocess.run(["rm", "-rf", str(directory)], check=True)
