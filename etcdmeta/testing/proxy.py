@@ -16,21 +16,23 @@ one thread owns all connections, and the methods, which any thread may call, run
 from __future__ import annotations
 
 import queue
-import selectors
+import select
 import socket
 import struct
 import threading
+from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Literal, Self
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import TracebackType
-
+from dataclasses import dataclass
+from typing import Literal, Self
 
 _CALL_TIMEOUT_SECONDS = 10.0
+_CONNECT_TIMEOUT_SECONDS = 3.0
+"""Connecting blocks the proxy's thread. On this machine it ends at once, even if the server is frozen or down."""
 _MAX_QUEUED_CALLS = 64
+_CHUNK_BYTES = 64 * 1024
+
+_Direction = Literal["to_server", "from_server"]
 
 
 @dataclass(frozen=True)
@@ -47,6 +49,31 @@ class Seen:
     """Connections that the proxy has reset."""
 
 
+@dataclass(frozen=True)
+class _Faults:
+    """The directions whose bytes are held or dropped, and which connections are reset."""
+
+    hold: tuple[_Direction, ...] = ()
+    drop: tuple[_Direction, ...] = ()
+    refuse: bool = False
+    """Reset new connections."""
+    cut_after: int | None = None
+    """Reset the connection after this number of bytes from the server."""
+
+
+@dataclass(eq=False)
+class _HalfConnection:
+    """One direction of a connection. It buffers at most one chunk; more bytes stay in the kernel's buffers."""
+
+    direction: _Direction
+    source: socket.socket
+    sink: socket.socket
+    pending: bytes = b""
+    ended: bool = False
+    dropped: bool = False
+    """Bytes or the end of the connection were dropped. Then the rest is dropped, too, as it would be useless."""
+
+
 class Proxy:
     """Listens on a free loopback port and forwards all connections to ``target`` (``host:port``)."""
 
@@ -61,10 +88,10 @@ class Proxy:
         self._wake_receiver, self._wake_sender = socket.socketpair()
         self._wake_receiver.setblocking(False)
         self._changed = threading.Condition()
-        self._seen = Seen()
-        self._selector = selectors.DefaultSelector()
-        self._connections: set[ProxiedConnection] = set()
-        self._rules = TrafficRules()
+        self._counts: Counter[str] = Counter()
+        self._halves: dict[socket.socket, _HalfConnection] = {}
+        """Both directions of all connections, by their source."""
+        self._faults = _Faults()
         self._running = True
         self._thread = threading.Thread(target=self._run, name=f"proxy-{self.address}", daemon=True)
         self._thread.start()
@@ -72,23 +99,21 @@ class Proxy:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     @property
     def seen(self) -> Seen:
         """The current values of all counters."""
         with self._changed:
-            return self._seen
+            return Seen(**self._counts)
 
     def wait_for(self, condition: Callable[[Seen], bool], timeout: float) -> Seen:
         """Wait until the counters meet the condition, for at most ``timeout`` seconds. Raises TimeoutError."""
         with self._changed:
-            if not self._changed.wait_for(lambda: condition(self._seen), timeout):
-                raise TimeoutError(f"the condition was not met within {timeout:g} s; counters: {self._seen}")
-            return self._seen
+            if not self._changed.wait_for(lambda: condition(self.seen), timeout):
+                raise TimeoutError(f"the condition was not met within {timeout:g} s; counters: {self.seen}")
+            return self.seen
 
     # --- Faults
 
@@ -96,36 +121,32 @@ class Proxy:
         """End all faults. Delayed bytes are delivered first. Connections that lost bytes are reset."""
 
         def end_faults() -> None:
-            self._rules = TrafficRules()
-            for connection in [connection for connection in self._connections if connection.lost_bytes]:
-                self._cut(connection)
+            self._faults = _Faults()
+            for half in list(self._halves.values()):
+                if half.dropped:
+                    self._cut(half)
 
         self._call_in_thread(end_faults)
 
     def hold_answers(self) -> None:
         """Delay everything that the server sends until `heal`."""
-        self._set_rules(TrafficRules(from_server="hold"))
+        self._set_faults(_Faults(hold=("from_server",)))
 
     def drop_answers(self) -> None:
         """Discard everything that the server sends, even the end of the connection. Requests still arrive."""
-        self._set_rules(TrafficRules(from_server="drop"))
+        self._set_faults(_Faults(drop=("from_server",)))
 
     def drop_requests(self) -> None:
         """Discard everything that clients send. Connections stay open."""
-        self._set_rules(TrafficRules(to_server="drop"))
+        self._set_faults(_Faults(drop=("to_server",)))
 
     def pause(self) -> None:
         """Delay everything in both directions until `heal`, like an unplugged cable. Connections stay open."""
-        self._set_rules(TrafficRules(to_server="hold", from_server="hold"))
+        self._set_faults(_Faults(hold=("to_server", "from_server")))
 
     def cut(self) -> None:
         """Reset all connections, and every new one until `heal`."""
-
-        def cut_and_refuse() -> None:
-            self._rules = TrafficRules(refuse=True)
-            self._cut_all()
-
-        self._call_in_thread(cut_and_refuse)
+        self._set_faults(_Faults(refuse=True))
 
     def reset(self) -> None:
         """Reset all existing connections. New ones are accepted."""
@@ -133,7 +154,7 @@ class Proxy:
 
     def cut_after(self, count: int) -> None:
         """Forward ``count`` more bytes from the server, then reset that connection. This happens once."""
-        self._set_rules(TrafficRules(cut_after=count))
+        self._set_faults(_Faults(cut_after=count))
 
     def close(self) -> None:
         """Reset all connections and end the thread. Further calls do nothing."""
@@ -146,13 +167,14 @@ class Proxy:
 
         self._call_in_thread(stop)
         self._thread.join(_CALL_TIMEOUT_SECONDS)
-        self._selector.close()
         for each in (self._listener, self._wake_receiver, self._wake_sender):
             each.close()
 
-    def _set_rules(self, rules: TrafficRules) -> None:
+    def _set_faults(self, faults: _Faults) -> None:
         def change() -> None:
-            self._rules = rules
+            self._faults = faults
+            if faults.refuse:
+                self._cut_all()
 
         self._call_in_thread(change)
 
@@ -168,246 +190,113 @@ class Proxy:
     # --- The proxy's thread
 
     def _run(self) -> None:
-        self._selector.register(self._listener, selectors.EVENT_READ)
-        self._selector.register(self._wake_receiver, selectors.EVENT_READ)
         while self._running:
-            for connection in self._connections:
-                connection.register(self._selector, self._rules)
-            for key, events in self._selector.select():
-                if key.fileobj is self._wake_receiver:
-                    self._wake_receiver.recv(4096)
-                elif key.fileobj is self._listener:
-                    self._accept()
-                elif isinstance(key.data, ProxiedConnection) and key.data in self._connections:
-                    self._transfer(key.data, key.fileobj, events)
+            ready = self._wait_for_sockets()
+            for half in list(self._halves.values()):
+                if half.source.fileno() in ready or half.sink.fileno() in ready:
+                    try:
+                        self._forward(half)
+                    except BlockingIOError:
+                        continue  # the socket was ready for the other direction, or the sink is full
+                    except OSError:
+                        self._cut(half)  # one side has reset its connection, so the other side is reset, too
+            if self._listener.fileno() in ready:
+                self._accept()
+            if self._wake_receiver.fileno() in ready:
+                self._wake_receiver.recv(4096)
             while not self._calls.empty():
                 function, done = self._calls.get_nowait()
                 function()
                 done.set_result(None)
+
+    def _wait_for_sockets(self) -> set[int]:
+        """Wait until there is something to do. Returns the file descriptors that are ready."""
+        wanted = Counter({self._listener: select.POLLIN, self._wake_receiver: select.POLLIN})
+        for half in filter(self._is_flowing, self._halves.values()):
+            if half.pending:
+                wanted[half.sink] |= select.POLLOUT
+            else:
+                wanted[half.source] |= select.POLLIN
+        poll = select.poll()
+        for each, events in wanted.items():
+            poll.register(each, events)
+        return {descriptor for descriptor, _ in poll.poll()}
+
+    def _is_flowing(self, half: _HalfConnection) -> bool:
+        return not half.ended and half.direction not in self._faults.hold
 
     def _accept(self) -> None:
         try:
             client, _ = self._listener.accept()
         except OSError:
             return  # the client has already disconnected
-        if self._rules.refuse:
-            reset_connection(client)
-            self._count(refused=1)
+        if self._faults.refuse:
+            _reset_connection(client)
+            self._count("refused")
             return
-        self._connections.add(ProxiedConnection(client, self._target))
-        self._count(accepted=1)
-
-    def _transfer(self, connection: ProxiedConnection, ready: object, events: int) -> None:
+        self._count("accepted")
         try:
-            counts = connection.transfer(ready, events, self._rules)
+            server = socket.create_connection(self._target, _CONNECT_TIMEOUT_SECONDS)
         except OSError:
-            self._cut(connection)  # one side has reset its connection, so the other side is reset, too
+            _reset_connection(client)
+            self._count("cuts")
             return
-        self._count(
-            to_server=counts.to_server,
-            from_server=counts.from_server,
-            dropped_to_server=counts.dropped_to_server,
-            dropped_from_server=counts.dropped_from_server,
-        )
-        if self._rules.cut_after is not None:
-            left = self._rules.cut_after - counts.from_server
-            self._rules = TrafficRules(cut_after=left) if left > 0 else TrafficRules()
-            if left <= 0:
-                self._cut(connection)
-                return
-        if connection.finished:
-            self._connections.discard(connection)
-            connection.close(self._selector)
+        for each in (client, server):
+            each.setblocking(False)
+            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._halves[client] = _HalfConnection("to_server", client, server)
+        self._halves[server] = _HalfConnection("from_server", server, client)
+
+    def _forward(self, half: _HalfConnection) -> None:
+        """Forward or drop one chunk, or the end of the connection. Raises the errors of the sockets."""
+        if not self._is_flowing(half):
+            return
+        if not half.pending:
+            half.pending = half.source.recv(_CHUNK_BYTES)
+            half.ended = not half.pending
+        if half.dropped or half.direction in self._faults.drop:
+            self._count(f"dropped_{half.direction}", len(half.pending))
+            half.pending, half.dropped = b"", True
+        elif half.ended:
+            half.sink.shutdown(socket.SHUT_WR)
+        else:
+            self._send(half)
+        if half.ended and self._halves[half.sink].ended:
+            for each in (half.source, half.sink):
+                del self._halves[each]
+                each.close()
+
+    def _send(self, half: _HalfConnection) -> None:
+        limit = self._faults.cut_after if half.direction == "from_server" else None
+        sent = half.sink.send(half.pending[:limit])
+        half.pending = half.pending[sent:]
+        self._count(half.direction, sent)
+        if sent == limit:
+            self._faults = _Faults()
+            self._cut(half)
+        elif limit is not None:
+            self._faults = _Faults(cut_after=limit - sent)
 
     def _cut_all(self) -> None:
-        for connection in list(self._connections):
-            self._cut(connection)
+        for half in list(self._halves.values()):
+            self._cut(half)
 
-    def _cut(self, connection: ProxiedConnection) -> None:
-        self._connections.discard(connection)
-        connection.cut(self._selector)
-        self._count(cuts=1)
+    def _cut(self, half: _HalfConnection) -> None:
+        """Reset both sides, unless that was already done for the other direction."""
+        if half.source in self._halves:
+            for each in (half.source, half.sink):
+                del self._halves[each]
+                _reset_connection(each)
+            self._count("cuts")
 
-    def _count(self, **more: int) -> None:
+    def _count(self, name: str, more: int = 1) -> None:
+        """``name`` is a field of `Seen`."""
         with self._changed:
-            totals = {name: getattr(self._seen, name) + count for name, count in more.items()}
-            self._seen = replace(self._seen, **totals)
+            self._counts[name] += more
             self._changed.notify_all()
 
 
-# --- One connection through the proxy
-
-_CHUNK_BYTES = 64 * 1024
-_IN_PROGRESS = (0, 115, 36, 10035)  # results of connect_ex: connected, or in progress (Linux, macOS, Windows)
-
-Treatment = Literal["pass", "hold", "drop"]
-
-
-@dataclass(frozen=True)
-class TrafficRules:
-    """How the proxy treats the bytes of each direction, and new connections."""
-
-    to_server: Treatment = "pass"
-    from_server: Treatment = "pass"
-    refuse: bool = False
-    """Reset new connections."""
-    cut_after: int | None = None
-    """Reset the connection after this number of bytes from the server."""
-
-
-@dataclass(frozen=True)
-class ByteCounts:
-    """How many bytes were forwarded and dropped."""
-
-    to_server: int = 0
-    from_server: int = 0
-    dropped_to_server: int = 0
-    dropped_from_server: int = 0
-
-
-class ProxiedConnection:
-    """The connection of one client, and the one that the proxy makes to the server for it.
-
-    Only the proxy's thread may use it.
-    """
-
-    def __init__(self, client: socket.socket, target: tuple[str, int]) -> None:
-        self.client = client
-        family = socket.AF_INET6 if ":" in target[0] else socket.AF_INET
-        self.server = socket.socket(family, socket.SOCK_STREAM)
-        for each in (self.client, self.server):
-            each.setblocking(False)
-            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._connected = False
-        self._refused = self.server.connect_ex(target) not in _IN_PROGRESS
-        self.to_server = HalfConnection(self.client, self.server)
-        self.from_server = HalfConnection(self.server, self.client)
-
-    @property
-    def lost_bytes(self) -> bool:
-        """Whether bytes were dropped. No protocol can continue on such a connection."""
-        return self.to_server.dropped or self.from_server.dropped
-
-    @property
-    def finished(self) -> bool:
-        """Whether both sides have ended the connection and all bytes were forwarded."""
-        return all(each.source_ended and not each.pending for each in (self.to_server, self.from_server))
-
-    def register(self, selector: selectors.BaseSelector, rules: TrafficRules) -> None:
-        """Register both sockets for the events that these rules need. Held bytes stay in the kernel's buffers."""
-        client = server = 0
-        if not self._connected:
-            server |= selectors.EVENT_WRITE
-        else:
-            client |= selectors.EVENT_READ if self.to_server.wants_read(rules.to_server) else 0
-            server |= selectors.EVENT_READ if self.from_server.wants_read(rules.from_server) else 0
-            server |= selectors.EVENT_WRITE if self.to_server.wants_write(rules.to_server) else 0
-            client |= selectors.EVENT_WRITE if self.from_server.wants_write(rules.from_server) else 0
-        for each, events in ((self.client, client), (self.server, server)):
-            self._set_events(selector, each, events)
-
-    def _set_events(self, selector: selectors.BaseSelector, each: socket.socket, events: int) -> None:
-        known = selector.get_map().get(each)
-        if known is None and events:
-            selector.register(each, events, self)
-        elif known is not None and not events:
-            selector.unregister(each)
-        elif known is not None and known.events != events:
-            selector.modify(each, events, self)
-
-    def transfer(self, ready: object, events: int, rules: TrafficRules) -> ByteCounts:
-        """Read and write what the socket ``ready`` is ready for. Raises OSError if a side has reset its connection."""
-        if not self._connected:
-            error = self.server.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if error or self._refused:
-                raise ConnectionRefusedError(error, "the server refused the connection")
-            self._connected = True
-            return ByteCounts()
-        to_server, dropped_to_server = self._forward(self.to_server, rules.to_server, ready, events, None)
-        limit = rules.cut_after
-        from_server, dropped_from_server = self._forward(self.from_server, rules.from_server, ready, events, limit)
-        return ByteCounts(to_server, from_server, dropped_to_server, dropped_from_server)
-
-    def _forward(
-        self, half: HalfConnection, treatment: Treatment, ready: object, events: int, limit: int | None
-    ) -> tuple[int, int]:
-        """The numbers of bytes that were forwarded and dropped."""
-        sent = dropped = 0
-        if ready is half.source and events & selectors.EVENT_READ and half.wants_read(treatment):
-            half.read()
-        if treatment == "drop" or half.dropped:
-            dropped = half.drop()
-        elif treatment == "pass":
-            if half.pending:
-                sent = half.write(limit)
-            half.forward_end()
-        return sent, dropped
-
-    def cut(self, selector: selectors.BaseSelector) -> None:
-        """Reset both connections."""
-        self._unregister(selector)
-        reset_connection(self.client)
-        reset_connection(self.server)
-
-    def close(self, selector: selectors.BaseSelector) -> None:
-        """Close both connections normally."""
-        self._unregister(selector)
-        self.client.close()
-        self.server.close()
-
-    def _unregister(self, selector: selectors.BaseSelector) -> None:
-        for each in (self.client, self.server):
-            self._set_events(selector, each, 0)
-
-
-class HalfConnection:
-    """One direction of a connection. It buffers at most one chunk; more bytes stay in the kernel's buffers."""
-
-    def __init__(self, source: socket.socket, sink: socket.socket) -> None:
-        self.source = source
-        self.sink = sink
-        self.pending = b""
-        self.source_ended = False
-        self.sink_ended = False
-        self.dropped = False
-        """Bytes or the end of the connection were dropped. Then the rest is dropped, too, as it would be useless."""
-
-    def wants_read(self, treatment: Treatment) -> bool:
-        return treatment != "hold" and not self.source_ended and not self.pending
-
-    def wants_write(self, treatment: Treatment) -> bool:
-        return treatment == "pass" and not self.dropped and bool(self.pending)
-
-    def read(self) -> None:
-        """Read a chunk, or the end of the connection, from the source."""
-        data = self.source.recv(_CHUNK_BYTES)
-        self.pending = data
-        self.source_ended = not data
-
-    def drop(self) -> int:
-        """Discard the buffered bytes and return their number."""
-        count = len(self.pending)
-        self.pending = b""
-        self.dropped = self.dropped or count > 0 or (self.source_ended and not self.sink_ended)
-        return count
-
-    def write(self, limit: int | None) -> int:
-        """Send at most ``limit`` buffered bytes to the sink. Returns how many it accepted."""
-        try:
-            count = self.sink.send(self.pending[:limit])
-        except BlockingIOError:
-            return 0
-        self.pending = self.pending[count:]
-        return count
-
-    def forward_end(self) -> None:
-        """If the source has ended the connection and all bytes were forwarded, end it at the sink, too."""
-        if self.source_ended and not self.pending and not self.sink_ended and not self.dropped:
-            self.sink_ended = True
-            self.sink.shutdown(socket.SHUT_WR)
-
-
-def reset_connection(connection: socket.socket) -> None:
+def _reset_connection(connection: socket.socket) -> None:
     """Close with RST, so that the other side gets an error instead of a normal end."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     connection.close()
