@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from etcdmeta.commands.base import MAX_REASON_BYTES, Command
@@ -33,6 +34,7 @@ from etcdmeta.errors import (
 from etcdmeta.model.plans import MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
+from etcdmeta.services.base import require_leader
 from etcdmeta.services.scheduler import PlanScheduler, RetryPolicy, ScheduledStep, count_copies
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.listeners import Publication
@@ -60,7 +62,6 @@ class PlanApplier:
       the applier works without a leader lock.
     - ``retries``: when failed steps are tried again.
     - ``max_steps``: the number of steps that are committed at the same time.
-    - ``timeout``: for one transaction, in seconds. The default is that of the store.
     """
 
     def __init__(
@@ -70,15 +71,13 @@ class PlanApplier:
         *,
         retries: RetryPolicy | None = None,
         max_steps: int = MAX_STEPS_IN_FLIGHT,
-        timeout: float | None = None,
     ) -> None:
         self._store = store
         self._fence = fence
         self._retries = retries or RetryPolicy()
         self._max_steps = max_steps
-        self._timeout = timeout
         self._condition = threading.Condition()
-        self._changes = _Changes()
+        self._changes = _Changes(everything=True)
         self._stopping = False
         self._schedulers: dict[int, PlanScheduler] = {}
         self._next_finish_try: dict[int, tuple[float, int]] = {}
@@ -109,7 +108,7 @@ class PlanApplier:
                 self._require_fence()
                 snapshot = self._store.latest()  # after the changes, so that it contains them
                 self._process_changes(snapshot, changes)
-                if until_settled is not None and not self._is_applied(snapshot, until_settled):
+                if until_settled is not None and until_settled not in self._schedulers:
                     return
                 self._send_steps(snapshot, pool)
         finally:
@@ -121,7 +120,8 @@ class PlanApplier:
     def _on_publication(self, publication: Publication) -> None:
         """Called by the store for each new snapshot. It must return quickly."""
         with self._condition:
-            if self._changes.add(publication):
+            self._changes.add(publication)
+            if self._changes.any:
                 self._condition.notify()
 
     def _wait_for_changes(self) -> _Changes:
@@ -138,9 +138,9 @@ class PlanApplier:
 
     def _process_changes(self, snapshot: Snapshot, changes: _Changes) -> None:
         now = time.monotonic()
-        for result in changes.results:
+        for sent, error in changes.results:
             self._in_flight -= 1
-            self._process_result(snapshot, result, now)
+            self._process_result(snapshot, sent, error, now)
         if changes.everything or changes.plans:
             self._update_schedulers(snapshot, now, recreate=changes.everything)
         for scheduler in self._schedulers.values():
@@ -148,8 +148,8 @@ class PlanApplier:
             if changes.nodes:
                 scheduler.nodes_changed(snapshot, now)
 
-    def _process_result(self, snapshot: Snapshot, result: _CommandResult, now: float) -> None:
-        (plan_id, step, command), error = result
+    def _process_result(self, snapshot: Snapshot, sent: _SentCommand, error: BaseException | None, now: float) -> None:
+        plan_id, step, command = sent
         scheduler = self._schedulers.get(plan_id)
         if isinstance(error, Fenced | StoreClosed) or (error is not None and not isinstance(error, EtcdMetaError)):
             raise error
@@ -221,14 +221,14 @@ class PlanApplier:
         """Runs in a thread of the pool. The thread of `run` processes the errors, or raises them."""
         errors = self._commit_batch([sent.command for sent in batch])
         with self._condition:
-            self._changes.results += map(_CommandResult, batch, errors)
+            self._changes.results += zip(batch, errors, strict=True)
             self._condition.notify()
 
     def _commit_batch(self, commands: Sequence[Command]) -> list[BaseException | None]:
         """Commit the commands in one transaction if possible. Returns the error of each, None if it was committed."""
         if len(commands) > 1:
             try:
-                self._store.execute_all(commands, timeout=self._timeout, fence=self._require_fence())
+                self._store.execute_all(commands, fence=self._require_fence())
             except CommandTooLarge:
                 half = len(commands) // 2
                 return self._commit_batch(commands[:half]) + self._commit_batch(commands[half:])
@@ -242,28 +242,14 @@ class PlanApplier:
 
     def _commit(self, command: Command) -> BaseException | None:
         try:
-            self._store.execute(command, timeout=self._timeout, fence=self._require_fence())
+            self._store.execute(command, fence=self._require_fence())
         except BaseException as error:  # noqa: BLE001 - the thread of `run` processes it
             return error
         return None
 
     def _require_fence(self) -> Fence | None:
         """Raises `Fenced` if this process is no longer the leader."""
-        if self._fence is None:
-            return None
-        fence = self._fence()
-        if fence is None:
-            raise Fenced(
-                "this process is no longer the leader of the service plans",
-                rule="only the leader applies plans",
-                remedy="nothing needs to be done: the new leader continues",
-            )
-        return fence
-
-    @staticmethod
-    def _is_applied(snapshot: Snapshot, plan_id: int) -> bool:
-        plan = snapshot.find_plan(plan_id)
-        return plan is not None and plan.state in _APPLIED_STATES
+        return None if self._fence is None else require_leader("plans", self._fence())
 
 
 class _SentCommand(NamedTuple):
@@ -274,30 +260,23 @@ class _SentCommand(NamedTuple):
     command: Command
 
 
-class _CommandResult(NamedTuple):
-    """``error`` is None if the command was committed."""
-
-    sent: _SentCommand
-    error: BaseException | None
-
-
+@dataclass
 class _Changes:
     """The relevant changes since the last round of `PlanApplier.run`."""
 
-    def __init__(self) -> None:
-        self.groups: set[int] = set()
-        self.plans = False
-        self.nodes = False
-        self.everything = False
-        self.results: list[_CommandResult] = []
+    groups: set[int] = field(default_factory=set)
+    plans: bool = False
+    nodes: bool = False
+    everything: bool = False
+    results: list[tuple[_SentCommand, BaseException | None]] = field(default_factory=list)
+    """Commands with their errors, None if they were committed."""
 
     @property
     def any(self) -> bool:
         return bool(self.groups or self.plans or self.nodes or self.everything or self.results)
 
-    def add(self, publication: Publication) -> bool:
-        """Add the changes of a new snapshot. Returns whether any is relevant."""
-        before = len(self.groups), self.plans, self.nodes, self.everything
+    def add(self, publication: Publication) -> None:
+        """Add the relevant changes of a new snapshot."""
         self.everything |= publication.joined or not publication.changes
         for change in publication.changes:
             kind, ids = change.ref
@@ -309,7 +288,6 @@ class _Changes:
                 kind is RecordKind.LIVENESS and change.action != "changed"
             ):
                 self.nodes = True
-        return before != (len(self.groups), self.plans, self.nodes, self.everything)
 
 
 def _describe_abandoned(scheduler: PlanScheduler, number: int, attempts: int) -> str:

@@ -50,14 +50,7 @@ class PassContext:
 
     def require_fence(self) -> Fence:
         """The fence that every commit of the pass must use. Raises `Fenced` if this process may no longer lead."""
-        fence = self.find_fence()
-        if fence is None:
-            raise Fenced(
-                f"this process is no longer the leader of the service {self.name}",
-                rule="only the leader runs a service",
-                remedy="nothing needs to be done: the new leader continues",
-            )
-        return fence
+        return require_leader(self.name, self.find_fence())
 
     def now(self) -> int:
         """The time in nanoseconds, according to several clocks. Raises `TooStale`: see `etcdmeta.services.clock`."""
@@ -90,6 +83,17 @@ class ClusterService(ABC):
         Any thread may call this.
         """
         return
+
+
+def require_leader(service: str, fence: Fence | None) -> Fence:
+    """Return the fence of the service's leader lock. Raises `Fenced` if there is none."""
+    if fence is None:
+        raise Fenced(
+            f"this process is no longer the leader of the service {service}",
+            rule="only the leader runs a service",
+            remedy="nothing needs to be done: the new leader continues",
+        )
+    return fence
 
 
 def format_count(count: int, noun: str) -> str:

@@ -74,16 +74,8 @@ class ProgressReporter:
         if self._last_written is not None and done is not None and self._last_written[1] is not None:
             rate = max(0, int((done - self._last_written[1]) / max(now - self._last_written[0], 1e-3)))
         self._last_written, self.last_report_at = (now, done), now
-        try:
-            self._put(self._make_record(done, total, rate))
-        except CopyCancelled:
-            raise
-        except (EtcdMetaError, Ambiguous):
-            return
-
-    def _make_record(self, done: int | None, total: int | None, rate: int | None) -> CopyProgress:
         group = self._copy.group
-        return CopyProgress(
+        record = CopyProgress(
             database_id=group.database_id,
             policy_id=group.policy_id,
             shard_id=self._copy.shard.id,
@@ -94,6 +86,12 @@ class ProgressReporter:
             bytes_per_second=rate,
             updated=self._clock.now(),
         )
+        try:
+            self._put(record)
+        except CopyCancelled:
+            raise
+        except (EtcdMetaError, Ambiguous):
+            return
 
     def _put(self, record: CopyProgress) -> None:
         """Raises `CopyCancelled`, and the errors of the store."""

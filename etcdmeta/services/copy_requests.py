@@ -7,7 +7,7 @@ may be missing.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from etcdmeta.cache.state import FollowerState
@@ -71,22 +71,13 @@ class RequestedCopies:
             changed_groups, self._changed_groups = self._changed_groups, set()
         snapshot = self._store.latest()  # after taking the changes, so that it contains all of them
         if must_scan_all:
-            group_ids = {group.id for group, _, _ in snapshot.shards_of(self._node_id)}
+            shards = [shard for _, shard, _ in snapshot.shards_of(self._node_id, OwnerStatus.COPYING)]
         else:
-            group_ids = self._groups_with_copies | changed_groups
-        copies = list(requested_copies(snapshot, self._node_id, group_ids))
+            groups = map(snapshot.find_group, self._groups_with_copies | changed_groups)
+            shards = [shard for group in groups if group is not None for shard in group.shards]
+        copies = [copy for shard in shards if (copy := find_requested_copy(snapshot, self._node_id, shard.id))]
         self._groups_with_copies = {copy.group.id for copy in copies}
         return sorted(copies, key=lambda copy: (copy.since, copy.shard.id))
-
-
-def requested_copies(snapshot: Snapshot, node_id: int, group_ids: Iterable[int]) -> Iterator[RequestedCopy]:
-    """The copies that the node should make of shards in these groups. Groups that no longer exist are ignored."""
-    for group_id in group_ids:
-        group = snapshot.find_group(group_id)
-        for shard in () if group is None else group.shards:
-            copy = find_requested_copy(snapshot, node_id, shard.id)
-            if copy is not None:
-                yield copy
 
 
 def find_requested_copy(snapshot: Snapshot, node_id: int, shard_id: int) -> RequestedCopy | None:

@@ -22,6 +22,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
@@ -45,7 +46,6 @@ from etcdmeta.services.copy_requests import (
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.agent_status import read_agent_statuses
 from etcdmeta.store.listeners import Publication
-from etcdmeta.store.operations import Clock
 
 log = logging.getLogger(__name__)
 
@@ -67,22 +67,15 @@ class CopySource(NamedTuple):
     agent: str
 
 
+@dataclass(eq=False)
 class CopyJob:
     """One attempt to copy a shard to this node."""
 
-    def __init__(
-        self,
-        shard: Shard,
-        group: ShardGroup,
-        source: CopySource,
-        attempt: int,
-        report: Callable[[int | None, int | None], Awaitable[None]],
-    ) -> None:
-        self.shard = shard
-        self.group = group
-        self.source = source
-        self.attempt = attempt
-        self._report = report
+    shard: Shard
+    group: ShardGroup
+    source: CopySource
+    attempt: int
+    _report: Callable[[int | None, int | None], Awaitable[None]]
 
     def __repr__(self) -> str:
         return f"<CopyJob shard {self.shard.id} from node {self.source.node_id}, attempt {self.attempt}>"
@@ -135,7 +128,7 @@ class Copying:
     - ``fence``: returns the liveness of the node, which its commits must compare. While it returns None, commits wait.
       So if another instance of the node has taken over, this one cannot change anything. Use `AgentFence`, or
       ``Agent.fence`` if the agent runs in this process. Without ``fence``, commits compare nothing of this kind.
-    - ``clock``, ``monotonic``: for tests.
+    - ``monotonic``: for tests.
 
     Nothing about copies is remembered between runs, because the owners' statuses contain everything:
 
@@ -157,7 +150,6 @@ class Copying:
         grace: float | None = DEFAULT_GRACE_SECONDS,
         look_every: float = DROP_INTERVAL_SECONDS,
         fence: Callable[[], Fence | None] | None = None,
-        clock: Clock | None = None,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._store = store
@@ -166,7 +158,6 @@ class Copying:
         self._at_once = at_once
         self._look_every = look_every
         self._fence = fence
-        self._clock = clock or SystemClock()
         self._monotonic = monotonic
         self._unowned_shards = None if grace is None else UnownedShards(store, node_id, grace, monotonic)
         self._requested_copies = RequestedCopies(store, node_id)
@@ -286,7 +277,7 @@ class Copying:
             self._store,
             copy,
             self._node_id,
-            self._clock,
+            SystemClock(),
             self._monotonic,
             last_report_at=self._last_reports.get(copy.key),
             fence=self._require_fence,

@@ -20,7 +20,6 @@ from collections.abc import Callable
 
 from etcdmeta.commands.plan import StartPlan
 from etcdmeta.model.plans import ACTIVE_PLAN_STATES, PlanKind
-from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_repair
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote, format_count
 
@@ -65,7 +64,8 @@ class RepairService(ClusterService):
         due = sorted(shard_id for shard_id, since in self._first_seen.items() if now - since >= self._delay)
         if not due or any(p.kind == PlanKind.REPAIR and p.state in ACTIVE_PLAN_STATES for p in snapshot.plans()):
             return ""
-        down, nodes = count_down_nodes(snapshot)
+        liveness = [snapshot.is_live(node.id) for node in snapshot.nodes()]  # None if a node never reported it
+        down, nodes = liveness.count(False), len(liveness)
         if 3 * down > nodes:
             text = (
                 f"{down} of {nodes} nodes are down, which is too many for an automatic repair; `etcdmeta node list` "
@@ -83,9 +83,3 @@ class RepairService(ClusterService):
         context.store.execute(StartPlan(plan_id=plan_id), fence=context.require_fence())
         moves, shards = format_count(len(draft.moves), "move"), format_count(len(due), "shard")
         return f"started plan {plan_id}: {moves} to repair {shards}"
-
-
-def count_down_nodes(snapshot: Snapshot) -> tuple[int, int]:
-    """The number of nodes that are down, and of all nodes. A node that never reported its liveness is not down."""
-    nodes = snapshot.nodes()
-    return sum(snapshot.is_live(node.id) is False for node in nodes), len(nodes)

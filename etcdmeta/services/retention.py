@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from etcdmeta.commands.group_maintenance import ExpireShardGroups, PruneShardGroups
 from etcdmeta.consensus.base import Ambiguous
-from etcdmeta.errors import Fenced, Unavailable
+from etcdmeta.errors import Unavailable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.records import keys
@@ -142,10 +142,8 @@ def start_grace_period(context: PassContext, seconds: int, covered_revision: int
     tries again.
     """
     strategy, keyspace, fence = context.store.strategy, context.store.keyspace, context.require_fence()
-    running, start = (
-        keyspace.absolute(keys.grace_period(context.name)),
-        keyspace.absolute(keys.grace_cutoff(context.name)),
-    )
+    running = keyspace.absolute(keys.grace_period(context.name))
+    start = keyspace.absolute(keys.grace_cutoff(context.name))
     lease_id = strategy.grant_lease(seconds, deadline=_call_deadline())
     txn = Transaction(
         (
@@ -161,10 +159,7 @@ def start_grace_period(context: PassContext, seconds: int, covered_revision: int
     except Ambiguous as lost:  # the lease is not revoked, because the period may have started
         raise Unavailable(f"etcd did not answer whether a grace period has started: {lost}") from lost
     strategy.revoke_lease(lease_id, deadline=_call_deadline())
-    if context.find_fence() is None:
-        raise Fenced(
-            f"this process is no longer the leader of the service {context.name}", rule="only the leader runs a service"
-        )
+    context.require_fence()
 
 
 def _call_deadline() -> float:

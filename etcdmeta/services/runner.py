@@ -11,7 +11,7 @@ import random
 import threading
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from etcdmeta.errors import EtcdMetaError, Fenced, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
@@ -66,7 +66,6 @@ class _Worker:
     lock: LeaderLock
     status: ServiceStatus
     failures_in_a_row: int = 0
-    wake_up: threading.Event = field(default_factory=threading.Event)
     thread: threading.Thread | None = None
 
 
@@ -111,7 +110,6 @@ class ServiceRunner:
         """End the current passes and release all leader locks. Waits for at most ``timeout`` seconds."""
         self._stopping.set()
         for worker in self._workers:
-            worker.wake_up.set()
             worker.service.interrupt()
         deadline = time.monotonic() + timeout
         for worker in self._workers:
@@ -124,16 +122,11 @@ class ServiceRunner:
         """The current status of each service. Any thread may call this."""
         return tuple(map(_current_status, self._workers))
 
-    def run_now(self) -> None:
-        """Start the next pass of each service now, instead of after its interval."""
-        for worker in self._workers:
-            worker.wake_up.set()
-
     def _run_service(self, worker: _Worker) -> None:
         """The thread of one service."""
         delay = 0.0
         try:
-            while not self._wait(worker, delay):
+            while not self._stopping.wait(delay):
                 delay = self._try_pass(worker)
         except StoreClosed:
             log.info("the service %s ends, because the store was closed", worker.service.name)
@@ -141,13 +134,8 @@ class ServiceRunner:
             log.exception("the service %s ended with an unexpected error", worker.service.name)
             worker.status.last_error = error
         finally:
-            self._release_lock(worker)
-
-    def _wait(self, worker: _Worker, seconds: float) -> bool:
-        """Wait until the next pass is due. Returns whether the service must end."""
-        worker.wake_up.wait(seconds)
-        worker.wake_up.clear()
-        return self._stopping.is_set()
+            worker.status.leads = False
+            worker.lock.release()
 
     def _try_pass(self, worker: _Worker) -> float:
         """Make a pass if this process is or becomes the leader. Returns the seconds until the next call."""
@@ -195,10 +183,6 @@ class ServiceRunner:
         status.last_error, status.problem, status.problem_at = error, error.message, self._clock.now()
         maximum = min(MAX_RETRY_DELAY_SECONDS, service.interval or MAX_RETRY_DELAY_SECONDS)
         return backoff_delay(worker.failures_in_a_row, random.random(), first=2.0, maximum=maximum)
-
-    def _release_lock(self, worker: _Worker) -> None:
-        worker.status.leads = False
-        worker.lock.release()
 
 
 def _current_status(worker: _Worker) -> ServiceStatus:
