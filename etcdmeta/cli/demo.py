@@ -24,12 +24,12 @@ def demo(
     keep: Annotated[bool, typer.Option("--keep", help="Keep the cluster running afterwards, until Ctrl-C.")] = False,
 ) -> None:
     """Show a typical day on a temporary cluster: nodes join, one crashes, shards move."""
-    from etcdmeta.demo.processes import DemoNodes
+    from etcdmeta.demo.processes import demo_nodes
     from etcdmeta.demo.scenario import NODE_ADDRESSES, client_environment, run_demo
 
     signal.signal(signal.SIGTERM, _interrupt)  # so that SIGTERM stops the members and deletes the data, as Ctrl-C does
     session.note("starting three members of etcd in a temporary directory …")
-    with Cluster(3) as cluster, DemoNodes(NODE_ADDRESSES, client_environment(cluster)) as agents:
+    with Cluster(3) as cluster, demo_nodes(NODE_ADDRESSES) as agents:
         run_demo(cluster, agents, session.stdout)
         if not keep:
             return

@@ -12,9 +12,6 @@ import sys
 from pathlib import Path
 
 from etcdmeta.demo.files import node_folder
-from etcdmeta.errors import NotFound
-from etcdmeta.model.entities import Node
-from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.services.copying import AgentFence, Copying, CopyJob
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.transfers import DirectoryTransfer
@@ -47,20 +44,14 @@ def _print(text: str) -> None:
     sys.stdout.flush()
 
 
-def _find_own_node(snapshot: Snapshot, host: str) -> Node | None:
-    try:
-        return snapshot.node(host)
-    except NotFound:
-        return None  # the agent has just joined, and its snapshot does not show that yet
-
-
 def main() -> None:
     agent, host, folder = sys.argv[1:]
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # end without a traceback if Ctrl-C ends the demo
     root = Path(folder)
     with MetaStore.open(f"agent://{agent}", cluster="demo", actor=host) as store:
-        node = store.wait_for(lambda snapshot: _find_own_node(snapshot, host), timeout=30.0)
-        assert node is not None  # wait_for returns only true values
+        # The agent has just joined, and its snapshot may not show that yet.
+        store.wait_for(lambda snapshot: any(node.host == host for node in snapshot.nodes()), timeout=30.0)
+        node = store.snapshot().node(host)
         transfer = DemoTransfer(node_folder(root, node.id), lambda other: node_folder(root, other), _delay_chunk)
         fence = AgentFence(store, node.id, agent)
         copying = Copying(store, node.id, transfer, grace=GRACE_SECONDS, look_every=0.5, fence=fence)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 
 from etcdmeta.errors import Defect
@@ -21,22 +20,9 @@ def node_folder(folder: Path, node_id: int) -> Path:
     return folder / f"node-{node_id}"
 
 
-@dataclass(frozen=True)
-class WrittenFiles:
-    """The checksum of each shard by id, and the total number of its copies."""
-
-    checksums: Mapping[int, str]
-    copies: int
-
-    @property
-    def summary(self) -> str:
-        kib = sum(FILE_SIZES.values()) // 1024
-        return f"{len(self.checksums)} shards of {kib} KiB, each on {self.copies // len(self.checksums)} nodes"
-
-
-def write_files(folder: Path, snapshot: Snapshot) -> WrittenFiles:
-    """Write random files for each shard. All of its owners get the same ones."""
-    checksums, copies = {}, 0
+def write_files(folder: Path, snapshot: Snapshot) -> dict[int, str]:
+    """Write random files for each shard. All of its owners get the same ones. Returns the checksums by shard id."""
+    checksums = {}
     for shard_id, node_ids in _serving_owners(snapshot).items():
         contents = {name: os.urandom(size) for name, size in FILE_SIZES.items()}
         for node_id in node_ids:
@@ -45,11 +31,10 @@ def write_files(folder: Path, snapshot: Snapshot) -> WrittenFiles:
             for name, data in contents.items():
                 (shard_folder / name).write_bytes(data)
             checksums[shard_id] = checksum(shard_folder)
-            copies += 1
-    return WrittenFiles(checksums, copies)
+    return checksums
 
 
-def check_files(folder: Path, snapshot: Snapshot, written: WrittenFiles, timeout: float) -> str:
+def check_files(folder: Path, snapshot: Snapshot, checksums: Mapping[int, str], timeout: float) -> str:
     """Check that exactly the owners of each shard have its files, unchanged. Returns the result as a sentence.
 
     Former owners have ``timeout`` seconds to delete their files. Raises `Defect`.
@@ -57,7 +42,7 @@ def check_files(folder: Path, snapshot: Snapshot, written: WrittenFiles, timeout
     owners = _serving_owners(snapshot)
     expected = {(node_id, shard_id) for shard_id, node_ids in owners.items() for node_id in node_ids}
     for node_id, shard_id in sorted(expected):
-        if checksum(node_folder(folder, node_id) / str(shard_id)) != written.checksums[shard_id]:
+        if checksum(node_folder(folder, node_id) / str(shard_id)) != checksums[shard_id]:
             raise Defect(f"the files of shard {shard_id} on node {node_id} differ from those that were written")
     deadline = time.monotonic() + timeout
     while (found := _find_files(folder)) != expected:

@@ -11,7 +11,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Self
 
@@ -30,18 +31,15 @@ class Transcript:
     def __init__(self, environment: Mapping[str, str], out: IO[str]) -> None:
         self._environment = {**os.environ, **environment, "NO_COLOR": "1"}
         self._out = out
-        self._started_at = time.monotonic()
-        self._mutex = threading.Lock()
 
     def explain(self, text: str) -> None:
         """Print what happens next."""
         self.show(f"\n# {text}")
 
     def show(self, text: str) -> None:
-        with self._mutex:
-            print(text, file=self._out, flush=True)
+        print(text, file=self._out, flush=True)
 
-    def run(self, line: str, *, expect: tuple[int, ...] = (0,)) -> str:
+    def run(self, line: str, *, expect: tuple[int, ...] = (0,)) -> None:
         """Print and run an etcdmeta command, and print its output.
 
         Raises `Defect` if the exit code is not one of those in ``expect``.
@@ -60,16 +58,10 @@ class Transcript:
         self.show(done.stdout.rstrip())
         if done.returncode not in expect:
             raise Defect(f"{line!r} ended with exit code {done.returncode}")
-        return done.stdout
 
-    def start_watching(self) -> WatchProcess:
+    def start_watching(self) -> BackgroundProcess:
         """Start `etcdmeta watch` in the background."""
-        return WatchProcess(_etcdmeta(["watch"]), self._environment)
-
-    @property
-    def seconds(self) -> float:
-        """The time since the start of the demo."""
-        return time.monotonic() - self._started_at
+        return BackgroundProcess(_etcdmeta(["watch"]), self._environment)
 
 
 def _etcdmeta(arguments: list[str]) -> list[str]:
@@ -79,18 +71,10 @@ def _etcdmeta(arguments: list[str]) -> list[str]:
 class BackgroundProcess:
     """A process whose output can be read line by line. It is stopped at the end of the ``with`` block.
 
-    ``parse`` converts each line of the output. Lines that are not read in time are dropped.
+    Lines that are not read in time are dropped.
     """
 
-    def __init__(
-        self,
-        command: list[str],
-        environment: Mapping[str, str],
-        *,
-        directory: Path | None = None,
-        parse: Callable[[str], str] = str,
-    ) -> None:
-        self._parse = parse
+    def __init__(self, command: list[str], environment: Mapping[str, str], *, directory: Path | None = None) -> None:
         self._lines: queue.Queue[str | None] = queue.Queue(MAX_LINES)
         """None marks the end of the output."""
         self._process = subprocess.Popen(
@@ -114,12 +98,9 @@ class BackgroundProcess:
     def stop(self) -> None:
         """End the process with SIGTERM, or with SIGKILL if it does not end in time."""
         self._process.terminate()
-        try:
+        with suppress(subprocess.TimeoutExpired):
             self._process.wait(STOP_TIMEOUT_SECONDS)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        self._reader.join(STOP_TIMEOUT_SECONDS)
+        self.kill()
 
     def kill(self) -> None:
         """End the process with SIGKILL, as if its machine lost power."""
@@ -158,18 +139,10 @@ class BackgroundProcess:
         assert self._process.stdout is not None  # it is a pipe
         for line in self._process.stdout:
             if not self._lines.full():
-                self._lines.put(self._parse(line.rstrip()))
+                self._lines.put(line.rstrip())
         self._process.stdout.close()
         if not self._lines.full():
             self._lines.put(None)
-
-
-class WatchProcess(BackgroundProcess):
-    """`etcdmeta watch` in the background."""
-
-    def __enter__(self) -> Self:
-        self.read_until("watching")  # from then on, it prints every change
-        return self
 
 
 # --- The nodes
@@ -181,31 +154,29 @@ NODE_TTL = "4s"
 class DemoNode:
     """A node: an agent and a database process. It can be killed and started again with the same data directory."""
 
-    def __init__(self, host: str, directory: Path, port: int) -> None:
+    def __init__(self, host: str, folder: Path, port: int) -> None:
         self.host = host
         self.address = f"127.0.0.1:{port}"
         self.name = host.partition(":")[0]
-        self._directory = directory
+        self.folder = folder
         self.agent: BackgroundProcess | None = None
         self.database: BackgroundProcess | None = None
 
-    def start(self, transcript: Transcript, options: str, environment: Mapping[str, str]) -> None:
+    def start(self, transcript: Transcript, options: str) -> None:
         """Start both processes and wait until they are ready. Raises `Defect`."""
         line = f"agent run --data-dir {self.name} --host {self.host} --listen {self.address} --ttl {NODE_TTL} {options}"
         transcript.show(f"$ etcdmeta {line} &")
-        self.agent = BackgroundProcess(
-            _etcdmeta(["--log-format", "json", *line.split()]),
-            environment,
-            directory=self._directory,
-            parse=_parse_log_message,
-        )
-        for message in self.agent.read_until("ready: ", START_TIMEOUT_SECONDS):
+        # The user's own endpoints and configuration file must not have an effect.
+        hidden = ("ETCDMETA_ENDPOINTS", "ETCDCTL_ENDPOINTS")
+        environment = {name: value for name, value in os.environ.items() if name not in hidden}
+        environment |= {"ETCDMETA_CLUSTER": "demo", "ETCDMETA_CONFIG": os.devnull, "ETCDMETA_CONTEXT": ""}
+        command = _etcdmeta(["--log-format", "json", *line.split()])
+        self.agent = BackgroundProcess(command, environment, directory=self.folder)
+        for message in map(_parse_log_message, self.agent.read_until("ready: ", START_TIMEOUT_SECONDS)):
             if message.startswith("node "):
                 transcript.show(f"[{self.name}] {message}")
-        self.database = BackgroundProcess(
-            [sys.executable, "-m", "etcdmeta.demo.database", self.address, self.host, str(self._directory)],
-            {name: value for name, value in environment.items() if not name.startswith(("ETCDMETA_E", "ETCDCTL_E"))},
-        )
+        command = [sys.executable, "-m", "etcdmeta.demo.database", self.address, self.host, str(self.folder)]
+        self.database = BackgroundProcess(command, environment)
         for message in self.database.read_until("connected"):
             transcript.show(f"[{self.name}] {message}")
 
@@ -229,34 +200,13 @@ def _parse_log_message(line: str) -> str:
         return line
 
 
-class DemoNodes:
-    """All nodes of the demo. Their directories are in a temporary folder, which is removed at the end."""
-
-    def __init__(self, hosts: tuple[str, ...], environment: Mapping[str, str]) -> None:
-        """``environment`` has the variables with the addresses of etcd."""
-        self._hosts = hosts
-        self._environment = {**os.environ, **environment}
-
-    def __enter__(self) -> Self:
-        self._folder = tempfile.TemporaryDirectory(prefix="etcdmeta-demo-")
-        self._ports = PortLease("127.0.0.1", len(self._hosts))
-        self.folder = Path(self._folder.name)
-        self.all = [
-            DemoNode(host, self.folder, port) for host, port in zip(self._hosts, self._ports.ports, strict=True)
-        ]
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        try:
-            for node in self.all:
-                node.stop()
-        finally:
-            self._ports.release()
-            self._folder.cleanup()
-
-    def start(self, transcript: Transcript, node: DemoNode, options: str, *, knows_etcd: bool = False) -> None:
-        """Start a node. Without ``knows_etcd``, its agent does not get the addresses of etcd from the environment."""
-        hidden = () if knows_etcd else ("ETCDMETA_ENDPOINTS", "ETCDCTL_ENDPOINTS")
-        environment = {name: value for name, value in self._environment.items() if name not in hidden}
-        # The user's own configuration file must not have an effect.
-        node.start(transcript, options, {**environment, "ETCDMETA_CONFIG": os.devnull, "ETCDMETA_CONTEXT": ""})
+@contextmanager
+def demo_nodes(hosts: Sequence[str]) -> Iterator[list[DemoNode]]:
+    """Nodes that are not started yet, in one temporary folder. At the end they are stopped, and it is removed."""
+    with tempfile.TemporaryDirectory(prefix="etcdmeta-demo-") as folder, ExitStack() as resources:
+        lease = PortLease("127.0.0.1", len(hosts))
+        resources.callback(lease.release)
+        nodes = [DemoNode(host, Path(folder), port) for host, port in zip(hosts, lease.ports, strict=True)]
+        for node in nodes:
+            resources.callback(node.stop)
+        yield nodes

@@ -11,8 +11,8 @@ import threading
 import time
 from typing import IO
 
-from etcdmeta.demo.files import check_files, write_files
-from etcdmeta.demo.processes import NODE_TTL, DemoNode, DemoNodes, Transcript, WatchProcess
+from etcdmeta.demo.files import FILE_SIZES, check_files, write_files
+from etcdmeta.demo.processes import NODE_TTL, BackgroundProcess, DemoNode, Transcript
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import Defect
 from etcdmeta.model.durations import DAY
@@ -31,13 +31,15 @@ def client_environment(cluster: Cluster) -> dict[str, str]:
     return {"ETCDMETA_ENDPOINTS": ",".join(cluster.endpoints), "ETCDMETA_CLUSTER": "demo"}
 
 
-def run_demo(cluster: Cluster, nodes: DemoNodes, out: IO[str]) -> None:
+def run_demo(cluster: Cluster, nodes: list[DemoNode], out: IO[str]) -> None:
     """Run all steps, in less than two minutes. Raises `Defect` if a result is not as expected."""
+    started_at = time.monotonic()
     transcript = Transcript(client_environment(cluster), out)
     transcript.show(f"etcd {cluster.binaries.version_text} with three members: {', '.join(cluster.endpoints)}")
     _join_three_nodes(cluster, nodes, transcript)
 
     with transcript.start_watching() as watcher:
+        watcher.read_until("watching")  # from then on, it prints every change
         transcript.explain(
             "Create a database and a shard group. [watch] marks the output of `etcdmeta watch`, which runs in parallel."
         )
@@ -49,36 +51,39 @@ def run_demo(cluster: Cluster, nodes: DemoNodes, out: IO[str]) -> None:
         _crash_etcd_leader(cluster, transcript, watcher)
 
     transcript.explain("A process that cannot reach etcd connects to an agent instead.")
-    transcript.run(f"etcdmeta --endpoints agent://{nodes.all[1].address} shard status")
+    transcript.run(f"etcdmeta --endpoints agent://{nodes[1].address} shard status")
     transcript.run("etcdmeta agent status")
 
     transcript.explain("The history shows who changed what: here, everything about shard 1 and the plan.")
     transcript.run("etcdmeta history --shard 1 --plan 1 --limit 20")
-    transcript.show(f"\ndone in {transcript.seconds:.0f} s")
+    transcript.show(f"\ndone in {time.monotonic() - started_at:.0f} s")
 
 
-def _join_three_nodes(cluster: Cluster, nodes: DemoNodes, transcript: Transcript) -> None:
-    first, *others = nodes.all[:3]
+def _join_three_nodes(cluster: Cluster, nodes: list[DemoNode], transcript: Transcript) -> None:
+    first, *others = nodes[:3]
     transcript.explain("Each database node runs an agent. The first one gets etcd's endpoints and creates the cluster.")
-    nodes.start(transcript, first, f"--label zone=a --endpoints {','.join(cluster.endpoints)}", knows_etcd=True)
+    first.start(transcript, f"--label zone=a --endpoints {','.join(cluster.endpoints)}")
     transcript.explain("The other two get only the address of the first agent. They get everything else from it.")
     for zone, node in zip("bc", others, strict=True):
-        nodes.start(transcript, node, f"--label zone={zone} --join {first.address}")
+        node.start(transcript, f"--label zone={zone} --join {first.address}")
     transcript.run("etcdmeta node list")
 
 
-def _add_fourth_node(cluster: Cluster, nodes: DemoNodes, transcript: Transcript, watcher: WatchProcess) -> None:
-    first, *_, fourth = nodes.all
+def _add_fourth_node(
+    cluster: Cluster, nodes: list[DemoNode], transcript: Transcript, watcher: BackgroundProcess
+) -> None:
+    first, *_, fourth = nodes
     with MetaStore.open(cluster.endpoints, cluster="demo", actor="demo") as store:
         today = store.snapshot().group(1).start
         for days in range(1, DAYS_WITH_DATA):
             store.create_shard_group("metrics", "autogen", today - days * DAY)
-        written = write_files(nodes.folder, store.snapshot())
-        transcript.explain(f"Add shard groups for five more days with the library, and write files: {written.summary}.")
+        checksums = write_files(first.folder, store.snapshot())
+        files = f"{len(checksums)} shards of {sum(FILE_SIZES.values()) // 1024} KiB, each on 2 nodes"
+        transcript.explain(f"Add shard groups for five more days with the library, and write files: {files}.")
         transcript.run("etcdmeta shard status")
 
         transcript.explain("A fourth node joins. A plan lists the shards that it takes over. An agent applies it.")
-        nodes.start(transcript, fourth, f"--label zone=d --join {first.address}")
+        fourth.start(transcript, f"--label zone=d --join {first.address}")
         transcript.run("etcdmeta plan rebalance --reason 'a fourth node'")
         transcript.run("etcdmeta plan apply 1 --detach")
         node_id = store.snapshot().node(fourth.host).id
@@ -86,7 +91,7 @@ def _add_fourth_node(cluster: Cluster, nodes: DemoNodes, transcript: Transcript,
         _crash_node(nodes, transcript, store, node_id)
 
         transcript.run("etcdmeta plan apply 1")
-        _show_database_output(transcript, nodes.all[-1])
+        _show_database_output(transcript, nodes[-1])
         _show_watch_output(transcript, watcher, "copying → active")
         transcript.run("etcdmeta plan show 1 --moves")
         transcript.run("etcdmeta shard status")
@@ -94,7 +99,7 @@ def _add_fourth_node(cluster: Cluster, nodes: DemoNodes, transcript: Transcript,
         if snapshot.plan(1).state != PlanState.DONE:
             raise Defect(f"plan 1 is {snapshot.plan(1).state}")
         transcript.explain("Check that the files are exactly on the nodes that own them according to the metadata.")
-        transcript.show(check_files(nodes.folder, snapshot, written, WAIT_TIMEOUT_SECONDS))
+        transcript.show(check_files(first.folder, snapshot, checksums, WAIT_TIMEOUT_SECONDS))
 
 
 def _has_received_bytes(snapshot: Snapshot, node_id: int) -> bool:
@@ -103,9 +108,9 @@ def _has_received_bytes(snapshot: Snapshot, node_id: int) -> bool:
     return any(progress is not None and progress.bytes_done for progress in reports)
 
 
-def _crash_node(nodes: DemoNodes, transcript: Transcript, store: MetaStore, node_id: int) -> None:
+def _crash_node(nodes: list[DemoNode], transcript: Transcript, store: MetaStore, node_id: int) -> None:
     """Kill the fourth node while it copies shards, and start it again."""
-    victim = nodes.all[-1]
+    victim = nodes[-1]
     transcript.explain(f"{victim.host} loses power while it copies shards: kill -9 for all of its processes.")
     victim.kill()
     killed_at = time.monotonic()
@@ -115,7 +120,7 @@ def _crash_node(nodes: DemoNodes, transcript: Transcript, store: MetaStore, node
     transcript.show(f"after {seconds:.1f} s, all processes see that node {node_id} is down (--ttl {NODE_TTL})")
     transcript.run("etcdmeta shard status --copying", expect=(0, 10))
     transcript.explain("The node starts again. Its data directory identifies it, and it restarts its copies.")
-    nodes.start(transcript, victim, f"--join {nodes.all[0].address}")
+    victim.start(transcript, f"--join {nodes[0].address}")
 
 
 def _show_database_output(transcript: Transcript, node: DemoNode) -> None:
@@ -124,7 +129,7 @@ def _show_database_output(transcript: Transcript, node: DemoNode) -> None:
         transcript.show(f"[{node.name}] {line}")
 
 
-def _crash_etcd_leader(cluster: Cluster, transcript: Transcript, watcher: WatchProcess) -> None:
+def _crash_etcd_leader(cluster: Cluster, transcript: Transcript, watcher: BackgroundProcess) -> None:
     """Kill the leader of etcd while a client writes."""
     written: list[float] = []
     stop = threading.Event()
@@ -143,7 +148,8 @@ def _crash_etcd_leader(cluster: Cluster, transcript: Transcript, watcher: WatchP
         writer.join()
     pause = max(b - a for a, b in itertools.pairwise(written))
     transcript.show(f"{len(written)} commands, none lost; the longest pause, for the election, was {pause:.2f} s")
-    _show_watch_output(transcript, watcher, f"tick{len(written) - 1}", last_only=True)
+    lines = watcher.read_until(f"tick{len(written) - 1}")
+    transcript.show(f"[watch] … {len(lines)} lines, the last one: {lines[-1]}")
     transcript.run("etcdmeta shard status")
     transcript.run("etcdmeta health", expect=(10,))
     transcript.explain("The etcd member starts again and catches up.")
@@ -167,11 +173,7 @@ def _wait_for_writes(written: list[float], count: int) -> None:
         time.sleep(0.02)
 
 
-def _show_watch_output(transcript: Transcript, watcher: WatchProcess, text: str, *, last_only: bool = False) -> None:
+def _show_watch_output(transcript: Transcript, watcher: BackgroundProcess, text: str) -> None:
     """Show what `etcdmeta watch` has printed, up to the line that contains ``text``."""
-    lines = watcher.read_until(text)
-    if last_only:
-        transcript.show(f"[watch] … {len(lines)} lines, the last one: {lines[-1]}")
-        return
-    for line in lines:
+    for line in watcher.read_until(text):
         transcript.show(f"[watch] {line}")
