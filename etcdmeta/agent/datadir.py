@@ -20,7 +20,6 @@ import secrets
 import stat
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NodeAlreadyRunning
@@ -82,9 +81,7 @@ class DataDirectory:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 

@@ -12,10 +12,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from etcdmeta import __version__
 from etcdmeta.backup.file import BACKUP_PREFIXES, EPHEMERAL_PREFIXES, Backup, encode_backup, parse_backup
 from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
 from etcdmeta.consensus.base import Compacted, DelegatingStrategy, Strategy
@@ -25,6 +25,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_record
 from etcdmeta.records.pb import backup_pb2 as pb
 from etcdmeta.records.transaction import KeyValue
+from etcdmeta.store.cache_file import sync_folder
 from etcdmeta.store.metastore import MetaStore
 
 READ_TIMEOUT: Final = 600.0
@@ -105,19 +106,12 @@ def write_backup(
         generation=cluster.generation_base + commits,
         revision=revision,
         created_at=now,
-        made_by=f"etcdmeta {_program_version()}",
+        made_by=f"etcdmeta {__version__}",
     )
     with write_atomically(path, overwrite=overwrite) as file:
         file.write(encode_backup(header, records))
         file.seek(0)
         return parse_backup(file.read())
-
-
-def _program_version() -> str:
-    try:
-        return version("etcdmeta")
-    except PackageNotFoundError:
-        return "of unknown version"
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,16 +183,7 @@ def write_atomically(path: Path, *, overwrite: bool) -> Iterator[BinaryIO]:
                 remedy="use another path; no incomplete file remains",
             ) from error
         raise
-    _sync_folder(path.parent)  # outside of the `try`: an error here does not undo the file
-
-
-def _sync_folder(folder: Path) -> None:
-    """Makes the names of new files survive a power failure."""
-    handle = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
+    sync_folder(path.parent)  # outside of the `try`: an error here does not undo the file
 
 
 def _file_exists_error(path: Path) -> Refused:

@@ -30,7 +30,7 @@ def test_a_failed_sync_of_the_folder_keeps_the_file(
     def fail(_: Path) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(create, "_sync_folder", fail)
+    monkeypatch.setattr(create, "sync_folder", fail)
     with (
         pytest.raises(OSError, match="Input/output"),
         create.write_atomically(tmp_path / "backup", overwrite=overwrite) as file,
