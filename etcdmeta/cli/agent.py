@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,9 +16,6 @@ from etcdmeta.cli.settings import parse_seconds
 from etcdmeta.errors import ConfigurationInvalid
 
 app = command_group("agent")
-
-AGENT_SCHEMES = ("agent://", "agents://")
-"""Beginnings of ``--endpoints`` that name agents, without and with TLS."""
 
 _EPILOG = """
 The first agent creates the cluster:
@@ -145,9 +143,8 @@ def run(session: CliSession, options: AgentOptions) -> None:
 
     The agent joins the cluster, reports that the node is live, and serves the metadata to other processes.
     """
-    import logging
-
     from etcdmeta.agent import AgentConfig, Rules, ServerTls
+    from etcdmeta.agent.config import REPAIR_SERVICE, parse_services
     from etcdmeta.agent.logs import logging_to
     from etcdmeta.agent.process import run as run_process
     from etcdmeta.cli.parse import parse_labels
@@ -159,6 +156,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
     metrics_host, _, metrics_port = (options.metrics or "").rpartition(":")
     level = logging.WARNING if session.quiet else logging.DEBUG if session.verbosity else logging.INFO
     with logging_to(session.stderr, format=settings.get("log-format") or "text", level=level):
+        services = parse_services(options.services or "all")
         config = AgentConfig(
             data_dir=Path(options.data_dir or ""),
             host=options.host or "",
@@ -171,7 +169,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
             ttl=parse_seconds(options.ttl or "10s", "--ttl"),
             max_age=None if options.max_age is None else parse_seconds(options.max_age, "--max-age"),
             metrics_listen=f"{metrics_host or '127.0.0.1'}:{metrics_port}" if options.metrics else None,
-            services=_parse_services(options.services or "all", auto_repair=options.auto_repair),
+            services=tuple(dict.fromkeys((*services, REPAIR_SERVICE))) if options.auto_repair else services,
             delegate=options.delegate,
             tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca),
             insecure=options.insecure,
@@ -209,7 +207,7 @@ def _parse_sources(session: CliSession, join: Sequence[str]) -> tuple[tuple[str,
     """Return (endpoints of etcd, addresses of agents). The default endpoint is used only if no agent is given."""
     agents = split_addresses(",".join(join))
     endpoints = session.settings.endpoints
-    if endpoints.startswith(AGENT_SCHEMES):
+    if session.settings.uses_agents:
         return (), (*agents, *split_addresses(endpoints.partition("://")[2]))
     if agents and session.settings["endpoints"].source == "default":
         return (), agents
@@ -219,10 +217,3 @@ def _parse_sources(session: CliSession, join: Sequence[str]) -> tuple[tuple[str,
 def split_addresses(text: str) -> tuple[str, ...]:
     """Split a comma-separated list of addresses."""
     return tuple(part.strip() for part in text.split(",") if part.strip())
-
-
-def _parse_services(text: str, *, auto_repair: bool) -> tuple[str, ...]:
-    from etcdmeta.agent.config import REPAIR_SERVICE, parse_services
-
-    names = parse_services(text)
-    return tuple(dict.fromkeys((*names, REPAIR_SERVICE))) if auto_repair else names

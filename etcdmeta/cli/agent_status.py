@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from textwrap import shorten
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
 import typer
 from pydantic import BeforeValidator, Field
 
-from etcdmeta.cli.agent import AGENT_SCHEMES, app, split_addresses
+from etcdmeta.cli.agent import app, split_addresses
 from etcdmeta.cli.app import subcommand
 from etcdmeta.cli.exit_codes import DEGRADED, UNAVAILABLE
 from etcdmeta.cli.items import NULL_IF_EMPTY, Item, OptionalId, OptionalTime
 from etcdmeta.cli.output import Listing, Output
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.table import RED, Column
-from etcdmeta.cli.text import format_age, pluralize
+from etcdmeta.cli.text import format_age, format_time_to_second, list_some, pluralize
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, LimitReached
 from etcdmeta.model.times import format_time
 
@@ -66,11 +66,11 @@ class AgentItem(Item, kind="AgentList", plural="agents"):
     version: str | None = None
     started: OptionalTime = None
     participates: bool | None = None
-    etcd_endpoints: ListOf[str]
-    agents: ListOf[str]
-    counters: Mapping[str, int]
+    etcd_endpoints: ListOf[str] = Field(default_factory=list)
+    agents: ListOf[str] = Field(default_factory=list)
+    counters: Mapping[str, int] = Field(default_factory=dict)
     problem: OptionalText = None
-    services: ListOf[ServiceItem]
+    services: ListOf[ServiceItem] = Field(default_factory=list)
 
 
 class ServiceItem(Item):
@@ -148,7 +148,10 @@ def status(
             cert=session.settings.get("cert"),
             key=session.settings.get("key"),
         )
-    _raise_input_errors(answers, given)
+    for address, answer in answers.items():
+        # An invalid address in a node's record is not the caller's mistake, so the table shows it.
+        if isinstance(answer, ConfigurationInvalid) or (address in given and isinstance(answer, InvalidInput)):
+            raise answer
     items = [make_agent_item(address, answer, nodes.get(address)) for address, answer in answers.items()]
     session.output.print_listing(make_listing(items, None if info is None else info.cluster_id), info)
     if session.output.is_table:
@@ -172,14 +175,7 @@ def find_agent_nodes(snapshot: Snapshot) -> dict[str, int]:
 def _configured_agents(session: CliSession) -> tuple[str, ...]:
     """Return the agents in ``--endpoints``, which need not belong to a node."""
     endpoints = session.settings.endpoints
-    return split_addresses(endpoints.partition("://")[2]) if endpoints.startswith(AGENT_SCHEMES) else ()
-
-
-def _raise_input_errors(answers: Mapping[str, pb.StatusResponse | EtcdMetaError], given: Sequence[str]) -> None:
-    """Raise errors that the caller caused. An invalid address in a node's record is shown in the table instead."""
-    for address, answer in answers.items():
-        if isinstance(answer, ConfigurationInvalid) or (address in given and isinstance(answer, InvalidInput)):
-            raise answer
+    return split_addresses(endpoints.partition("://")[2]) if session.settings.uses_agents else ()
 
 
 # --- The table of agents.
@@ -220,17 +216,7 @@ def make_agent_item(address: str, answer: pb.StatusResponse | EtcdMetaError, nod
     """``node_id``: the node that reported this agent, if known. What the agent itself answers takes precedence."""
     if isinstance(answer, EtcdMetaError):
         state = _BUSY if isinstance(answer, LimitReached) else None
-        return AgentItem(
-            address=address,
-            answers=False,
-            node_id=node_id,
-            state=state,
-            problem=answer.message,
-            etcd_endpoints=[],
-            agents=[],
-            counters={},
-            services=[],
-        )
+        return AgentItem(address=address, answers=False, node_id=node_id, state=state, problem=answer.message)
     freshness = answer.freshness
     return AgentItem.of(
         answer,
@@ -315,8 +301,7 @@ def _format_agents(agents: Sequence[AgentItem]) -> str:
 
 
 def _format_addresses(agents: Sequence[AgentItem]) -> str:
-    more = f" and {len(agents) - _MAX_ADDRESSES_SHOWN} more" if len(agents) > _MAX_ADDRESSES_SHOWN else ""
-    return ", ".join(agent.address for agent in agents[:_MAX_ADDRESSES_SHOWN]) + more
+    return list_some([agent.address for agent in agents], _MAX_ADDRESSES_SHOWN)
 
 
 # --- The table of services: for each, its leader and the result of the last run.
@@ -370,9 +355,8 @@ def _leader_name(leader: str, agents: Sequence[AgentItem]) -> str:
 
     Returns "" if that agent answered, because it would have reported that it is the leader.
     """
-    address = leader.removeprefix("agent ")
     for agent in agents:
-        if agent.address == address:
+        if leader == f"agent {agent.address}":
             return "" if agent.answers else leader if agent.node_id is None else f"n{agent.node_id}"
     return leader
 
@@ -406,16 +390,11 @@ def find_service_warnings(agents: Sequence[AgentItem]) -> list[str]:
         prefix = f"cluster {row.cluster}: " if row.cluster else ""
         if not row.leader:
             warnings.append(f"{prefix}no agent runs the service {row.name}")
-        warnings += [f"{prefix}service {row.name}: {problem}" for problem in _find_service_problems(row)]
+        if report := row.report:
+            problems = [report.problem] if report.failing and report.problem else []
+            problems += [note.text for note in report.notes]
+            warnings += [f"{prefix}service {row.name}: {problem}" for problem in problems]
     return warnings
-
-
-def _find_service_problems(row: ServiceRow) -> Iterator[str]:
-    if row.report is None:
-        return
-    if row.report.failing and row.report.problem:
-        yield row.report.problem
-    yield from (note.text for note in row.report.notes)
 
 
 def _format_service_problem(row: ServiceRow) -> str:
@@ -446,4 +425,4 @@ def _format_last_problem(row: ServiceRow) -> str:
 
 
 def _format_time(nanoseconds: int | None) -> str:
-    return "-" if nanoseconds is None else format_time(nanoseconds // 10**9 * 10**9)
+    return "-" if nanoseconds is None else format_time_to_second(nanoseconds)

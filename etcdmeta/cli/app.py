@@ -21,7 +21,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import fields, is_dataclass
 from difflib import get_close_matches
 from functools import cache, wraps
-from importlib import import_module
 from typing import Annotated, Any, TypeVar, get_type_hints
 
 import typer
@@ -50,8 +49,9 @@ def make_root_command() -> TyperGroup:
 
 def command_group(name: str) -> typer.Typer:
     """Create the application of a group such as ``db``. Add its commands with `subcommand`."""
-    app = _new_typer(name=name, cls=SubcommandGroup, no_args_is_help=True, help=_find_help(name))
-    app.callback()(_no_op)  # without a callback, typer turns a group with one command into that command
+    text = next(command.help for command in COMMANDS if command.name == name)
+    app = _new_typer(name=name, cls=SubcommandGroup, no_args_is_help=True, help=text)
+    app.callback()(lambda: None)  # without a callback, typer turns a group with one command into that command
     return app
 
 
@@ -125,8 +125,7 @@ class RootGroup(TyperGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         for entry in COMMANDS:
             if entry.name == cmd_name:
-                first, *_ = [import_module(module) for module in entry.modules]
-                command = typer.main.get_command(first.app)
+                command = typer.main.get_command(entry.load())
                 command.name = entry.name
                 return command
         return _fail_unknown_command(ctx, cmd_name, cmd_name, self.list_commands(ctx))
@@ -136,34 +135,38 @@ class RootGroup(TyperGroup):
             formatter.write_dl([(command.name, command.help) for command in COMMANDS])
 
 
-class SubcommandGroup(TyperGroup):
-    """A group of subcommands that accepts the global options, too."""
+class _GlobalOptionsMixin:
+    """Accepts the global options, and mentions them in the help. An own option of the same name takes precedence."""
+
+    epilog: str | None
 
     def get_params(self, ctx: Any) -> list[Any]:
-        return _with_global_options(super().get_params(ctx))
+        own = super().get_params(ctx)  # type: ignore[misc]
+        taken = {flag for param in own for flag in param.opts}
+        return [*own, *(param for param in _hidden_global_options() if taken.isdisjoint(param.opts))]
+
+    def format_epilog(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002  typer's signature
+        for text in filter(None, (self.epilog, _GLOBAL_OPTIONS_HINT)):
+            formatter.write_paragraph()
+            formatter.write_text(text.strip("\n"))
+
+
+class SubcommandGroup(_GlobalOptionsMixin, TyperGroup):
+    """A group of subcommands that accepts the global options, too."""
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         found = self.commands.get(cmd_name)
         return found or _fail_unknown_command(ctx, f"{self.name} {cmd_name}", cmd_name, list(self.commands))
 
-    def format_epilog(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002  typer's signature
-        _write_epilog(self.epilog, formatter)
 
-
-class Subcommand(TyperCommand):
-    """A command that accepts the global options, too. If it defines an option of the same name, its own is used."""
-
-    def get_params(self, ctx: Any) -> list[Any]:
-        return _with_global_options(super().get_params(ctx))
+class Subcommand(_GlobalOptionsMixin, TyperCommand):
+    """A command that accepts the global options, too."""
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command. Usage error if ``--at-generation`` is given and the command does not support it."""
         if isinstance(ctx.obj, CliSession):
             check_at_generation(ctx, ctx.obj)
         return super().invoke(ctx)
-
-    def format_epilog(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002  typer's signature
-        _write_epilog(self.epilog, formatter)
 
 
 def _new_typer(**options: Any) -> typer.Typer:
@@ -176,14 +179,6 @@ def _new_typer(**options: Any) -> typer.Typer:
     )
 
 
-def _no_op() -> None:
-    pass
-
-
-def _find_help(name: str) -> str:
-    return next(command.help for command in COMMANDS if command.name == name)
-
-
 @cache
 def _hidden_global_options() -> tuple[Any, ...]:
     """The global options as parameters that groups and subcommands accept but do not list in their help."""
@@ -193,19 +188,6 @@ def _hidden_global_options() -> tuple[Any, ...]:
     for param in params:
         param.hidden = True  # type: ignore[attr-defined]
     return tuple(params)
-
-
-def _with_global_options(own: list[Any]) -> list[Any]:
-    taken = {flag for param in own for flag in param.opts}
-    return [*own, *(param for param in _hidden_global_options() if taken.isdisjoint(param.opts))]
-
-
-def _write_epilog(epilog: str | None, formatter: Any) -> None:
-    formatter.write_paragraph()
-    if epilog:
-        formatter.write_text(epilog.strip("\n"))
-        formatter.write_paragraph()
-    formatter.write_text(_GLOBAL_OPTIONS_HINT)
 
 
 def _fail_unknown_command(ctx: Any, full_name: str, typed: str, known: list[str]) -> Any:
@@ -280,10 +262,6 @@ global_options.__signature__ = inspect.Signature([  # type: ignore[attr-defined]
 DRY_RUN = _global_option("--dry-run", "Show what would be checked and written, without changing anything.", bool)
 YES = _global_option("--yes -y", "Do not ask for confirmation.", bool)
 
-DryRun = Annotated[
-    bool, typer.Option("--dry-run", help="Show what would be checked and written, without changing anything.")
-]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 Force = Annotated[bool, typer.Option("--force", help="Override the rule that forbids this; requires --reason.")]
 Reason = Annotated[str, typer.Option("--reason", metavar="TEXT", help="Why this is done; stored in the history.")]
 ExitCode = Annotated[bool, typer.Option("--exit-code", help="Exit with 10, 11 or 12 if the result is not ok.")]

@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from etcdmeta.backup.create import write_backup
+from etcdmeta.backup.file import Backup, parse_backup
 from etcdmeta.cli.app import YES, single_command, subcommand
 from etcdmeta.cli.items import Id, Item, Time
 from etcdmeta.cli.output import Listing
@@ -16,9 +18,6 @@ from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.text import format_size, pluralize
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.times import format_time
-
-if TYPE_CHECKING:
-    from etcdmeta.backup.file import Backup
 
 
 class BackupItem(Item, kind="BackupList", plural="backups"):
@@ -71,8 +70,6 @@ def backup(
     overwrite = file.exists()
     if overwrite:
         confirm(session, f"this overwrites {file}")
-    from etcdmeta.backup.create import write_backup
-
     store = session.store()
     with session.show_progress("backing up"):
         timeout = session.remaining_seconds()
@@ -82,8 +79,6 @@ def backup(
 
 def read_backup(session: CliSession, file: Path) -> Backup:
     """Read and check a backup file. Raises `InvalidInput` if it cannot be opened, or is damaged."""
-    from etcdmeta.backup.file import parse_backup
-
     with session.show_progress(f"reading {file}"):
         try:
             return parse_backup(file.read_bytes())

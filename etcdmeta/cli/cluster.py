@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import time
-from enum import StrEnum
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -45,13 +44,6 @@ class ClusterItem(Item, kind="ClusterList", plural="cluster"):
 app = command_group("cluster")
 
 
-class ReadOnlyState(StrEnum):
-    """Whether changes are refused."""
-
-    ON = "on"
-    OFF = "off"
-
-
 @subcommand(app, "init", DRY_RUN)
 def init(
     session: CliSession,
@@ -64,9 +56,7 @@ def init(
 ) -> None:
     """Create the cluster, without nodes. If the cluster exists, nothing changes."""
     if print_roles:
-        session.output.print_lines(
-            format_role_commands(Keyspace(session.settings.cluster).prefix.decode("ascii"), session.settings.cluster)
-        )
+        session.output.print_lines(format_role_commands(session.settings.cluster))
         return
     command = InitCluster(cluster_id=new_random_id(), epoch=new_random_id())
     execute(session, command, show=partial(make_listing, session))
@@ -106,10 +96,12 @@ def accept_restore(
 @subcommand(app, "read-only", YES, DRY_RUN)
 def read_only(
     session: CliSession,
-    state: Annotated[ReadOnlyState, typer.Argument(metavar="on|off", help="on: refuse all changes; off: allow them.")],
+    state: Annotated[
+        Literal["on", "off"], typer.Argument(metavar="on|off", help="on: refuse all changes; off: allow them.")
+    ],
 ) -> None:
     """Refuse all changes, for maintenance, or allow them again."""
-    is_on = state is ReadOnlyState.ON
+    is_on = state == "on"
     question = "this refuses all changes to the metadata, by every node and user" if is_on else ""
     execute(session, SetReadOnly(read_only=is_on), show=partial(make_listing, session), question=question)
 
@@ -149,7 +141,6 @@ def make_version_listing(snapshot: Snapshot) -> Listing[NodeItem]:
             Column("VERSION", lambda item: item.version or "?"),
             Column("SCHEMA", lambda item: item.schema_version or "?", right=True),
         ),
-        name=lambda item: str(item.id),
     )
 
 
@@ -205,16 +196,16 @@ def make_listing(session: CliSession, snapshot: Snapshot) -> Listing[ClusterItem
         ClusterItem,
         [item] if item else [],
         columns=(Column("NAME", lambda item: item.name), Column("ID", lambda item: item.id)),
-        name=lambda item: item.name,
     )
 
 
-def format_role_commands(prefix: str, cluster: str) -> list[str]:
+def format_role_commands(cluster: str) -> list[str]:
     """Return the etcdctl commands that create two etcd roles for a cluster.
 
     Readers may read the metadata and its history. Writers may change everything; agents need this role, because they
     commit the commands of their callers.
     """
+    prefix = Keyspace(cluster).prefix.decode("ascii")
     reader, writer = (f"etcdmeta-{cluster}-{role}" for role in ("reader", "writer"))
 
     def grant(role: str, permission: str, keys: str) -> str:

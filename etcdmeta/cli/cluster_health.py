@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession
-from etcdmeta.cli.text import format_age, pluralize
+from etcdmeta.cli.text import format_age, list_some, pluralize
 from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, SchemaTooNew, Unavailable
 from etcdmeta.model.health import Health, NodeCondition, condition_of
 
@@ -33,7 +33,6 @@ at exactly the same time."""
 DEFAULT_QUOTA_BYTES = 2 << 30
 """etcd's default for ``--quota-backend-bytes``. If the database reaches it, etcd stops accepting writes."""
 QUOTA_WARNING_FRACTION = 0.8
-_MAX_NODES_NAMED = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,11 +100,11 @@ def collect_health(session: CliSession, *, quota: int, any_version: bool = False
     ``quota``: etcd's quota in bytes. ``any_version``: do not warn about etcd releases with known defects.
     Raises `AccessRefused` and `SchemaTooNew`, because nothing can be judged then.
     """
-    are_agents = session.settings.endpoints.startswith(("agent://", "agents://"))
+    are_agents = session.settings.uses_agents
     store = session.store(wait=False)
     members = store.members(timeout=min(ENDPOINT_TIMEOUT_SECONDS, session.remaining_seconds(CONNECT_SECONDS)))
     _wait_for_cache(store, session.remaining_seconds(CONNECT_SECONDS))
-    cache, snapshot = store.freshness(), _find_snapshot(store)
+    cache = store.freshness()
     if isinstance(cache.problem, (AccessRefused, SchemaTooNew)):
         raise cache.problem
     refusals = [answer for answer in members.values() if isinstance(answer, AccessRefused)]
@@ -114,7 +113,9 @@ def collect_health(session: CliSession, *, quota: int, any_version: bool = False
     warnings = find_member_warnings(members, are_agents=are_agents, quota=quota, any_version=any_version)
     if cache.cluster_id is None and cache.problem is None and math.isfinite(cache.age):
         warnings.append(f"there is no cluster named {session.settings.cluster!r}")
-    if snapshot is None:
+    try:
+        snapshot = store.snapshot()
+    except EtcdMetaError:  # `cache.problem` has the reason
         return ClusterHealth(members, cache, are_agents=are_agents, warnings=warnings)
     warnings += find_snapshot_warnings(snapshot)
     return ClusterHealth(members, cache, count_nodes(snapshot), len(snapshot.unreadable), are_agents, warnings)
@@ -129,14 +130,6 @@ def _wait_for_cache(store: MetaStore, seconds: float) -> None:
     except EtcdMetaError:
         if store.freshness().problem is None:
             raise
-
-
-def _find_snapshot(store: MetaStore) -> Snapshot | None:
-    """Return the current snapshot, or None if there is none. The store's freshness has the reason."""
-    try:
-        return store.snapshot()
-    except EtcdMetaError:
-        return None
 
 
 def count_nodes(snapshot: Snapshot) -> NodeCounts:
@@ -242,8 +235,7 @@ def _judge_nodes(nodes: NodeCounts) -> Iterator[tuple[Health, str]]:
 
 
 def _node_names(ids: Sequence[int]) -> str:
-    names = ", ".join(f"n{node_id}" for node_id in ids[:_MAX_NODES_NAMED])
-    return names if len(ids) <= _MAX_NODES_NAMED else f"{names} and {len(ids) - _MAX_NODES_NAMED} more"
+    return list_some([f"n{node_id}" for node_id in ids])
 
 
 def _format_problems(problems: Mapping[str, EtcdMetaError]) -> str:

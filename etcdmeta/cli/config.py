@@ -6,6 +6,7 @@ from etcdmeta.cli.app import command_group, subcommand
 from etcdmeta.cli.exit_codes import find_exit_code
 from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing
+from etcdmeta.cli.passwords import find_etcd_password
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column
 from etcdmeta.errors import EtcdMetaError
@@ -43,24 +44,18 @@ def show(session: CliSession) -> None:
         SettingItem(name=s.name, value=settings.display_value(s), source=s.source)
         for s in (file.path, file.context, *settings)
     ]
-    password = session.find_etcd_password()
+    password = find_etcd_password(settings, session.environ, session.stdin, can_prompt=session.can_prompt)
     items.append(
         SettingItem(name="password", value="(set)", source=password[0])
         if password
         else SettingItem(name="password", value=None, source="not set")
     )
-    session.output.print_listing(
-        Listing(
-            SettingItem,
-            items,
-            columns=(
-                Column("SETTING", lambda item: item.name),
-                Column("VALUE", lambda item: item.value),
-                Column("FROM", lambda item: item.source),
-            ),
-            name=lambda item: item.name,
-        )
+    columns: tuple[Column[SettingItem], ...] = (
+        Column("SETTING", lambda item: item.name),
+        Column("VALUE", lambda item: item.value),
+        Column("FROM", lambda item: item.source),
     )
+    session.output.print_listing(Listing(SettingItem, items, columns))
 
 
 @subcommand(app, "test")
@@ -76,18 +71,12 @@ def test(session: CliSession) -> int:
         else EndpointItem(endpoint=endpoint, version=answer.version or None, problem=None)
         for endpoint, answer in answers.items()
     ]
-    session.output.print_listing(
-        Listing(
-            EndpointItem,
-            items,
-            columns=(
-                Column("ENDPOINT", lambda item: item.endpoint),
-                Column("ETCD", lambda item: item.version),
-                Column("PROBLEM", lambda item: item.problem or ""),
-            ),
-            name=lambda item: item.endpoint,
-        )
+    columns: tuple[Column[EndpointItem], ...] = (
+        Column("ENDPOINT", lambda item: item.endpoint),
+        Column("ETCD", lambda item: item.version),
+        Column("PROBLEM", lambda item: item.problem or ""),
     )
+    session.output.print_listing(Listing(EndpointItem, items, columns))
     problems = [answer for answer in answers.values() if isinstance(answer, EtcdMetaError)]
     if problems:
         return find_exit_code(problems[0])

@@ -112,7 +112,6 @@ def make_listing(views: Iterable[DatabaseView]) -> Listing[DatabaseItem]:
             Column("ID", lambda item: item.id, wide=True, right=True),
             Column("ALL POLICIES", lambda item: ",".join(map(quote_name, item.policies)), wide=True),
         ),
-        name=lambda item: item.name,
     )
 
 

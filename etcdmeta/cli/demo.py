@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import shlex
 import signal
-from types import FrameType
 from typing import Annotated
 
 import typer
 
 from etcdmeta.cli.app import single_command, subcommand
 from etcdmeta.cli.session import CliSession
+from etcdmeta.demo.processes import demo_nodes
+from etcdmeta.demo.scenario import NODE_ADDRESSES, client_environment, run_demo
 from etcdmeta.embedded import Cluster
 
 app = single_command()
@@ -24,10 +25,7 @@ def demo(
     keep: Annotated[bool, typer.Option("--keep", help="Keep the cluster running afterwards, until Ctrl-C.")] = False,
 ) -> None:
     """Show a typical day on a temporary cluster: nodes join, one crashes, shards move."""
-    from etcdmeta.demo.processes import demo_nodes
-    from etcdmeta.demo.scenario import NODE_ADDRESSES, client_environment, run_demo
-
-    signal.signal(signal.SIGTERM, _interrupt)  # so that SIGTERM stops the members and deletes the data, as Ctrl-C does
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the members and delete the data, as on Ctrl-C
     session.note("starting three members of etcd in a temporary directory …")
     with Cluster(3) as cluster, demo_nodes(NODE_ADDRESSES) as agents:
         run_demo(cluster, agents, session.stdout)
@@ -42,7 +40,3 @@ def demo(
         )
         while True:
             signal.pause()
-
-
-def _interrupt(_number: int, _frame: FrameType | None) -> None:
-    raise KeyboardInterrupt

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import shlex
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import suppress
 from pathlib import Path
-from types import FrameType
 from typing import Annotated
 
 import typer
@@ -16,7 +14,6 @@ from etcdmeta.cli.app import command_group, subcommand
 from etcdmeta.cli.config import EndpointItem
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.table import Column
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import InvalidInput
 
@@ -55,44 +52,17 @@ def run(
     if port is not None and not 0 < port < 65_526:
         raise InvalidInput(f"invalid port {port}", value=port, rule="1 to 65525")
     session.note(_WARNING, level="warning")
-    with _until_stopped(), Cluster(members, data_dir=data_dir, port=port) as cluster:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # Ctrl-C and SIGTERM are the normal end of the command: exit code 0.
+    with suppress(KeyboardInterrupt), Cluster(members, data_dir=data_dir, port=port) as cluster:
+        version = cluster.binaries.version_text
         if session.output.is_table:
             endpoints = ",".join(cluster.endpoints)
             session.output.print_lines([f"export ETCDMETA_ENDPOINTS={shlex.quote(endpoints)}"])
         else:
-            session.output.print_listing(_make_listing(cluster))
+            items = [EndpointItem(endpoint=endpoint, version=version, problem=None) for endpoint in cluster.endpoints]
+            session.output.print_listing(Listing(EndpointItem, items, name=lambda item: item.endpoint))
         session.stdout.flush()
-        version = cluster.binaries.version_text
         session.note(f"etcd {version} is running; data and logs are in {cluster.directory}; press Ctrl-C to stop it")
         while True:
             signal.pause()
-
-
-class _Terminated(Exception):
-    """The process received SIGTERM."""
-
-
-@contextmanager
-def _until_stopped() -> Iterator[None]:
-    """Run the block until Ctrl-C or SIGTERM, which are the normal end of the command: exit code 0."""
-
-    def stop(_number: int, _frame: FrameType | None) -> None:
-        raise _Terminated
-
-    handler_before = signal.signal(signal.SIGTERM, stop)
-    try:
-        yield
-    except (KeyboardInterrupt, _Terminated):
-        return
-    finally:
-        signal.signal(signal.SIGTERM, handler_before)
-
-
-def _make_listing(cluster: Cluster) -> Listing[EndpointItem]:
-    version = cluster.binaries.version_text
-    return Listing(
-        EndpointItem,
-        [EndpointItem(endpoint=endpoint, version=version, problem=None) for endpoint in cluster.endpoints],
-        columns=(Column("ENDPOINT", lambda item: item.endpoint),),
-        name=lambda item: item.endpoint,
-    )

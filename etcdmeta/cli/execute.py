@@ -13,7 +13,6 @@ from etcdmeta.cli.exit_codes import PartlyDone
 from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CliSession, confirm
-from etcdmeta.cli.table import Column
 from etcdmeta.cli.text import pluralize
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.records.transaction import Compare, CompareTarget, Delete, DeleteRange, Put, Write
@@ -40,7 +39,7 @@ def execute(session: CliSession, *commands: Command, show: ListingFactory | List
     """
     store = session.store()
     if session.dry_run:
-        print_dry_run(session, [(command, store.plan(command)) for command in commands])
+        print_dry_run(session, [make_item(command, store.plan(command)) for command in commands])
         return
     if question:
         for command in commands:
@@ -136,34 +135,23 @@ class WrittenItem(Item):
     bytes: int | None
 
 
-def print_dry_run(session: CliSession, prepared: Sequence[tuple[Command, PreparedTransaction]]) -> None:
+def print_dry_run(session: CliSession, items: Sequence[PreparedTransactionItem]) -> None:
     """Print prepared transactions without sending them."""
-    items = [make_item(command, transaction) for command, transaction in prepared]
     if session.output.is_table:
         for item in items:
             session.output.print_lines(format_dry_run(item))
         session.note("dry run: nothing was written")
         return
-    session.output.print_listing(
-        Listing(
-            PreparedTransactionItem,
-            items,
-            columns=[Column("SUMMARY", lambda item: item.summary)],
-            name=lambda item: item.command,
-        )
-    )
+    session.output.print_listing(Listing(PreparedTransactionItem, items, name=lambda item: item.command))
 
 
 def make_item(command: Command, transaction: PreparedTransaction) -> PreparedTransactionItem:
-    return PreparedTransactionItem(
+    return PreparedTransactionItem.of(
+        transaction,
         command=command.NAME,
-        summary=transaction.summary,
-        changed=transaction.changed,
-        more=transaction.more,
         expected=[_make_expected_item(compare) for compare in transaction.compares],
         written=[_make_written_item(write) for write in transaction.writes],
         result=dict(transaction.result),
-        notices=list(transaction.notices),
     )
 
 

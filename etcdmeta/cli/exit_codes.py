@@ -111,10 +111,11 @@ def report_error(session: CliSession, error: BaseException, *, code: int | None 
     return code
 
 
-def report_usage_error(session: CliSession, usage: str, message: str, help_command: str | None) -> int:
-    """Print what is wrong with the command line, and the usage line of the command."""
-    remedy = f"{help_command} --help" if help_command else None
-    facts = {"reason": "USAGE", "usage": usage.removeprefix("Usage: ") or None, "remedy": remedy}
+def report_usage_error(session: CliSession, message: str, ctx: Any) -> int:
+    """Print what is wrong with the command line, and the usage line of the command if typer has a context."""
+    facts = {"reason": "USAGE"}
+    if ctx is not None:
+        facts |= {"usage": ctx.get_usage().removeprefix("Usage: "), "remedy": f"{ctx.command_path} --help"}
     _print_error(session, message, facts, USAGE)
     return USAGE
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated, Literal
 
 import typer
 
+from etcdmeta.backup.create import read_metadata, write_atomically
+from etcdmeta.cache.metadata import select_databases
 from etcdmeta.cli.app import DRY_RUN, YES, single_command, subcommand
+from etcdmeta.cli.cluster_document import write_document
 from etcdmeta.cli.exit_codes import REFUSED
 from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing, SnapshotInfo
@@ -18,11 +20,8 @@ from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.table import Column, RenderOptions, render_table
 from etcdmeta.cli.text import format_size, pluralize
 from etcdmeta.errors import InvalidInput, Refused
-
-if TYPE_CHECKING:
-    from etcdmeta.cache.metadata import ClusterMetadata
-    from etcdmeta.influxdb import Loss
-    from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.influxdb import Dialect, Loss, export_data
+from etcdmeta.model.snapshot import Snapshot
 
 
 class ExportItem(Item, kind="ExportList", plural="exports"):
@@ -52,6 +51,7 @@ class LossItem(Item):
 
 app = single_command()
 
+ExportFormat = Literal["influxdb", "json"]
 _COUNT_NAMES = {
     "nodes": ("node",),
     "databases": ("database",),
@@ -59,22 +59,6 @@ _COUNT_NAMES = {
     "shardGroups": ("shard group",),
     "users": ("user",),
 }
-
-
-class ExportFormat(StrEnum):
-    """Formats that can be exported."""
-
-    INFLUXDB = "influxdb"
-    JSON = "json"
-
-
-class DialectOption(StrEnum):
-    """The values of `etcdmeta.influxdb.Dialect`, which ``--help`` does not need to import."""
-
-    V0_9_4 = "0.9.4"
-    V0_9_6 = "0.9.6"
-    V0_10 = "0.10"
-    V1 = "1.x"
 
 
 @subcommand(
@@ -93,9 +77,9 @@ Only you can read the file, because it contains password hashes. The same metada
 def export(
     session: CliSession,
     file: Annotated[str, typer.Argument(metavar="FILE", help="File to write; - is standard output.")],
-    format_: Annotated[ExportFormat, typer.Option("--format", help="Format of the file.")] = ExportFormat.JSON,
+    format_: Annotated[ExportFormat, typer.Option("--format", help="Format of the file.")] = "json",
     dialect: Annotated[
-        DialectOption | None, typer.Option(help="Version of InfluxDB that will read the file; needed for influxdb.")
+        Dialect | None, typer.Option(help="Version of InfluxDB that will read the file; needed for influxdb.")
     ] = None,
     lossy: Annotated[
         bool, typer.Option("--lossy", help="Leave out what this version of InfluxDB cannot store.")
@@ -109,35 +93,43 @@ def export(
     ] = None,
 ) -> None:
     """Write the metadata to a file, for InfluxDB or as JSON."""
-    if (format_ is ExportFormat.INFLUXDB) != (dialect is not None):
+    if (format_ == "influxdb") != (dialect is not None):
         missing = "--dialect 0.9.4|0.9.6|0.10|1.x" if dialect is None else "--format influxdb"
         raise InvalidInput("--format influxdb and --dialect must be used together", remedy=f"add {missing}")
-    if format_ is ExportFormat.JSON and (lossy or all_owners):
+    if format_ == "json" and (lossy or all_owners):
         raise InvalidInput("--lossy and --all-owners are only for --format influxdb", rule="json is always complete")
     if file == "-":
         _check_stdout(session, format_)
     overwrite = file != "-" and Path(file).exists()
     if overwrite:
         confirm(session, f"this overwrites {file}")
-    from etcdmeta.backup.create import read_metadata
-    from etcdmeta.cache.metadata import select_databases
-
     with session.show_progress("reading"):
         metadata = read_metadata(session.store(), session.remaining_seconds())
     if db:
         metadata = select_databases(metadata, {name: name for name in db})
     _, info = session.read_snapshot()
+    losses: Sequence[Loss] = ()
     with session.show_progress("exporting"):
-        content, losses = _encode(metadata, dialect, all_owners=all_owners)
+        if dialect is None:
+            content = write_document(metadata)
+        else:
+            data, losses = export_data(metadata, dialect, all_owners=all_owners)
+            content = data.SerializeToString()
     if losses:
         _print_losses(session, losses)
         if not (lossy or session.dry_run):
-            raise _losses_refused(losses, dialect)
+            counts = ", ".join(f"{loss.number} × {loss.kind}" for loss in losses)
+            raise Refused(
+                f"InfluxDB {dialect} cannot store everything: {counts}",
+                value=tuple(loss.kind for loss in losses),
+                rule="metadata is only left out with --lossy",
+                remedy="choose another --dialect, or add --lossy",
+            )
     if not session.dry_run:
         _write_export(session, file, content, overwrite=overwrite)
     item = ExportItem(
         file=None if file == "-" else file,
-        format=format_.value,
+        format=format_,
         dialect=None if dialect is None else dialect.value,
         written=not session.dry_run,
         bytes=len(content),
@@ -158,40 +150,14 @@ def _check_stdout(session: CliSession, format_: ExportFormat) -> None:
         raise InvalidInput(
             "standard output cannot have both the export and the output of -o", remedy="write to a file, or omit -o"
         )
-    if format_ is ExportFormat.INFLUXDB and session.stdout.isatty():
+    if format_ == "influxdb" and session.stdout.isatty():
         raise InvalidInput(
             "the format influxdb is binary, and standard output is a terminal", remedy="write to a file or a pipe"
         )
 
 
-def _encode(
-    metadata: ClusterMetadata, dialect: DialectOption | None, *, all_owners: bool
-) -> tuple[bytes, Sequence[Loss]]:
-    """Return the content of the file, and what the format cannot store."""
-    if dialect is None:
-        from etcdmeta.cli.cluster_document import write_document
-
-        return write_document(metadata), ()
-    from etcdmeta.influxdb import Dialect, export_data
-
-    data, losses = export_data(metadata, Dialect(dialect.value), all_owners=all_owners)
-    return data.SerializeToString(), losses
-
-
-def _losses_refused(losses: Sequence[Loss], dialect: DialectOption | None) -> Refused:
-    counts = ", ".join(f"{loss.number} × {loss.kind}" for loss in losses)
-    return Refused(
-        f"InfluxDB {dialect} cannot store everything: {counts}",
-        value=tuple(loss.kind for loss in losses),
-        rule="metadata is only left out with --lossy",
-        remedy="choose another --dialect, or add --lossy",
-    )
-
-
 def _write_export(session: CliSession, file: str, content: bytes, *, overwrite: bool) -> None:
     if file != "-":
-        from etcdmeta.backup.create import write_atomically
-
         with write_atomically(Path(file), overwrite=overwrite) as target:
             target.write(content)
         return
@@ -227,20 +193,11 @@ def _print_losses(session: CliSession, losses: Sequence[Loss]) -> None:
 
 
 def _print_result(session: CliSession, item: ExportItem, info: SnapshotInfo) -> None:
-    if session.output.is_table:
-        counts = ", ".join(pluralize(count, *_COUNT_NAMES[kind]) for kind, count in item.counts.items())
-        content = f"generation {info.generation}: {counts}; {format_size(item.bytes)}, SHA-256 {item.sha256}"
-        message = f"exported {content}" if item.written else f"would export {content}"
-        if item.file is None:
-            session.note(message)  # stdout has the export itself
-        else:
-            session.output.print_message(f"{message}, to {item.file}" if item.written else message)
-        return
-    session.output.print_listing(
-        Listing(
-            ExportItem,
-            [item],
-            name=lambda item: item.file or "-",
-        ),
-        info,
-    )
+    counts = ", ".join(pluralize(count, *_COUNT_NAMES[kind]) for kind, count in item.counts.items())
+    content = f"generation {info.generation}: {counts}; {format_size(item.bytes)}, SHA-256 {item.sha256}"
+    message = f"exported {content}" if item.written else f"would export {content}"
+    if item.file is None and session.output.is_table:
+        session.note(message)  # stdout has the export itself
+    else:
+        listing = Listing(ExportItem, [item], name=lambda item: item.file or "-")
+        session.output.print_result(f"{message}, to {item.file}" if item.written else message, listing, info)

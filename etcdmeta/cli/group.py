@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -19,6 +19,7 @@ from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column, format_fields
 from etcdmeta.cli.terminal import print_screens
 from etcdmeta.cli.text import pluralize
+from etcdmeta.commands.base import Command
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import (
     ExpireShardGroups,
@@ -29,12 +30,8 @@ from etcdmeta.commands.group_maintenance import (
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Shard, ShardGroup
-from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MAX_TIME, format_time
-
-if TYPE_CHECKING:
-    from etcdmeta.commands.base import Command
-    from etcdmeta.model.snapshot import PolicyView
 
 
 class GroupItem(Item, kind="ShardGroupList", plural="shard groups"):
@@ -257,7 +254,6 @@ def make_listing(snapshot: Snapshot, groups: Iterable[ShardGroup]) -> Listing[Gr
             Column("SHARD IDS", lambda item: ",".join(str(shard.id) for shard in item.shards), wide=True),
             Column("REVISION", lambda item: item.revision, wide=True, right=True),
         ),
-        name=lambda item: str(item.id),
         csv_cells={"shards": lambda item: ",".join(str(shard.id) for shard in item.shards)},
     )
 

@@ -63,7 +63,7 @@ def health(session: CliSession, quota: Quota = "2GiB") -> int:
     output, cache = session.output, found.cache
     if output.is_table and not session.quiet:
         word = str(verdict).upper()
-        painted = f"\x1b[{HEALTH_COLOURS[verdict]}m{word}\x1b[0m" if output.colour else word
+        painted = output.render_options().paint(word, HEALTH_COLOURS[verdict])
         header = painted + " " * max(1, 11 - len(word)) + " · ".join(_format_facts(found))
         lines = [header, *(f"  {reason}" for reason in reasons), ""]
         output.print_lines(lines if output.utf8 else map(to_ascii, lines))
@@ -91,7 +91,6 @@ def make_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> L
             Column("PROBLEM", lambda item: item.problem or "", style=lambda _: RED),
             Column("MEMBER", lambda item: item.member_id and f"{item.member_id:x}", wide=True),
         ),
-        name=lambda item: item.endpoint,
         summary={
             "verdict": str(verdict),
             "reasons": reasons,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Annotated, Any
@@ -11,7 +11,7 @@ import typer
 
 from etcdmeta.cli.app import single_command, subcommand
 from etcdmeta.cli.items import Item, Time
-from etcdmeta.cli.output import Listing, SnapshotInfo, check_streaming_format, print_streamed_item
+from etcdmeta.cli.output import Listing, check_streaming_format, print_streamed_item
 from etcdmeta.cli.parse import check_time_range, parse_id, parse_policy, parse_time_argument
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column
@@ -158,16 +158,11 @@ def history(
         until=until,
         touching=touching,
     )
-    _print_followed(session, chain(entries, new_entries), info)
-
-
-def _print_followed(session: CliSession, entries: Iterable[HistoryEntry], info: SnapshotInfo) -> None:
-    """Print one line for each operation as soon as it is known."""
     session.note("following the history; press Ctrl-C to stop")
-    for entry in entries:
+    for entry in chain(entries, new_entries):
         item = HistoryItem.model_validate(entry)
         generation = "-" if item.generation is None else item.generation
-        line = f"{_format_time(item)}  {generation}  {item.actor}  {_describe(item)}"
+        line = f"{format_time_to_second(item.time)}  {generation}  {item.actor}  {_describe(item)}"
         print_streamed_item(session.output, item, info, line)
 
 
@@ -177,7 +172,7 @@ def make_listing(entries: list[HistoryEntry]) -> Listing[HistoryItem]:
         [HistoryItem.model_validate(entry) for entry in entries],
         columns=(
             Column("GENERATION", lambda item: item.generation, right=True),
-            Column("TIME", _format_time),
+            Column("TIME", lambda item: format_time_to_second(item.time)),
             Column("ACTOR", lambda item: item.actor),
             Column("WHAT", _describe),
             Column("COMMAND", lambda item: item.command, wide=True),
@@ -187,10 +182,6 @@ def make_listing(entries: list[HistoryEntry]) -> Listing[HistoryItem]:
         ),
         name=lambda item: item.operation_id,
     )
-
-
-def _format_time(item: HistoryItem) -> str:
-    return format_time_to_second(item.time)
 
 
 def _describe(item: HistoryItem) -> str:

@@ -9,29 +9,35 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from etcdmeta.cache.metadata import iterate_groups, replace_records
 from etcdmeta.cli.app import DRY_RUN, YES, Reason, single_command, subcommand
 from etcdmeta.cli.exit_codes import REFUSED
+from etcdmeta.cli.import_source import ImportSource, read_source
 from etcdmeta.cli.items import Id, Item, Time
 from etcdmeta.cli.keep_expired import KeepExpired, find_expired
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.parse import parse_id
 from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.table import Column, format_fields
-from etcdmeta.cli.text import escape_unprintable, pluralize
+from etcdmeta.cli.text import escape_unprintable, format_time_to_second, list_some, pluralize
+from etcdmeta.commands.imports import PRESERVED_ID_KINDS, count_loaded, count_published
 from etcdmeta.errors import ImportConflict, InvalidInput
-from etcdmeta.model.times import format_time
-
-if TYPE_CHECKING:
-    from etcdmeta.cli.import_source import ImportSource
-    from etcdmeta.influxdb.rules import ProblemList
-    from etcdmeta.model.entities import Import
-    from etcdmeta.model.snapshot import Snapshot
-    from etcdmeta.store.importer import ImportPreview
-
+from etcdmeta.influxdb.rules import ProblemList, Rule
+from etcdmeta.model.entities import Import
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.store.importer import (
+    NO_OWNER,
+    ImportPreview,
+    ImportRequest,
+    abort_import,
+    preview_import,
+    read_id_map,
+    run_import,
+)
 
 app = single_command()
 
@@ -119,10 +125,6 @@ def import_(
 
 
 def _import(session: CliSession, name: str, options: ImportOptions, *, every_problem: bool) -> None:
-    from etcdmeta.cache.metadata import replace_records
-    from etcdmeta.cli.import_source import read_source
-    from etcdmeta.store.importer import ImportRequest, preview_import, run_import
-
     if options.as_ is not None and len(options.db or ()) != 1:
         raise InvalidInput("--as needs exactly one --db", value=options.as_)
     with session.show_progress(f"reading {name}"):
@@ -195,10 +197,6 @@ def _parse_node_map(
 
     Raises `InvalidInput`, `NodeNotFound`.
     """
-    from etcdmeta.cache.metadata import iterate_groups
-    from etcdmeta.influxdb.rules import ProblemList, Rule
-    from etcdmeta.store.importer import NO_OWNER
-
     by_host = {node.host: node.id for node in source.metadata.snapshot.nodes() if node.host}
     node_map = {}
     for text in options.nodes or ():
@@ -263,24 +261,14 @@ def _print_past_imports(session: CliSession, import_id: str | None) -> None:
 
 def _read_id_runs(session: CliSession, record: Import) -> list[IdRunItem]:
     """Return the id map of an import; empty if all ids were kept."""
-    from etcdmeta.store.importer import read_id_map
-
     has_new_ids = record.first_group or record.first_shard
     stored = read_id_map(session.store(), record.id, timeout=session.remaining_seconds()) if has_new_ids else ()
-    return [
-        *(
-            IdRunItem(kind="node", theirs=old, ours=new, count=1)
-            for old, new in record.nodes.items()
-            if 0 != old != new
-        ),
-        *(IdRunItem(kind=kind, theirs=run.theirs, ours=run.ours, count=run.count) for kind, run in stored),
-    ]
+    nodes = {old: new for old, new in record.nodes.items() if 0 != old != new}
+    items = [IdRunItem(kind="node", theirs=old, ours=new, count=1) for old, new in nodes.items()]
+    return items + [IdRunItem.of(run, kind=kind) for kind, run in stored]
 
 
 def _abort(session: CliSession, reason: str) -> None:
-    from etcdmeta.commands.imports import count_loaded, count_published
-    from etcdmeta.store.importer import abort_import
-
     snapshot, _ = session.read_snapshot()
     record = snapshot.active_import()
     if record is not None:
@@ -296,10 +284,8 @@ def _abort(session: CliSession, reason: str) -> None:
     for notice in notices:
         session.note(notice, level="warning")
     snapshot, info = session.read_snapshot()
-    if session.output.is_table:
-        session.output.print_message(f"import {record.id} is {record.state} (generation {snapshot.generation})")
-    else:
-        session.output.print_listing(make_import_listing([make_import_item(record)]), info)
+    message = f"import {record.id} is {record.state} (generation {snapshot.generation})"
+    session.output.print_result(message, make_import_listing([make_import_item(record)]), info)
 
 
 # --- Items of the JSON output.
@@ -373,8 +359,6 @@ class IdRunItem(Item, kind="IdRunList", plural="new ids"):
 
 def make_import_item(record: Import, *, started: bool = True) -> ImportItem:
     """``started``: whether the import exists, and not only its preview."""
-    from etcdmeta.commands.imports import PRESERVED_ID_KINDS
-
     new_id_kinds = {kind for kind in ("group", "shard") if getattr(record, f"first_{kind}")}
     if any(old != new for old, new in record.nodes.items() if new in record.new_nodes):
         new_id_kinds.add("node")
@@ -426,7 +410,7 @@ def make_import_listing(items: Iterable[ImportItem]) -> Listing[ImportItem]:
         columns=[
             Column("IMPORT", lambda item: "-" if item.id is None else str(item.id), right=True),
             Column("STATE", lambda item: item.state or "not started"),
-            Column("STARTED", lambda item: "" if item.started_at is None else _format_time(item.started_at)),
+            Column("STARTED", lambda item: "" if item.started_at is None else format_time_to_second(item.started_at)),
             Column("SOURCE", lambda item: item.source),
             Column("DATABASES", lambda item: str(item.databases), right=True, drop_priority=2),
             Column("USERS", lambda item: str(item.users), right=True, drop_priority=1),
@@ -453,10 +437,6 @@ def make_id_run_listing(runs: Iterable[IdRunItem]) -> Listing[IdRunItem]:
     )
 
 
-def _format_time(at: int) -> str:
-    return format_time(at // 10**9 * 10**9)
-
-
 def _format_id_range(first: int, count: int) -> str:
     return str(first) if count == 1 else f"{first}–{first + count - 1}"
 
@@ -469,9 +449,6 @@ _TREATMENTS_WORST_FIRST = ("refused", "repaired", "kept")
 
 def format_preview(preview: ImportPreview, source: ImportSource) -> str:
     """Return what would be imported, and how."""
-    from etcdmeta.cache.metadata import iterate_groups
-    from etcdmeta.commands.imports import PRESERVED_ID_KINDS
-
     record, snapshot = preview.record, source.metadata.snapshot
     names = [database.name for database in snapshot.databases()]
     owner_counts = [len(shard.owners) for group in iterate_groups(snapshot) for shard in group.shards]
@@ -486,11 +463,9 @@ def format_preview(preview: ImportPreview, source: ImportSource) -> str:
         method = f"continues import {record.id}"
     else:
         method = f"in {preview.steps} transactions; nothing is visible before the last ones"
-    listed = ", ".join(names[:MAX_NAMES_SHOWN])
-    more = f" and {len(names) - MAX_NAMES_SHOWN} more" if len(names) > MAX_NAMES_SHOWN else ""
     fields = [
         ("source", f"{source.name}: {source.kind}"),
-        ("databases", f"{len(names)}: {listed}{more}" if names else "0"),
+        ("databases", f"{len(names)}: {list_some(names, MAX_NAMES_SHOWN)}" if names else "0"),
         ("policies", str(record.policies)),
         ("groups", f"{pluralize(record.groups, 'shard group')} with {pluralize(len(owner_counts), 'shard')}"),
     ]
@@ -519,8 +494,7 @@ def _format_node_map(record: Import, source: Snapshot) -> str:
         f"{old or 'no owner'} → n{new}" + (f" ({states[old]})" if new in created else "")
         for old, new in sorted(record.nodes.items())
     ]
-    more = f" and {len(pairs) - MAX_NAMES_SHOWN} more" if len(pairs) > MAX_NAMES_SHOWN else ""
-    return ", ".join(pairs[:MAX_NAMES_SHOWN]) + more
+    return list_some(pairs, MAX_NAMES_SHOWN)
 
 
 def format_problems(problems: ProblemList, *, every: bool) -> str:

@@ -11,6 +11,7 @@ from typing import BinaryIO
 from etcdmeta.backup.file import is_backup, parse_backup
 from etcdmeta.cache.metadata import ClusterMetadata, extract_databases, load_metadata, replace_records
 from etcdmeta.cli.cluster_document import is_document, read_document
+from etcdmeta.influxdb.client import fetch_metastore_backup
 from etcdmeta.influxdb.importing import read_metadata
 from etcdmeta.influxdb.queries import rename_database
 from etcdmeta.influxdb.rules import ProblemList, Rule
@@ -66,8 +67,6 @@ def read_source(text: str, stdin: BinaryIO, *, now: int, timeout: float) -> Impo
     Raises `InvalidInput`, `RecordUnreadable`, and `Unavailable` for a server.
     """
     if text.startswith(SERVER_SCHEME):
-        from etcdmeta.influxdb.client import fetch_metastore_backup
-
         address = text.removeprefix(SERVER_SCHEME)
         source = detect_source(fetch_metastore_backup(address, timeout=timeout))
         return _from_influxdb(text, source, now, f"the InfluxDB server at {address}")

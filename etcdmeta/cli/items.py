@@ -70,8 +70,3 @@ class Item(BaseModel):
     def to_dict(self) -> dict[str, Any]:
         """Return the item as a JSON object with camelCase keys."""
         return self.model_dump(mode="json", by_alias=True)
-
-    @classmethod
-    def field_names(cls) -> tuple[str, ...]:
-        """Return the keys of the JSON object, in order."""
-        return tuple(field.alias or name for name, field in cls.model_fields.items())

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from etcdmeta.cli.text import pluralize
-
-if TYPE_CHECKING:
-    from etcdmeta.model.entities import RetentionPolicy
-    from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.commands.group_maintenance import expired_groups
+from etcdmeta.model.entities import RetentionPolicy
+from etcdmeta.model.retention import FOREVER
+from etcdmeta.model.snapshot import Snapshot
 
 KeepExpired = Annotated[
     bool,
@@ -28,9 +28,6 @@ def find_expired(snapshot: Snapshot, *, keep: bool) -> tuple[str, list[Retention
 
     With ``keep``, also return their policies, changed so that they keep data forever.
     """
-    from etcdmeta.commands.group_maintenance import expired_groups
-    from etcdmeta.model.retention import FOREVER
-
     policies = [policy for policy, _ in expired_groups(snapshot, time.time_ns())]
     if not policies:
         return "", []

@@ -88,9 +88,7 @@ def _report_usage_error(session: CliSession, error: TyperException) -> int:
     if type(error).__name__ == "NoArgsIsHelpError":
         session.stderr.write(message + "\n")
         return USAGE
-    if ctx is None:
-        return report_usage_error(session, "", message, None)
-    return report_usage_error(session, ctx.get_usage(), message, ctx.command_path)
+    return report_usage_error(session, message, ctx)
 
 
 def _find_input_error(error: TyperException) -> InvalidInput | None:

@@ -201,31 +201,27 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int) -> NodeItem:
     """Return a node in the format of the JSON output. ``now``: nanoseconds."""
     live = snapshot.is_live(node.id)
     liveness = snapshot.liveness(node.id) if live else None  # the reports of a removed node are ignored
-    reported = (
-        {}
-        if liveness is None
-        else {
-            "live_since": liveness.since,
-            "version": liveness.version or None,
-            "generation": liveness.generation,
-            "lag": max(
-                0, snapshot.generation - liveness.generation
-            ),  # the node can be ahead of a snapshot that is stale
-            "cache_age_seconds": None if liveness.cache_age == NEVER_CURRENT else liveness.cache_age / SECOND,
-            "agent_address": liveness.agent_address or None,
-            "instance": liveness.instance,
-            "flapping": liveness.is_flapping(now),
-            "interruptions": liveness.recent_interruptions(now),
-            "schema_version": liveness.schema_version,
-        }
-    )
-    return NodeItem.of(
+    item = NodeItem.of(
         node,
         live=live,
         owners=snapshot.owner_counts().get(node.id, 0),
         condition=condition_of(node, live, now),
         joined_at=node.joined_at or None,
-        **reported,
+    )
+    if liveness is None:
+        return item
+    return NodeItem.of(
+        item,
+        live_since=liveness.since,
+        version=liveness.version or None,
+        generation=liveness.generation,
+        lag=max(0, snapshot.generation - liveness.generation),  # the node can be ahead of a snapshot that is stale
+        cache_age_seconds=None if liveness.cache_age == NEVER_CURRENT else liveness.cache_age / SECOND,
+        agent_address=liveness.agent_address or None,
+        instance=liveness.instance,
+        flapping=liveness.is_flapping(now),
+        interruptions=liveness.recent_interruptions(now),
+        schema_version=liveness.schema_version,
     )
 
 
@@ -334,14 +330,10 @@ def owned_shard_fields(snapshot: Snapshot, node_id: int, max_lines: int | None =
 
 
 def _find_owned_shards(snapshot: Snapshot, node_id: int) -> list[_OwnedShard]:
-    policies: dict[tuple[int, int], str] = {}
     found = []
     for group, shard, owner in snapshot.shards_of(node_id):
-        policy_key = group.database_id, group.policy_id
-        if policy_key not in policies:
-            database = snapshot.database_by_id(group.database_id)
-            policies[policy_key] = format_policy(database.name, database.policy_by_id(group.policy_id).name)
-        policy = policies[policy_key]
+        database = snapshot.database_by_id(group.database_id)
+        policy = format_policy(database.name, database.policy_by_id(group.policy_id).name)
         reason = f" ({owner.reason})" if owner.reason else ""
         text = f"{shard.id}  {policy}  group {group.id}  {owner.status}{reason}"
         found.append(_OwnedShard(shard.id, policy, str(owner.status), text))

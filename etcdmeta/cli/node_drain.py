@@ -128,7 +128,8 @@ def undrain(
     store = session.store()
     snapshot, _ = session.read_snapshot()
     node_ids = tuple(dict.fromkeys(snapshot.node(id_or_host).id for id_or_host in nodes))
-    plans = _find_draining_plans(snapshot, node_ids) if abort else []
+    abortable = [plan for plan in snapshot.plans() if abort and plan.state in _CONTINUABLE_STATES]
+    plans = [plan for plan in abortable if set(node_ids) & set(plan.subjects)]
     drained_by_plan = {node_id for plan in plans for node_id in plan.subjects}
     aborts = [AbortPlan(plan_id=plan.id, reason=reason) for plan in plans]
     undrains = [UndrainNode(node_id=node_id, reason=reason) for node_id in node_ids]
@@ -144,14 +145,6 @@ def undrain(
         after = store.snapshot().find_plan(plan.id)
         if after is not None and after.state == PlanState.ABORTING:
             session.note(f"plan {plan.id} is still aborting; to watch it: etcdmeta plan abort {plan.id}")
-
-
-def _find_draining_plans(snapshot: Snapshot, node_ids: tuple[int, ...]) -> list[MovePlan]:
-    """Find the running and paused plans that move all shards off one of the nodes."""
-    wanted = set(node_ids)
-    return [
-        plan for plan in snapshot.plans() if plan.state in _CONTINUABLE_STATES and wanted.intersection(plan.subjects)
-    ]
 
 
 # --- ``node replace``
@@ -285,7 +278,15 @@ def remove(
         return 0
     owner_of = f", which is an owner of {pluralize(owned, 'shard')}" if owned else ""
     confirm(session, f"this removes node {record.id} ({record.host}){owner_of}")
-    _remove_now(session, record, force=force, reason=options.reason, allow_last=allow_last)
+    try:
+        with session.show_progress(f"removing node {record.id}"):
+            session.store().remove_node(record.id, force=force, reason=options.reason, allow_last=allow_last)
+    except EtcdMetaError as error:
+        state = session.store().snapshot().node(record.id).state
+        if state == record.state:
+            raise
+        raise PartlyDone(f"node {record.id} is {state} and takes no new shards", error) from error
+    _print_removed_node(session, record, "is removed")
     return 0
 
 
@@ -308,20 +309,6 @@ def _drain_and_remove(session: CliSession, snapshot: Snapshot, node: Node, optio
     moved = f"{pluralize(len(draft.moves), 'shard')} {'is' if len(draft.moves) == 1 else 'are'} moved to other nodes"
     question = f"this removes node {node.id} ({node.host}) for good, after {moved}"
     return process_draft(session, draft, options, question=question)
-
-
-def _remove_now(session: CliSession, node: Node, *, force: bool, reason: str, allow_last: bool) -> None:
-    """Remove a node without moving its shards."""
-    store = session.store()
-    try:
-        with session.show_progress(f"removing node {node.id}"):
-            store.remove_node(node.id, force=force, reason=reason, allow_last=allow_last)
-    except EtcdMetaError as error:
-        state = store.snapshot().node(node.id).state
-        if state == node.state:
-            raise
-        raise PartlyDone(f"node {node.id} is {state} and takes no new shards", error) from error
-    _print_removed_node(session, node, "is removed")
 
 
 # --- ``node leave``

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import math
 import shutil
@@ -60,14 +61,14 @@ class Listing(Generic[ItemT]):
 
     - ``model``: describes the JSON of an item. Its fields are also the header of ``csv`` and ``tsv``.
     - ``columns``: the columns of ``table`` and ``wide``
-    - ``name``: what ``-o name`` prints for an item: its name or id, as other commands accept it
+    - ``name``: what ``-o name`` prints for an item: its name or id, as commands accept it; default: the first column
     - ``csv_cells``: functions for the fields whose ``csv`` cell is not simply their value
     """
 
     model: type[ItemT]
     items: Sequence[ItemT]
-    name: Callable[[ItemT], str]
     columns: Sequence[Column[ItemT]] = ()
+    name: Callable[[ItemT], str] | None = None
     csv_cells: Mapping[str, Callable[[ItemT], str]] = field(default_factory=dict)
     summary: JsonObject = field(default_factory=dict)
     warnings: Sequence[str] = ()
@@ -136,7 +137,8 @@ class Output:
                 self._note(f"no {listing.model.PLURAL}", "info")
             self.print_table(listing.columns, listing.items)
         elif self.format == "name":
-            self.print_lines(listing.name(item) for item in listing.items)
+            name = listing.name or listing.columns[0].text
+            self.print_lines(str(name(item)) for item in listing.items)
         elif self.format == "jsonl":
             self.print_lines(self.to_json_line(item.to_dict()) for item in listing.items)
         elif self.format in ("csv", "tsv"):
@@ -159,7 +161,7 @@ class Output:
             height=size.lines if size else None,
             marks=self.marks,
             colour=self.colour,
-            ascii=not self.utf8 or (self.is_terminal and not self.marks),
+            ascii=not self.utf8,
             wide=self.format == "wide",
             quiet=self._quiet,
         )
@@ -195,16 +197,14 @@ class Output:
             self.stream.write(json.dumps(value, indent=2, ensure_ascii=not self.utf8) + "\n")
 
     def _print_separated(self, listing: Listing[ItemT]) -> None:
-        names = listing.model.field_names()
-        rows: list[list[str]] = [list(names)]
+        names = [field.alias or name for name, field in listing.model.model_fields.items()]
+        rows: list[list[str]] = [names]
         for item in listing.items:
             values = item.to_dict()
             rows.append([_csv_cell(listing, item, values, name) for name in names])
         if self.format == "tsv":
             self.print_lines("\t".join(cell.translate(_TSV_ESCAPES) for cell in row) for row in rows)
         else:
-            import csv
-
             csv.writer(self.stream, lineterminator="\n").writerows(rows)
 
 

@@ -10,13 +10,14 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from etcdmeta.cli.app import DRY_RUN, YES, Reason, command_group, subcommand
 from etcdmeta.cli.execute import execute
 from etcdmeta.cli.exit_codes import find_verdict_exit_code
+from etcdmeta.cli.output import Listing, SnapshotInfo
 from etcdmeta.cli.parse import parse_id, parse_policy
 from etcdmeta.cli.plan_run import (
     Detach,
@@ -31,8 +32,8 @@ from etcdmeta.cli.plan_run import (
 )
 from etcdmeta.cli.plan_screen import move_lines, plan_lines
 from etcdmeta.cli.plan_view import (
-    CONDITIONS_BY_URGENCY,
     FINISHED_CONDITIONS,
+    MoveCondition,
     MovePlanItem,
     describe_plan,
     describe_stored_plan,
@@ -52,10 +53,6 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.plans import ENDED_PLAN_STATES, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication, plan_undo
-
-if TYPE_CHECKING:
-    from etcdmeta.cli.output import Listing, SnapshotInfo
-
 
 app = command_group("plan")
 
@@ -297,7 +294,7 @@ def verify(
     the owners of the shard, "gone" if the shard was deleted, and "left" if the plan was aborted before the move was
     done.
     """
-    max_age_seconds = int(Duration.parse(max_age)) / 1e9
+    max_age_seconds = Duration.parse(max_age) / 1e9
     snapshot, info = session.read_snapshot()
     record = snapshot.plan(plan)
     with session.show_progress("evaluating the moves"):
@@ -310,7 +307,7 @@ def verify(
         "planId": str(record.id),
         "planState": str(record.state),
         "moves": record.moves,
-        "byAgreement": {str(condition): counts[condition] for condition in CONDITIONS_BY_URGENCY if counts[condition]},
+        "byAgreement": {str(condition): counts[condition] for condition in MoveCondition if counts[condition]},
         "unserved": [str(shard_id) for shard_id in unserved],
     }
     show_all, options = moves or session.output.format == "wide", session.output.render_options()
@@ -352,9 +349,7 @@ def verify_lines(
     moves = plan.move_list or []
     counts = Counter(move.agreement for move in moves)
     facts = [pluralize(plan.moves, "move")]
-    facts += [
-        f"{counts[condition]:,} {condition}" for condition in reversed(CONDITIONS_BY_URGENCY) if counts[condition]
-    ]
+    facts += [f"{counts[condition]:,} {condition}" for condition in reversed(MoveCondition) if counts[condition]]
     verdict_text = str(verdict).upper()
     headline = f"{verdict_text}  plan {plan.id} ({plan.kind}) is {plan.state}: {', '.join(facts)}"
     first, *more = wrap_text(headline, options.width)

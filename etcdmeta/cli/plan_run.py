@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -42,10 +42,7 @@ from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_replacement
-
-if TYPE_CHECKING:
-    from etcdmeta.placement.layout import LeftOutShard, PlanDraft
-
+from etcdmeta.placement.layout import LeftOutShard, PlanDraft
 
 MAX_NAMED_SHARDS = 5
 """Maximum number of shards that a message names with their reasons."""
@@ -348,7 +345,6 @@ def _warn_remaining_shards(session: CliSession, plan: MovePlan) -> None:
 RUNNING_STATES = frozenset({PlanState.RUNNING, PlanState.ABORTING})
 """The states in which a plan has something to do."""
 
-_AGENT_SCHEMES = ("agent://", "agents://")
 _PAUSE_TIMEOUT = 10.0
 """Seconds to pause a plan after Ctrl-C."""
 
@@ -372,7 +368,7 @@ class PlanWatcher:
 
     def run(self) -> MovePlan:
         """Return the plan in its last state."""
-        if self._session.settings.endpoints.startswith(_AGENT_SCHEMES):
+        if self._session.settings.uses_agents:
             self._session.note(
                 f"connected through agents: this command only watches plan {self._plan.id}, and an agent carries it out"
             )

@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from etcdmeta.cli.plan_view import (
-    CONDITIONS_BY_URGENCY,
     LeftOutItem,
     MoveCondition,
     MoveItem,
@@ -214,9 +213,7 @@ def move_lines(moves: Sequence[MoveItem], options: RenderOptions, *, show_all: b
     if len(shown) < len(moves):
         shown_numbers = {move.number for move in shown}
         hidden = Counter(move.agreement for move in moves if move.number not in shown_numbers)
-        counts = ", ".join(
-            f"{hidden[condition]:,} {condition}" for condition in CONDITIONS_BY_URGENCY if hidden[condition]
-        )
+        counts = ", ".join(f"{hidden[condition]:,} {condition}" for condition in MoveCondition if hidden[condition])
         text = f"{len(moves) - len(shown):,} more moves: {counts} (-o wide lists all)"
         lines += ["", *wrap_text(text, options.width), *_reason_lines(moves, options)]
     return lines
@@ -224,7 +221,7 @@ def move_lines(moves: Sequence[MoveItem], options: RenderOptions, *, show_all: b
 
 def _most_urgent(moves: Sequence[MoveItem]) -> list[MoveItem]:
     """Return at most `MAX_ROWS` moves, the most urgent first, and only a few with the same problem."""
-    urgency: dict[str, int] = {condition: number for number, condition in enumerate(CONDITIONS_BY_URGENCY)}
+    urgency: dict[str, int] = {condition: number for number, condition in enumerate(MoveCondition)}
     similar: Counter[tuple[str, str]] = Counter()
     found: list[MoveItem] = []
     for move in sorted(moves, key=lambda move: (urgency[move.agreement], move.number)):

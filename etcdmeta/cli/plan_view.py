@@ -217,7 +217,7 @@ def _format_balance(plan: MovePlanItem) -> str:
 
 
 class MoveCondition(StrEnum):
-    """Whether a move is as its plan wants it: `MoveItem.agreement`.
+    """Whether a move is as its plan wants it: `MoveItem.agreement`. The members are in order of urgency.
 
     - ``done``: completed.
     - ``moving``: begun, for example copying.
@@ -228,27 +228,17 @@ class MoveCondition(StrEnum):
     - ``left``: the plan was aborted or undone, and the move was not completed.
     """
 
-    DONE = "done"
-    MOVING = "moving"
-    WAITING = "waiting"
     BLOCKED = "blocked"
     DRIFTED = "drifted"
-    GONE = "gone"
+    MOVING = "moving"
+    WAITING = "waiting"
     LEFT = "left"
+    GONE = "gone"
+    DONE = "done"
 
 
 FINISHED_CONDITIONS = frozenset({MoveCondition.DONE, MoveCondition.GONE, MoveCondition.LEFT})
 """Moves in these conditions need no further work."""
-
-CONDITIONS_BY_URGENCY = (
-    MoveCondition.BLOCKED,
-    MoveCondition.DRIFTED,
-    MoveCondition.MOVING,
-    MoveCondition.WAITING,
-    MoveCondition.LEFT,
-    MoveCondition.GONE,
-    MoveCondition.DONE,
-)
 
 
 def evaluate_moves(

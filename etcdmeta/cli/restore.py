@@ -8,6 +8,9 @@ from typing import Annotated
 
 import typer
 
+from etcdmeta.backup.create import compare_with_backup, require_etcd_access
+from etcdmeta.backup.restore import abort_restore, find_unfinished_restore, read_unfinished_restore, restore_backup
+from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.cli.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.backup import read_backup
 from etcdmeta.cli.exit_codes import REFUSED
@@ -80,10 +83,6 @@ def restore(
 
 
 def _restore(session: CliSession, file: Path, *, keep_expired: bool) -> None:
-    from etcdmeta.backup.create import require_etcd_access
-    from etcdmeta.backup.restore import find_unfinished_restore, restore_backup
-    from etcdmeta.cache.metadata import load_snapshot
-
     store = session.store()
     require_etcd_access(store.strategy)
     backup = read_backup(session, file)
@@ -129,8 +128,6 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool) -> None:
 
 def _verify_restored(session: CliSession, file: Path) -> int:
     """Returns the exit code."""
-    from etcdmeta.backup.create import compare_with_backup
-
     backup = read_backup(session, file)
     with session.show_progress("comparing"):
         found = compare_with_backup(session.store(), backup, session.remaining_seconds())
@@ -156,9 +153,6 @@ def _verify_restored(session: CliSession, file: Path) -> int:
 
 
 def _abort_restore(session: CliSession) -> None:
-    from etcdmeta.backup.create import require_etcd_access
-    from etcdmeta.backup.restore import abort_restore, read_unfinished_restore
-
     store = session.store()
     require_etcd_access(store.strategy)
     marker, _ = read_unfinished_restore(store.strategy, store.keyspace, store.deadline(session.remaining_seconds()))

@@ -157,7 +157,6 @@ def make_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
             Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
             Column("ID", lambda item: item.id, right=True, wide=True),
         ),
-        name=lambda item: format_policy(item.database, item.name),
     )
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import sys
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +19,7 @@ from etcdmeta.cli.output import API_VERSION
 from etcdmeta.cli.tree import COMMANDS
 
 for _command in COMMANDS:
-    for _module in _command.modules:
-        import_module(_module)
+    _command.load()
 
 ITEM_MODELS: dict[str, type[BaseModel]] = {
     model.KIND: model

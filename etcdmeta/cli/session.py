@@ -6,6 +6,7 @@ methods that need them.
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import sys
@@ -17,7 +18,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, TextIO, overload
 
 from etcdmeta.cli.passwords import find_etcd_password
-from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NotInitialised
+from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NotInitialised, WaitTimedOut
 
 if TYPE_CHECKING:
     from etcdmeta.cache.changes import Change, Lagged
@@ -86,11 +87,6 @@ class CliSession:
         return int(self.flags.get("verbose", 0))
 
     @property
-    def yes(self) -> bool:
-        """Whether ``--yes`` was given: do not ask for confirmation."""
-        return bool(self.flags.get("yes"))
-
-    @property
     def dry_run(self) -> bool:
         """Whether ``--dry-run`` was given: change nothing."""
         return bool(self.flags.get("dry_run"))
@@ -122,8 +118,6 @@ class CliSession:
         if self.quiet and level not in ("warning", "error"):
             return
         if self.flags.get("log_format") == "json" or self.settings.get("log-format") == "json":
-            import json
-
             text = json.dumps({"level": level, **fields, "message": text})
         elif level in ("warning", "error"):
             text = f"{level}: {text}"
@@ -154,7 +148,7 @@ class CliSession:
 
         Raises ConfigurationInvalid if there is a user but no password.
         """
-        found = self.find_etcd_password()
+        found = find_etcd_password(self.settings, self.environ, self.stdin, can_prompt=self.can_prompt)
         if found is None and self.settings.user is not None:
             raise ConfigurationInvalid(
                 f"no password for etcd user {self.settings.user!r} ({self.settings['user'].source})",
@@ -162,10 +156,6 @@ class CliSession:
                 remedy="set ETCDMETA_PASSWORD or the setting password-file, or run the command on a terminal",
             )
         return None if found is None else (found[0], found[1]())
-
-    def find_etcd_password(self) -> tuple[str, Callable[[], str]] | None:
-        """See `etcdmeta.cli.passwords.find_etcd_password`."""
-        return find_etcd_password(self.settings, self.environ, self.stdin, can_prompt=self.can_prompt)
 
     def store(self, *, wait: bool = True) -> MetaStore:
         """Return the store that the settings describe. The first call opens it, and `close` closes it.
@@ -230,8 +220,6 @@ class CliSession:
         Ends after ``--timeout``. Changes that arrive quickly are combined, so that the caller can work at most half of
         the time.
         """
-        from etcdmeta.errors import WaitTimedOut
-
         store = self.store()
         while True:
             snapshot, started = store.latest(), time.monotonic()
@@ -261,8 +249,6 @@ class CliSession:
 
         Raises WaitTimedOut with this text after ``--timeout``. ``goal`` is an adjective, such as "copied".
         """
-        from etcdmeta.errors import WaitTimedOut
-
         missing = ""
         try:
             for snapshot in self.watch_snapshots():
@@ -287,9 +273,11 @@ class CliSession:
     def read_snapshot(self) -> tuple[Snapshot, SnapshotInfo]:
         """Return the store's current snapshot, or the one of ``--at-generation``, and its description for the output.
 
+        The ``age`` of a past generation is infinite if the ledger no longer has its time.
         Raises NotInitialised if the cluster does not exist, and what `MetaStore.snapshot_at` raises.
         """
         from etcdmeta.cli.output import SnapshotInfo
+        from etcdmeta.cli.text import format_time_to_second
 
         store = self.store()
         snapshot, fresh = store.snapshot(), store.freshness()
@@ -299,15 +287,9 @@ class CliSession:
                 value=self.settings.cluster,
                 remedy="create it with `etcdmeta cluster init`; the first `etcdmeta node join` does that, too",
             )
-        if self.at_generation is None:
+        generation = self.at_generation
+        if generation is None:
             return snapshot, SnapshotInfo.of(snapshot, fresh.age)
-        return self._read_past_snapshot(store, self.at_generation)
-
-    def _read_past_snapshot(self, store: MetaStore, generation: int) -> tuple[Snapshot, SnapshotInfo]:
-        """``age`` is how long ago the generation was current; infinite if the ledger no longer has its time."""
-        from etcdmeta.cli.output import SnapshotInfo
-        from etcdmeta.cli.text import format_time_to_second
-
         snapshot = store.snapshot_at(generation, timeout=self.remaining_seconds())
         issued = store.generation_time(snapshot, timeout=self.remaining_seconds())
         when = "" if issued is None else f" ({format_time_to_second(issued)})"
@@ -351,14 +333,14 @@ class Declined(Exception):
     """The answer to `confirm` was no. Nothing was changed."""
 
 
-def confirm(session: CliSession, consequence: str, *, yes: bool = False) -> None:
-    """Ask on the terminal whether to continue. Does nothing with ``--yes`` or ``--dry-run``, or if ``yes`` is set.
+def confirm(session: CliSession, consequence: str) -> None:
+    """Ask on the terminal whether to continue. Does nothing with ``--yes`` or ``--dry-run``.
 
     ``consequence`` is what the command is about to do, without a full stop, such as ``this drops database "metrics"
     with 3 policies``.
     Raises InvalidInput if there is no terminal to ask on, and `Declined` if the answer is no.
     """
-    if yes or session.yes or session.dry_run:
+    if session.flags.get("yes") or session.dry_run:
         return
     if not session.can_prompt:
         raise InvalidInput(f"{consequence}; cannot ask for confirmation: not a terminal", remedy="add --yes to confirm")

@@ -104,6 +104,11 @@ class CliSettings:
         return self.get("endpoints") or ""
 
     @property
+    def uses_agents(self) -> bool:
+        """Whether the endpoints are agents, without or with TLS, instead of members of etcd."""
+        return self.endpoints.startswith(("agent://", "agents://"))
+
+    @property
     def cluster(self) -> str:
         """The name of the cluster. Its keys in etcd begin with ``/etcdmeta/NAME/``."""
         return self.get("cluster") or ""

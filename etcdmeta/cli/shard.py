@@ -7,9 +7,8 @@ The other subcommands are in modules of their own: `explain` in `etcdmeta.cli.sh
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from enum import StrEnum
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -210,12 +209,7 @@ def _format_owner_details(owner: OwnerDetails, nodes: Mapping[int, Node]) -> str
 
 # --- ``shard wait``
 
-
-class WaitGoal(StrEnum):
-    """What `shard wait` waits for."""
-
-    OK = "ok"
-    ACTIVE = "active"
+WaitGoal = Literal["ok", "active"]
 
 
 @subcommand(
@@ -228,7 +222,7 @@ def wait(
     ids: ShardIds,
     goal: Annotated[
         WaitGoal, typer.Option("--for", help="ok: the health is ok; active: all owners are active.")
-    ] = WaitGoal.OK,
+    ] = "ok",
 ) -> None:
     """Wait until shards are healthy, or all their owners active."""
     view: StatusView | None = None
@@ -253,14 +247,14 @@ def _has_reached(status: ShardStatus, goal: WaitGoal) -> bool:
     """Raise `GroupNotFound` if the goal can never be reached, because the shard was deleted."""
     if status.is_deleted:
         raise GroupNotFound(f"group {status.group_id} of shard {status.shard_id} was deleted", value=status.group_id)
-    if goal is WaitGoal.OK:
+    if goal == "ok":
         return status.health is Health.OK
     return bool(status.owners) and all(owner.status == OwnerStatus.ACTIVE for owner in status.owners)
 
 
 def _describe_reached_goal(status: ShardStatus, goal: WaitGoal) -> str:
     owners = ", ".join(f"n{owner.node_id}" for owner in status.owners)
-    return str(status.health) if goal is WaitGoal.OK else f"active on {owners}"
+    return str(status.health) if goal == "ok" else f"active on {owners}"
 
 
 def _describe_health(status: ShardStatus) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import islice
-from typing import NamedTuple
 
 from etcdmeta.cli.shard_status import PlannedMove, StatusView
 from etcdmeta.cli.text import pluralize
@@ -17,13 +16,6 @@ from etcdmeta.model.states import NodeState, OwnerStatus
 _UNREACHABLE = (NodeAvailability.DOWN, NodeAvailability.GONE)
 
 # --- For all shards of a view
-
-
-class Suggestion(NamedTuple):
-    """A command, and when or why to use it."""
-
-    command: str
-    why: str
 
 
 def suggest_next_command(view: StatusView) -> str:
@@ -42,8 +34,8 @@ def suggest_next_command(view: StatusView) -> str:
     return "" if view.statuses or view.filtered else "etcdmeta group create DB.POLICY --at now"
 
 
-def suggest_more_commands(view: StatusView, *, many: bool) -> list[Suggestion]:
-    """Return commands that help several shards at once.
+def suggest_more_commands(view: StatusView, *, many: bool) -> list[tuple[str, str]]:
+    """Return commands that help several shards at once, each with the reason to use it.
 
     With ``many`` shards, which the screen does not show completely, this includes the node that is down and owns most
     of them.
@@ -58,13 +50,13 @@ def suggest_more_commands(view: StatusView, *, many: bool) -> list[Suggestion]:
         )
         for node_id, shards in shards_by_down_node.most_common(1):
             why = f"down, {pluralize(shards, 'shard')}; or node replace if it is lost"
-            suggestions.append(Suggestion(f"etcdmeta node show {node_id}", why))
+            suggestions.append((f"etcdmeta node show {node_id}", why))
     # The worst shards come first, so the first two repairable ones are found quickly.
     if len(list(islice(filter(is_repairable, view.statuses), 2))) > 1:
-        suggestions.append(Suggestion("etcdmeta shard repair --dry-run", "all at once"))
+        suggestions.append(("etcdmeta shard repair --dry-run", "all at once"))
     paused = [plan.id for plan in view.snapshot.plans() if plan.state == PlanState.PAUSED]
     if paused and not view.filtered:
-        suggestions.append(Suggestion(f"etcdmeta plan apply {paused[0]}", "it is paused"))
+        suggestions.append((f"etcdmeta plan apply {paused[0]}", "it is paused"))
     return suggestions
 
 

@@ -98,7 +98,7 @@ def make_status_listing(view: StatusView, statuses: Sequence[ShardStatus] | None
         ShardStatusItem,
         [ShardStatusItem.model_validate(status) for status in (view.statuses if statuses is None else statuses)],
         name=lambda item: str(item.shard_id),
-        csv_cells={"owners": _format_owners},
+        csv_cells={"owners": lambda item: ",".join(map(format_owner_words, item.owners))},
         summary=summary_json(view.summary) | (overview_json(view) if statuses is None else {}),
         warnings=view.warnings,
     )
@@ -119,11 +119,6 @@ def summary_json(summary: HealthSummary) -> dict[str, Any]:
         "nodesDown": [str(node) for node in summary.down],
         "livenessNotReported": [str(node) for node in summary.unreported],
     }
-
-
-def _format_owners(item: ShardStatusItem) -> str:
-    """Return the owners as one csv cell."""
-    return ",".join(map(format_owner_words, item.owners))
 
 
 def format_owner_words(owner: OwnerDetails | ShardOwnerItem) -> str:

@@ -16,6 +16,7 @@ from etcdmeta.cli.plan_view import MOVE_STATE_ORDER, PlanProgress
 from etcdmeta.cli.shard_status import StatusView
 from etcdmeta.cli.text import pluralize
 from etcdmeta.model.health import Health, ShardStatus
+from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 
@@ -216,6 +217,7 @@ def overview_json(view: StatusView) -> dict[str, Any]:
     - ``moving.plans``: the active plans; null with a filter, because they may move other shards than the selected ones.
     - ``moving.copies``: the running copies per target node; the ``nodeId`` of a source is null if it is not known.
     """
+    plans = [plan for plan in view.snapshot.plans() if plan.is_active]
     return {
         "wrong": [
             {
@@ -231,7 +233,7 @@ def overview_json(view: StatusView) -> dict[str, Any]:
             for name, shards in count_unhealthy_by_database(view.statuses).most_common()
         ],
         "moving": {
-            "plans": None if view.filtered else _plans_json(view.snapshot),
+            "plans": None if view.filtered else [_plan_json(view.snapshot, plan) for plan in plans],
             "copies": [
                 {
                     "nodeId": str(node),
@@ -244,18 +246,12 @@ def overview_json(view: StatusView) -> dict[str, Any]:
     }
 
 
-def _plans_json(snapshot: Snapshot) -> list[dict[str, Any]]:
-    plans = []
-    for plan in snapshot.plans():
-        if plan.is_active:
-            counts = PlanProgress(snapshot, plan).counts
-            plans.append(
-                {
-                    "id": str(plan.id),
-                    "kind": str(plan.kind),
-                    "state": str(plan.state),
-                    "moves": plan.moves,
-                    "moveStates": {str(state): counts[state] for state in MOVE_STATE_ORDER if counts[state]},
-                }
-            )
-    return plans
+def _plan_json(snapshot: Snapshot, plan: MovePlan) -> dict[str, Any]:
+    counts = PlanProgress(snapshot, plan).counts
+    return {
+        "id": str(plan.id),
+        "kind": str(plan.kind),
+        "state": str(plan.state),
+        "moves": plan.moves,
+        "moveStates": {str(state): counts[state] for state in MOVE_STATE_ORDER if counts[state]},
+    }

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Iterable
+from typing import Annotated
 
 import typer
 
@@ -36,10 +37,6 @@ from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.placement import plan_repair
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 
 ShardArgument = Annotated[int, typer.Argument(metavar="SHARD", parser=parse_shard_id, help="Id of the shard.")]
 OwnerArgument = Annotated[str, typer.Argument(metavar="NODE", help="The owner's node, by id or host.")]

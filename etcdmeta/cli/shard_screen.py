@@ -1,9 +1,8 @@
 """Draws the screen of `shard status`: the verdict, counts, a table of the shards, a legend, and the next command.
 
-The table is laid out here and not by rich, because 10,000 rows must be drawn within a second. A pipe gets everything.
-On a terminal:
+A pipe gets everything. On a terminal:
 
-- If the table is too wide, columns are left out; see `_fit_layout`.
+- If the table is too wide, columns are left out; see `status_table`.
 - If there are more shards than lines, the screen shows the worst ones, and above them an overview of all problems. With
   a filter or ``-o wide``, it shows all shards.
 """
@@ -252,18 +251,15 @@ _START: Column[ShardStatus] = Column("START", lambda status: format_period_start
 
 def _reason_below_owners(status: ShardStatus) -> str:
     """Return "" if the reason only repeats what the column OWNERS shows, so that it needs no line of its own."""
-    return "" if _repeats_owners(status) else status.reason
-
-
-def _repeats_owners(status: ShardStatus) -> bool:
     if status.is_deleted or status.health is Health.UNKNOWN or len(status.owners) < status.wanted:
-        return False
+        return status.reason
     unusual = [owner for owner in status.owners if owner.condition != "active"]
-    return bool(unusual) and all(
+    repeats = all(
         owner.condition in ("leaving", "gone")
         or (owner.condition == "down" and owner.down_since is None)  # otherwise the reason says for how long
         for owner in unusual
     )
+    return "" if unusual and repeats else status.reason
 
 
 # --- Tables with more rows than the terminal has lines

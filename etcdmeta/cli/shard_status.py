@@ -19,7 +19,7 @@ from etcdmeta.cli.output import SnapshotInfo
 from etcdmeta.cli.parse import check_time_range, parse_id, parse_policy, parse_time_argument
 from etcdmeta.cli.session import CliSession
 from etcdmeta.errors import InvalidInput, PlanConflict, PolicyNotFound
-from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
     Health,
     HealthSummary,
@@ -170,9 +170,6 @@ NODE_STATE_FILTERS = (NodeAvailability.DOWN, NodeAvailability.GONE)
 """`--state` also accepts these states of an owner's node, besides the status of the owner."""
 
 
-_TIME_FORMATS = "RFC 3339, now, now-2h, or nanoseconds"
-
-
 class PolicyName(NamedTuple):
     """A retention policy. The database "" means any."""
 
@@ -233,7 +230,7 @@ class ShardFilter:
         typer.Option(
             metavar="TIME",
             parser=parse_time_argument,
-            help=f"Only shards whose group contains this time: {_TIME_FORMATS}.",
+            help="Only shards whose group contains this time: RFC 3339, now, now-2h, or nanoseconds.",
         ),
     ] = None
     since: Annotated[
@@ -375,15 +372,12 @@ def check_no_plan_adds_owner(snapshot: Snapshot, shard_id: int, node_id: int) ->
     """Raise `PlanConflict` if a running plan would copy the shard to the node again after the owner is removed."""
     shard = snapshot.shard(shard_id)
     for plan, move, *_ in find_active_moves(snapshot, shard_id):
-        if plan.state == PlanState.RUNNING and move.to_node == node_id and _would_copy_again(shard, move):
+        # A move from one node to another is void if neither is an owner; a move that only adds an owner never is.
+        would_copy_again = move.from_node == 0 or shard.owner(move.from_node) is not None
+        if plan.state == PlanState.RUNNING and move.to_node == node_id and would_copy_again:
             raise PlanConflict(
                 f"plan {plan.id} ({plan.kind}) moves shard {shard_id} to node {node_id} and would copy it again",
                 value=plan.id,
                 rule="an owner that a running plan adds is not removed by hand",
                 remedy=f"etcdmeta plan pause {plan.id}, or etcdmeta plan abort {plan.id}; or --force",
             )
-
-
-def _would_copy_again(shard: Shard, move: Move) -> bool:
-    """A move from one node to another is void if neither is an owner; a move that only adds an owner never is."""
-    return move.from_node == 0 or shard.owner(move.from_node) is not None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, TextIO
 
 from etcdmeta.cli.output import Listing, SnapshotInfo
@@ -42,22 +42,12 @@ def print_via_pager(session: CliSession, lines: Sequence[str]) -> None:
     with subprocess.Popen(pager, shell=True, stdin=subprocess.PIPE, env=environment, text=True, encoding="utf-8",
                           errors="backslashreplace", stdout=output.stream) as process:  # fmt: skip
         assert process.stdin is not None
-        try:
+        with suppress(BrokenPipeError):  # the user left the pager before the end
             process.stdin.write("\n".join(lines) + "\n")
             process.stdin.close()
-        except BrokenPipeError:
-            pass  # the user left the pager before the end
-        _wait_for_pager(process)
-
-
-def _wait_for_pager(process: subprocess.Popen[str]) -> None:
-    """Wait for the pager to exit. Ctrl-C is meant for the pager: less stops a search with it."""
-    while True:
-        try:
-            process.wait()
-            return
-        except KeyboardInterrupt:
-            continue
+        while process.returncode is None:
+            with suppress(KeyboardInterrupt):  # Ctrl-C is meant for the pager: less stops a search with it
+                process.wait()
 
 
 # --- Screens that refresh, as with ``shard status --watch``

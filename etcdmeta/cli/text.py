@@ -160,10 +160,10 @@ def format_period(start: int, end: int) -> str:
     """``2026-11-09 – 2026-11-16``. Hours and minutes are shown if one of the times is not midnight (UTC)."""
     first, last = _to_datetime(start), _to_datetime(end)
     if start % (_DAY_SECONDS * SECOND) == 0 and end % (_DAY_SECONDS * SECOND) == 0:
-        return f"{_format_date(first)} – {_format_date(last)}"
+        return f"{first:%F} – {last:%F}"
     if first.date() == last.date():
-        return f"{_format_date(first)} {_format_clock(first)} – {_format_clock(last)}"
-    return f"{_format_date(first)} {_format_clock(first)} – {_format_date(last)} {_format_clock(last)}"
+        return f"{first:%F %R} – {last:%R}"
+    return f"{first:%F %R} – {last:%F %R}"
 
 
 @lru_cache(maxsize=4096)
@@ -171,8 +171,8 @@ def format_period_start(start: int) -> str:
     """``2026-11-09``: the beginning of a period, if there is no room for the end."""
     first = _to_datetime(start)
     if start % (_DAY_SECONDS * SECOND) == 0:
-        return _format_date(first)
-    return f"{_format_date(first)} {_format_clock(first)}"
+        return f"{first:%F}"
+    return f"{first:%F %R}"
 
 
 def format_age(seconds: float) -> str:
@@ -182,11 +182,3 @@ def format_age(seconds: float) -> str:
 
 def _to_datetime(nanoseconds: int) -> datetime:
     return _EPOCH + timedelta(seconds=nanoseconds // SECOND)
-
-
-def _format_date(moment: datetime) -> str:
-    return f"{moment.year:04}-{moment.month:02}-{moment.day:02}"
-
-
-def _format_clock(moment: datetime) -> str:
-    return f"{moment.hour:02}:{moment.minute:02}"

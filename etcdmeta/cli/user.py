@@ -149,7 +149,6 @@ def make_user_listing(snapshot: Snapshot, users: Iterable[User]) -> Listing[User
             Column("ID", lambda item: item.id, right=True, wide=True),
             Column("PRIVILEGES", lambda item: ",".join(f"{db}={p}" for db, p in item.privileges.items()), wide=True),
         ),
-        name=lambda item: item.name,
     )
 
 

@@ -13,6 +13,7 @@ from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column
+from etcdmeta.embedded import find_binaries
 from etcdmeta.errors import EtcdMetaError
 
 
@@ -42,14 +43,11 @@ def version_(
             problem = answer if isinstance(answer, EtcdMetaError) else "etcd tells it only to the user root"
             found = "" if isinstance(answer, EtcdMetaError) else answer.version
             items.append(VersionItem(component=f"etcd {endpoint}", version=found or f"unknown: {problem}"))
-    session.output.print_listing(
-        Listing(
-            VersionItem,
-            items,
-            columns=(Column("COMPONENT", lambda item: item.component), Column("VERSION", lambda item: item.version)),
-            name=lambda item: item.component,
-        )
+    columns: tuple[Column[VersionItem], ...] = (
+        Column("COMPONENT", lambda item: item.component),
+        Column("VERSION", lambda item: item.version),
     )
+    session.output.print_listing(Listing(VersionItem, items, columns))
 
 
 def _package_version(package: str) -> str:
@@ -60,8 +58,6 @@ def _package_version(package: str) -> str:
 
 
 def _embedded_etcd_version() -> str:
-    from etcdmeta.embedded import find_binaries
-
     try:
         return find_binaries().version_text
     except EtcdMetaError:

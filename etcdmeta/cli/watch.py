@@ -97,15 +97,9 @@ def _print_change(output: Output, change: Change, age: float) -> None:
 # --- A change as a sentence.
 
 _KIND_NAMES = {
-    "database": "database",
-    "policy": "policy",
     "group": "shard group",
-    "node": "node",
-    "user": "user",
     "query": "continuous query",
-    "subscription": "subscription",
     "grant": "privilege",
-    "cluster": "cluster",
     "plan": "",  # `Change.where` contains the word already
     "import": "",
 }

@@ -109,7 +109,7 @@ class Terminal(io.StringIO):
 @pytest.mark.parametrize("answer", ["y\n", "Y\n", "yes\n", " YES \n"])
 def test_confirm_accepts_yes(environ: dict[str, str], answer: str) -> None:
     session = CliSession(environ, Terminal(answer), io.StringIO(), Terminal())
-    confirm(session, "this drops all", yes=False)
+    confirm(session, "this drops all")
     assert stderr_of(session) == "this drops all.\nContinue? [y/N] "
 
 
@@ -117,12 +117,13 @@ def test_confirm_accepts_yes(environ: dict[str, str], answer: str) -> None:
 def test_confirm_declines_other_answers(environ: dict[str, str], answer: str) -> None:
     session = CliSession(environ, Terminal(answer), io.StringIO(), Terminal())
     with pytest.raises(Declined):
-        confirm(session, "this drops all", yes=False)
+        confirm(session, "this drops all")
 
 
 def test_confirm_needs_a_terminal(environ: dict[str, str]) -> None:
     session = make_session(environ)
     with pytest.raises(errors.InvalidInput, match="add --yes"):
-        confirm(session, "this drops all", yes=False)
-    confirm(session, "this drops all", yes=True)
+        confirm(session, "this drops all")
+    session.flags["yes"] = True
+    confirm(session, "this drops all")
     assert stderr_of(session) == ""

@@ -7,7 +7,6 @@ import pytest
 from etcdmeta.cli.output import make_envelope
 from etcdmeta.cli.plan import find_unserved_shards, plan_verdict
 from etcdmeta.cli.plan_view import (
-    CONDITIONS_BY_URGENCY,
     FINISHED_CONDITIONS,
     MoveCondition,
     MoveItem,
@@ -76,10 +75,6 @@ def test_reasons() -> None:
 def test_a_copy_to_a_node_that_is_down() -> None:
     snapshot = plan_with_all_move_states(down=(3, 4)).snapshot()
     assert moves_by_name(snapshot)["copying"].why == "node 4 is down; the copy continues when it is back"
-
-
-def test_every_condition_has_an_urgency() -> None:
-    assert set(CONDITIONS_BY_URGENCY) == set(MoveCondition)
 
 
 @pytest.mark.parametrize(
