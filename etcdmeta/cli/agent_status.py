@@ -113,8 +113,6 @@ class ServiceNoteItem(Item):
 
 _SOURCES = {1: "etcd", 2: "agent", 3: "cache"}
 """By the number of ``Freshness.Source`` in the agent's answer."""
-_UNREACHABLE = "unreachable"
-_BUSY = "busy"
 _MAX_PROBLEM_LENGTH = 200  # characters in the table
 
 
@@ -183,7 +181,8 @@ def _configured_agents(session: CliSession) -> tuple[str, ...]:
 
 def make_listing(items: list[AgentItem], cluster_id: int | None = None) -> Listing[AgentItem]:
     """``cluster_id``: the cluster whose nodes reported these agents; None if the addresses were given by the caller."""
-    labels = find_cluster_labels(items)
+    clusters = group_by_cluster(items)
+    labels = {agent.address: label for label in clusters for agent in clusters[label]} if len(clusters) > 1 else {}
     cluster: list[Column[AgentItem]] = [Column("CLUSTER", lambda item: labels.get(item.address, "-"))] if labels else []
     return Listing(
         AgentItem,
@@ -194,7 +193,7 @@ def make_listing(items: list[AgentItem], cluster_id: int | None = None) -> Listi
             *cluster,
             Column("STATE", _format_state, style=lambda item: "" if item.state == "live" else RED),
             Column("GENERATION", lambda item: item.generation, right=True),
-            Column("AGE", _format_age, right=True),
+            Column("AGE", lambda item: None if item.age_seconds is None else format_age(item.age_seconds), right=True),
             Column("SOURCE", _format_source),
             Column("STREAMS", lambda item: item.streams, right=True),
             Column("VERSION", lambda item: item.version),
@@ -215,7 +214,7 @@ def make_listing(items: list[AgentItem], cluster_id: int | None = None) -> Listi
 def make_agent_item(address: str, answer: pb.StatusResponse | EtcdMetaError, node_id: int | None) -> AgentItem:
     """``node_id``: the node that reported this agent, if known. What the agent itself answers takes precedence."""
     if isinstance(answer, EtcdMetaError):
-        state = _BUSY if isinstance(answer, LimitReached) else None
+        state = "busy" if isinstance(answer, LimitReached) else None
         return AgentItem(address=address, answers=False, node_id=node_id, state=state, problem=answer.message)
     freshness = answer.freshness
     return AgentItem.of(
@@ -230,7 +229,7 @@ def make_agent_item(address: str, answer: pb.StatusResponse | EtcdMetaError, nod
 
 
 def _format_state(item: AgentItem) -> str:
-    return item.state or ("-" if item.answers else _UNREACHABLE)
+    return item.state or ("-" if item.answers else "unreachable")
 
 
 def _format_agent_problem(item: AgentItem) -> str:
@@ -239,10 +238,6 @@ def _format_agent_problem(item: AgentItem) -> str:
 
 def _services_cell(item: AgentItem) -> str:
     return ",".join(f"{service.name}={'leads' if service.leads else 'stands by'}" for service in item.services)
-
-
-def _format_age(item: AgentItem) -> str:
-    return "-" if item.age_seconds is None else format_age(item.age_seconds)
 
 
 def _format_source(item: AgentItem) -> str:
@@ -274,12 +269,6 @@ def group_by_cluster(agents: Sequence[AgentItem]) -> dict[str, list[AgentItem]]:
     return clusters
 
 
-def find_cluster_labels(agents: Sequence[AgentItem]) -> dict[str, str]:
-    """Return address → label of the cluster for the agents that answered; empty if all belong to one cluster."""
-    clusters = group_by_cluster(agents)
-    return {agent.address: label for label in clusters for agent in clusters[label]} if len(clusters) > 1 else {}
-
-
 def find_cluster_warnings(agents: Sequence[AgentItem], cluster_id: int | None = None) -> list[str]:
     """Return warnings if agents belong to different clusters, or to another one than the nodes that reported them."""
     clusters = group_by_cluster(agents)
@@ -306,7 +295,6 @@ def _format_addresses(agents: Sequence[AgentItem]) -> str:
 
 # --- The table of services: for each, its leader and the result of the last run.
 
-NO_LEADER = "none"
 _MAX_SERVICE_PROBLEM_LENGTH = 60
 
 
@@ -371,7 +359,7 @@ def print_service_table(output: Output, agents: Sequence[AgentItem]) -> None:
     columns: tuple[Column[ServiceRow], ...] = (
         *cluster,
         Column("SERVICE", lambda row: row.name),
-        Column("LEADER", lambda row: row.leader or NO_LEADER, style=lambda row: "" if row.leader else RED),
+        Column("LEADER", lambda row: row.leader or "none", style=lambda row: "" if row.leader else RED),
         Column("SINCE", lambda row: _format_time(row.since)),
         Column("LAST PASS", _format_last_pass),
         Column("DID", lambda row: row.report.did if row.report else None),

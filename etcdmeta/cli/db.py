@@ -85,17 +85,15 @@ def drop(session: CliSession, name: Name) -> None:
     """Drop a database and everything in it. Asks for confirmation."""
     snapshot, _ = session.read_snapshot()
     dropped = make_listing([snapshot.database(name)])
-    execute(session, DropDatabase(name=name), show=dropped, question=_describe_drop(dropped.items[0]))
-
-
-def _describe_drop(item: DatabaseItem) -> str:
+    (item,) = dropped.items
     parts = (
         pluralize(len(item.policies), "policy", "policies"),
         pluralize(item.shard_groups, "shard group"),
         pluralize(item.continuous_queries, "query", "queries"),
     )
     affected = f"; {pluralize(item.granted_users, 'user')} would lose privileges" if item.granted_users else ""
-    return f"this drops database {item.name!r} with {', '.join(parts)}{affected}"
+    question = f"this drops database {item.name!r} with {', '.join(parts)}{affected}"
+    execute(session, DropDatabase(name=name), show=dropped, question=question)
 
 
 def make_listing(views: Iterable[DatabaseView]) -> Listing[DatabaseItem]:

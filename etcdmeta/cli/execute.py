@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-from pydantic import JsonValue
+from pydantic import BeforeValidator, JsonValue
 
 from etcdmeta.cli.exit_codes import PartlyDone
 from etcdmeta.cli.items import Item
@@ -99,6 +99,8 @@ def _format_outcome(similar: Sequence[Outcome]) -> str:
 
 # --- ``--dry-run``: the transaction that a command would send.
 
+_Key = Annotated[str, BeforeValidator(lambda key: key.decode("ascii", "backslashreplace"))]
+
 
 class PreparedTransactionItem(Item, kind="PlanList", plural="plans"):
     """The transaction that a command would send to etcd.
@@ -120,8 +122,8 @@ class PreparedTransactionItem(Item, kind="PlanList", plural="plans"):
 class ExpectedItem(Item):
     """A condition of the transaction on one key, or on all keys from ``key`` to ``rangeEnd``."""
 
-    key: str
-    range_end: str | None
+    key: _Key
+    range_end: _Key | None
     condition: str
     number: int
 
@@ -130,8 +132,8 @@ class WrittenItem(Item):
     """A write of the transaction. ``bytes``: size of the value; null if the key is deleted."""
 
     action: str
-    key: str
-    range_end: str | None
+    key: _Key
+    range_end: _Key | None
     bytes: int | None
 
 
@@ -161,24 +163,17 @@ def _make_expected_item(compare: Compare) -> ExpectedItem:
         condition = "absent"
     else:
         condition = f"{counter} {'less than' if compare.less else 'equals'}"
-    return ExpectedItem(
-        key=_format_key(compare.key),
-        range_end=None if compare.range_end is None else _format_key(compare.range_end),
-        condition=condition,
-        number=compare.number,
-    )
+    return ExpectedItem.of(compare, condition=condition)
 
 
 def _make_written_item(write: Write) -> WrittenItem:
     match write:
         case Put():
-            return WrittenItem(action="put", key=_format_key(write.key), range_end=None, bytes=len(write.value))
+            return WrittenItem.of(write, action="put", range_end=None, bytes=len(write.value))
         case Delete():
-            return WrittenItem(action="delete", key=_format_key(write.key), range_end=None, bytes=None)
+            return WrittenItem.of(write, action="delete", range_end=None, bytes=None)
         case DeleteRange():
-            return WrittenItem(
-                action="deleteRange", key=_format_key(write.start), range_end=_format_key(write.end), bytes=None
-            )
+            return WrittenItem.of(write, action="deleteRange", key=write.start, range_end=write.end, bytes=None)
 
 
 def format_dry_run(item: PreparedTransactionItem) -> list[str]:
@@ -200,7 +195,3 @@ def format_dry_run(item: PreparedTransactionItem) -> list[str]:
 
 def _format_key_range(key: str, range_end: str | None) -> str:
     return key if range_end is None else f"{key} … {range_end}"
-
-
-def _format_key(key: bytes) -> str:
-    return key.decode("ascii", "backslashreplace")

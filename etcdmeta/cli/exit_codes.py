@@ -90,7 +90,8 @@ def report_error(session: CliSession, error: BaseException, *, code: int | None 
             session.note(f"{error.done}; run the same command again to do the rest", level="warning")
             return PARTLY_DONE
         case errors.EtcdMetaError():
-            facts: dict[str, Any] = {"reason": error.reason, "value": _to_json_value(error.value), "rule": error.rule}
+            value = error.value if isinstance(error.value, str | int | float | None) else str(error.value)
+            facts: dict[str, Any] = {"reason": error.reason, "value": value, "rule": error.rule}
             if isinstance(error, errors.OutcomeUnknown):
                 facts["operation"] = error.operation_id
             if isinstance(error, _CONNECTION_ERRORS):
@@ -135,7 +136,3 @@ def _print_error(session: CliSession, message: str, facts: dict[str, Any], code:
 
 def _indented(text: str) -> str:
     return text.strip().replace("\n", "\n" + " " * 13)
-
-
-def _to_json_value(value: object) -> object:
-    return value if value is None or isinstance(value, (str, int, float, bool)) else str(value)

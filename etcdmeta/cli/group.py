@@ -272,14 +272,11 @@ def make_item(snapshot: Snapshot, group: ShardGroup) -> GroupItem:
 
 
 def _make_shard_item(snapshot: Snapshot, shard: Shard) -> GroupShardItem:
-    nodes = [snapshot.find_node(owner.node_id) for owner in shard.owners]
-    return GroupShardItem.of(
-        shard,
-        owners=[
-            GroupOwnerItem.of(owner, host=node.host if node else None)
-            for owner, node in zip(shard.owners, nodes, strict=True)
-        ],
-    )
+    owners = []
+    for owner in shard.owners:
+        node = snapshot.find_node(owner.node_id)
+        owners.append(GroupOwnerItem.of(owner, host=node.host if node else None))
+    return GroupShardItem.of(shard, owners=owners)
 
 
 def format_details(item: GroupItem) -> list[str]:

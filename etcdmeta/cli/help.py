@@ -29,7 +29,7 @@ def help_(
     pages = dict(_read_pages())
     if not topic:
         width = max(map(len, pages))
-        lines = [f"  {name:{width}}  {_read_title(text)}" for name, text in pages.items()]
+        lines = [f"  {name:{width}}  {text.splitlines()[0].removeprefix('# ')}" for name, text in pages.items()]
         session.output.print_lines([f"Usage: {PROGRAM} help TOPIC", "", *lines])
     elif len(topic) == 1 and topic[0] in pages:
         text = pages[topic[0]]
@@ -44,10 +44,6 @@ def _read_pages() -> Iterator[tuple[str, str]]:
         name, _, suffix = file.name.rpartition(".")
         if suffix == "md":
             yield name, file.read_text(encoding="utf-8")
-
-
-def _read_title(text: str) -> str:
-    return text.partition("\n")[0].removeprefix("# ")
 
 
 def _render(text: str, session: CliSession) -> list[str]:

@@ -30,8 +30,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     session = CliSession()
     code = 0
     try:
-        if COMPLETE_VARIABLE in os.environ:
-            return _run_completion()
+        if COMPLETE_VARIABLE in os.environ:  # set by the shell's completion script, with the words typed so far
+            from typer.completion import completion_init  # type: ignore[attr-defined]
+
+            completion_init()
+            make_root_command().main(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE)  # exits
         code = run(session, list(sys.argv[1:] if arguments is None else arguments))
         session.stdout.flush()
     except BrokenPipeError:
@@ -65,15 +68,6 @@ def run(session: CliSession, arguments: list[str]) -> int:
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001  every error has its exit code
         return report_error(session, error)
-
-
-def _run_completion() -> int:
-    """Answer the shell's completion script, which passes the words typed so far in environment variables."""
-    from typer.completion import completion_init  # type: ignore[attr-defined]
-
-    completion_init()
-    make_root_command().main(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE)
-    return 0
 
 
 def _discard_buffered_output(session: CliSession) -> None:

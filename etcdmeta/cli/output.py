@@ -93,33 +93,27 @@ def make_envelope(
     }
 
 
+@dataclass
 class Output:
     """Writes to a stream in the format that was selected.
 
     ``utf8``: whether the text may contain characters beyond ASCII. ``marks``: whether to draw symbols instead of words.
+    ``ascii_only`` applies only to terminals. ``note``: receives messages that are not data, and their level.
     """
 
-    def __init__(
-        self,
-        stream: TextIO,
-        *,
-        format: str,  # noqa: A002
-        colour: bool,
-        ascii_only: bool,
-        quiet: bool,
-        note: Callable[[str, str], None],
-    ) -> None:
-        """``ascii_only`` applies only to terminals. ``note``: receives messages that are not data, and their level."""
-        self.stream = stream
-        self.format = format
-        self.colour = colour
-        self.is_terminal = stream.isatty()
-        is_utf8_stream = (getattr(stream, "encoding", None) or "utf-8").lower().replace("-", "") == "utf8"
-        self.utf8 = is_utf8_stream and not (ascii_only and self.is_terminal)
+    stream: TextIO
+    format: str
+    colour: bool
+    ascii_only: bool
+    quiet: bool
+    note: Callable[[str, str], None]
+
+    def __post_init__(self) -> None:
+        self.is_terminal = self.stream.isatty()
+        is_utf8_stream = (getattr(self.stream, "encoding", None) or "utf-8").lower().replace("-", "") == "utf8"
+        self.utf8 = is_utf8_stream and not (self.ascii_only and self.is_terminal)
         self.marks = self.is_terminal and self.utf8
-        self._quiet = quiet
-        self._note = note
-        reconfigure = getattr(stream, "reconfigure", None)
+        reconfigure = getattr(self.stream, "reconfigure", None)
         if reconfigure is not None:
             reconfigure(errors="backslashreplace")  # names may contain characters that the stream cannot encode
 
@@ -132,9 +126,9 @@ class Output:
         """Print all items. ``info``: the state of the cluster that they show."""
         if self.is_table:
             for warning in listing.warnings:
-                self._note(warning, "warning")
+                self.note(warning, "warning")
             if not listing.items:
-                self._note(f"no {listing.model.PLURAL}", "info")
+                self.note(f"no {listing.model.PLURAL}", "info")
             self.print_table(listing.columns, listing.items)
         elif self.format == "name":
             name = listing.name or listing.columns[0].text
@@ -163,7 +157,7 @@ class Output:
             colour=self.colour,
             ascii=not self.utf8,
             wide=self.format == "wide",
-            quiet=self._quiet,
+            quiet=self.quiet,
         )
 
     def print_result(self, message: str, listing: Listing[ItemT], info: SnapshotInfo | None = None) -> None:
@@ -175,7 +169,7 @@ class Output:
 
     def print_message(self, text: str) -> None:
         """Print what a command did. Nothing with ``--quiet``, or in a format for scripts."""
-        if self.is_table and not self._quiet:
+        if self.is_table and not self.quiet:
             self.print_lines([escape_unprintable(text)])
 
     def print_lines(self, lines: Iterable[str]) -> None:

@@ -14,7 +14,8 @@ from etcdmeta.model.times import format_time, parse_time
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import PolicyView, Snapshot
 
-_NAME_PART = re.compile(r'"((?:[^"\\]|\\.)*)"|([^."]+)')
+_NAME_PART = r'("(?:[^"\\]|\\.)*"|[^."]+)'
+_POLICY = re.compile(rf"{_NAME_PART}(?:\.{_NAME_PART})?")
 _UNQUOTED_NAME = re.compile(r'[^."\\\s]+')
 
 
@@ -25,26 +26,16 @@ def parse_policy(text: str) -> tuple[str, str]:
     A part that contains a dot or a quote must be in double quotes, with a backslash before quotes and backslashes.
     Raises InvalidName.
     """
-    parts: list[str] = []
-    position = 0
-    while (match := _NAME_PART.match(text, position)) is not None:
-        quoted, bare = match.groups()
-        parts.append(bare if quoted is None else re.sub(r"\\(.)", r"\1", quoted))
-        position = match.end()
-        if position == len(text):
-            break
-        if text[position] != "." or position + 1 == len(text):
-            parts.clear()
-            break
-        position += 1
-    if not 1 <= len(parts) <= 2 or position != len(text):
+    match = _POLICY.fullmatch(text)
+    if match is None:
         raise InvalidName(
             f"{text!r} is not a valid DB.POLICY",
             value=text,
             rule="the names of a database and a policy with a dot between them; a name with a dot needs double quotes",
             remedy="""write 'metrics.autogen', or '"my.db".autogen'""",
         )
-    return parts[0], parts[1] if len(parts) == 2 else ""
+    database, policy = (re.sub(r"\\(.)", r"\1", part[1:-1]) if part[:1] == '"' else part for part in match.groups(""))
+    return database, policy
 
 
 def parse_full_policy(text: str) -> tuple[str, str]:

@@ -28,9 +28,6 @@ ITEM_MODELS: dict[str, type[BaseModel]] = {
 }
 """``kind`` of an envelope → model of its items."""
 
-DOCUMENT_MODELS: dict[str, type[BaseModel]] = {"ClusterDocument": ClusterDocument}
-"""``kind`` of a document that is written without an envelope → its model."""
-
 
 class _OutputSchema(GenerateJsonSchema):
     """Requires every field: the output contains them all, also those with a default."""
@@ -68,16 +65,16 @@ def make_envelope_schema(kind: str, item: type[BaseModel]) -> dict[str, Any]:
     }
 
 
-def make_document_schema(kind: str, model: type[BaseModel]) -> dict[str, Any]:
-    """Return the JSON Schema (2020-12) of a document without an envelope."""
-    schema = model.model_json_schema(mode="serialization")
-    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema, "title": kind}
+def make_document_schema() -> dict[str, Any]:
+    """Return the JSON Schema (2020-12) of the document of `etcdmeta export`, which has no envelope."""
+    schema = ClusterDocument.model_json_schema(mode="serialization")
+    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema}
 
 
 def write_schemas(directory: Path) -> None:
     """Write one file for each kind."""
     schemas = {kind: make_envelope_schema(kind, item) for kind, item in ITEM_MODELS.items()}
-    schemas |= {kind: make_document_schema(kind, model) for kind, model in DOCUMENT_MODELS.items()}
+    schemas["ClusterDocument"] = make_document_schema()
     for kind, schema in schemas.items():
         text = json.dumps(schema, indent=2, sort_keys=True) + "\n"
         (directory / f"{kind}.json").write_text(text, encoding="utf-8")

@@ -180,6 +180,7 @@ class CliSession:
             self.trace(f"password from {password[0]}")
         self._show_log()
         with self.show_progress(f"connecting to {settings.endpoints}"):
+            from etcdmeta.model.health import format_seconds
             from etcdmeta.store import MetaStore
 
             store = MetaStore.open(
@@ -198,7 +199,10 @@ class CliSession:
             fresh = store.freshness()
             position = f"generation {fresh.generation}, revision {fresh.revision}"
             self.trace(f"{fresh.endpoint}: {position}, {time.monotonic() - self._started_at:.3f} s")
-            self._warn_if_stale(store)
+            if fresh.state != "live":  # an agent that has lost its connection to etcd still serves what it has
+                age = f"{format_seconds(fresh.age)} old" if math.isfinite(fresh.age) else "of unknown age"
+                reason = f": {fresh.problem.message}" if fresh.problem is not None else ""
+                self.note(f"the data shown is {age}{reason}", level="warning")
         return store
 
     def _show_log(self) -> None:
@@ -259,16 +263,6 @@ class CliSession:
         finally:
             self.status_line.draw("")
         raise WaitTimedOut(f"not {goal} in time: {missing}", value=missing, remedy=remedy)
-
-    def _warn_if_stale(self, store: MetaStore) -> None:
-        """Warn if the data is not current. An agent that has lost its connection to etcd still serves what it has."""
-        from etcdmeta.model.health import format_seconds
-
-        fresh = store.freshness()
-        if fresh.state != "live":
-            age = f"{format_seconds(fresh.age)} old" if math.isfinite(fresh.age) else "of unknown age"
-            reason = f": {fresh.problem.message}" if fresh.problem is not None else ""
-            self.note(f"the data shown is {age}{reason}", level="warning")
 
     def read_snapshot(self) -> tuple[Snapshot, SnapshotInfo]:
         """Return the store's current snapshot, or the one of ``--at-generation``, and its description for the output.

@@ -7,7 +7,6 @@ file.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
@@ -54,7 +53,6 @@ _SETTING_SPECS = (
     _SettingSpec("output", default="table", choices=OUTPUT_FORMATS),
     _SettingSpec("log-format", default="text", choices=LOG_FORMATS),
 )
-SETTING_NAMES = tuple(spec.name for spec in _SETTING_SPECS)
 
 _AGENT_SPECS = (
     *(_SettingSpec(name, is_path=True) for name in ("data-dir", "tls-cert", "tls-key", "tls-client-ca")),
@@ -209,7 +207,8 @@ def _load_file(path: Setting, context: Setting, environ: Mapping[str, str]) -> C
     Raises ConfigurationInvalid if the file or the context does not exist, or if the file is invalid.
     """
     if path.value is None:
-        user_file = _user_file(environ)
+        home = environ.get("XDG_CONFIG_HOME") or Path(environ.get("HOME") or "~", ".config")
+        user_file = Path(home).expanduser() / "etcdmeta" / "config.toml"
         existing = next((file for file in (user_file, SYSTEM_FILE) if file.exists()), None)
         if existing is None:
             if context.value is not None:
@@ -243,11 +242,6 @@ def _load_file(path: Setting, context: Setting, environ: Mapping[str, str]) -> C
             )
         settings |= contexts[context.value]
     return ConfigFile(path, context, settings, _parse_table(agent, _AGENT_SPECS, file, f"{file}, table agent"))
-
-
-def _user_file(environ: Mapping[str, str]) -> Path:
-    home = environ.get("XDG_CONFIG_HOME") or os.path.join(environ.get("HOME") or "~", ".config")
-    return Path(home).expanduser() / "etcdmeta" / "config.toml"
 
 
 def _read_toml(path: Path, source: str) -> dict[str, Any]:

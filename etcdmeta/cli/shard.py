@@ -18,7 +18,7 @@ from etcdmeta.cli.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.output import Output, check_streaming_format, print_streamed_item
 from etcdmeta.cli.parse import format_policy
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.shard_json import ShardStatusChangeItem, ShardStatusItem, make_status_listing
+from etcdmeta.cli.shard_json import ShardStatusChangeItem, make_status_listing
 from etcdmeta.cli.shard_screen import status_screen
 from etcdmeta.cli.shard_status import DowntimeTracker, ShardFilter, StatusView, make_status_view, parse_shard_id
 from etcdmeta.cli.table import format_fields
@@ -137,13 +137,7 @@ def _print_changes(
     ]
     changes += [("disappeared", status) for shard_id, status in known.items() if shard_id not in current]
     for action, status in changes:
-        item = ShardStatusChangeItem(
-            action=action,
-            generation=view.snapshot_info.generation,
-            revision=view.snapshot_info.revision,
-            verdict=view.summary.verdict,
-            shard=ShardStatusItem.model_validate(status),
-        )
+        item = ShardStatusChangeItem.of(view.snapshot_info, action=action, verdict=view.summary.verdict, shard=status)
         print_streamed_item(output, item, view.snapshot_info)
     return current
 

@@ -189,10 +189,8 @@ def explain_shard(
 
     owner_ids = {owner.node_id for owner in status.owners}
     all_owner_ids = {owner.node_id for event in history.events for owner in event.owners or ()}
-    return ShardExplanationItem(
-        shard_id=status.shard_id,
-        health=status.health,
-        reason=status.reason,
+    return ShardExplanationItem.of(
+        status,
         why=[_describe_shard(status), *_explain_health(status)],
         owners=[
             explain_owner(owner.node_id, _describe_owner(owner, now), _find_copy_obstacles(owner, status, now))

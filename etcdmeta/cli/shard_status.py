@@ -170,19 +170,6 @@ NODE_STATE_FILTERS = (NodeAvailability.DOWN, NodeAvailability.GONE)
 """`--state` also accepts these states of an owner's node, besides the status of the owner."""
 
 
-class PolicyName(NamedTuple):
-    """A retention policy. The database "" means any."""
-
-    database: str
-    policy: str
-
-    @classmethod
-    def parse(cls, text: str) -> PolicyName:
-        """Parse ``metrics.autogen``, or ``autogen`` for the policies of this name in all databases."""
-        database, policy = parse_policy(text)
-        return cls(database, policy) if policy else cls("", database)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardFilter:
     """Which shards to show: the options of `shard status` and `shard map`; see `etcdmeta.cli.app.subcommand`.
@@ -196,10 +183,8 @@ class ShardFilter:
         list[str] | None, typer.Option("--db", metavar="NAME", help="Only shards of this database.")
     ] = None
     policies: Annotated[
-        list[PolicyName] | None,
-        typer.Option(
-            "--rp", metavar="[DB.]POLICY", parser=PolicyName.parse, help="Only shards of this retention policy."
-        ),
+        list[str] | None,
+        typer.Option("--rp", metavar="[DB.]POLICY", help="Only shards of this retention policy."),
     ] = None
     groups: Annotated[
         list[int] | None,
@@ -310,9 +295,10 @@ class ShardSelector:
             return False
         return criteria.until is None or group.start <= criteria.until
 
-    def _find_policies(self, name: PolicyName) -> set[int]:
-        """Return the ids of the policies with this name. Raises `NotFound` if there is none."""
-        snapshot, (database_name, policy_name) = self._snapshot, name
+    def _find_policies(self, text: str) -> set[int]:
+        """Return the ids of ``DB.POLICY``, or of ``POLICY`` in all selected databases. Raises `NotFound`."""
+        snapshot, (first, second) = self._snapshot, parse_policy(text)
+        database_name, policy_name = (first, second) if second else ("", first)
         selected = [database_name] if database_name else self._databases
         databases = [snapshot.database(name) for name in selected] or snapshot.databases()
         ids = {policy.id for database in databases if (policy := database.find_policy(policy_name)) is not None}

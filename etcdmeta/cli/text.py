@@ -57,11 +57,7 @@ def escape_unprintable(text: str) -> str:
     """Escape the characters that a terminal would interpret instead of showing, such as control characters."""
     if text.isprintable():
         return text
-    return "".join(c if c.isprintable() else _escape_character(c) for c in text)
-
-
-def _escape_character(character: str) -> str:
-    return character.encode("unicode_escape", "surrogatepass").decode("ascii")
+    return "".join(c if c.isprintable() else c.encode("unicode_escape", "surrogatepass").decode("ascii") for c in text)
 
 
 def wrap_text(text: str, width: int | None, indent: str = "") -> list[str]:

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from etcdmeta.cache.changes import INDEX_KINDS, Change, Lagged
+from etcdmeta.cache.changes import INDEX_KINDS, Change, Lagged, display_name
 from etcdmeta.cli.app import single_command, subcommand
 from etcdmeta.cli.items import Item, Time
 from etcdmeta.cli.output import Output, SnapshotInfo, check_streaming_format, print_streamed_item
@@ -115,7 +115,7 @@ def describe_change(change: Change) -> str:
         case "group", ShardGroup(), ShardGroup():
             return f"{'; '.join(_describe_group_changes(before, after)) or 'rewritten'} ({change.where})"
         case "group", None, ShardGroup():
-            policy = change.where.removesuffix(f" group {after.id}")
+            policy = display_name((RecordKind.POLICY, (after.database_id, after.policy_id)), change.snapshot)
             period = format_period(after.start, after.end)
             return f"shard group {after.id} created: {_format_shards(after)} ({policy}, {period})"
         case "liveness", _, _:

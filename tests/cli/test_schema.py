@@ -8,7 +8,7 @@ from pathlib import Path
 import jsonschema
 import pytest
 
-from etcdmeta.cli.schema import DOCUMENT_MODELS, ITEM_MODELS, make_document_schema, make_envelope_schema
+from etcdmeta.cli.schema import ITEM_MODELS, make_document_schema, make_envelope_schema
 
 SCHEMAS = Path(__file__).parents[2] / "schemas" / "json"
 
@@ -20,12 +20,11 @@ def test_published_envelope_schema_is_current(kind: str) -> None:
     jsonschema.Draft202012Validator.check_schema(published)
 
 
-@pytest.mark.parametrize("kind", sorted(DOCUMENT_MODELS))
-def test_published_document_schema_is_current(kind: str) -> None:
-    published = json.loads((SCHEMAS / f"{kind}.json").read_text())
-    assert published == make_document_schema(kind, DOCUMENT_MODELS[kind]), "run scripts/gen-json-schema"
+def test_published_document_schema_is_current() -> None:
+    published = json.loads((SCHEMAS / "ClusterDocument.json").read_text())
+    assert published == make_document_schema(), "run scripts/gen-json-schema"
     jsonschema.Draft202012Validator.check_schema(published)
 
 
 def test_every_schema_has_a_model() -> None:
-    assert {path.stem for path in SCHEMAS.glob("*.json")} == set(ITEM_MODELS) | set(DOCUMENT_MODELS)
+    assert {path.stem for path in SCHEMAS.glob("*.json")} == set(ITEM_MODELS) | {"ClusterDocument"}

@@ -18,7 +18,7 @@ from etcdmeta import MetaStore, errors, testing
 from etcdmeta.cli import exit_codes
 from etcdmeta.cli.app import PROGRAM, make_root_command
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.settings import SETTING_NAMES, CliSettings
+from etcdmeta.cli.settings import CliSettings
 from etcdmeta.embedded import Cluster
 from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.services import copying
@@ -199,7 +199,7 @@ def test_exit_codes_match_the_code() -> None:
 
 def test_settings_match_the_code() -> None:
     rows = {row[0]: row for row in find_table(page("configuration").read_text(), "# Configuration")}
-    assert set(rows) == {*SETTING_NAMES, "password"}
+    assert set(rows) == {*(setting.name for setting in CliSettings({"config": "/dev/null"}, {})), "password"}
     for name, (_, flag, variables, _) in rows.items():
         for variable in re.findall(r"`(\w+)`", variables) if name != "password" else ():
             both = {variable, variable.replace("CERT", "KEY"), variable.replace("KEY", "CERT")}  # one needs the other
