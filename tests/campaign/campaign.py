@@ -27,9 +27,12 @@ import grpc
 
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.embedded import Cluster
+from etcdmeta.records.keys import Keyspace
+from etcdmeta.store import new_operation_id
 from etcdmeta.testing import Proxy
 from tests.campaign.checker import MAX_FINDINGS_SHOWN, Checker, Result
 from tests.campaign.history import Recorder
+from tests.campaign.intruder import intrude
 from tests.campaign.journal import Journal
 from tests.campaign.member_data import find_difference
 
@@ -287,6 +290,23 @@ class Round:
     def _interrupt(self) -> None:
         self._instruct(self._rng.choice(list(CLIENTS)), f"interrupt {self._rng.uniform(1, 4)}")
 
+    def _race(self) -> None:
+        """One process removes new nodes while another one places shards on them."""
+        creator, remover = self._rng.sample(list(CLIENTS), 2)
+        self._processes[creator].tell("create-groups")
+        self._instruct(remover, "remove-nodes")
+        self._processes[creator].read_line()
+
+    def _misuse(self) -> None:
+        """Requests that must be refused."""
+        self._instruct(self._rng.choice(list(CLIENTS)), "misuse")
+        operation_id, agent = new_operation_id(), self._rng.choice(self._links["agents"]).address
+        self._journal.write("call", who="intruder", call=operation_id, what=["join"], ids=[operation_id])
+        try:
+            intrude(self._rng.choice(self._cluster.endpoints), agent, Keyspace(CLUSTER), operation_id)
+        except grpc.RpcError as error:  # the agent has not recovered from the last fault, or the node was removed
+            self._journal.write("no intrusion", error=error.details())
+
 
 FAULTS: dict[str, Callable[[Round], None]] = {
     "kill": Round._kill,
@@ -299,6 +319,8 @@ FAULTS: dict[str, Callable[[Round], None]] = {
     "restore": Round._restore,
     "clock": Round._change_clock,
     "interrupt": Round._interrupt,
+    "race": Round._race,
+    "misuse": Round._misuse,
 }
 
 

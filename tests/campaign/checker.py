@@ -22,6 +22,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.pb import records_pb2 as pb
 from tests.campaign.history import Revision, Row, World, read_history
+from tests.campaign.intruder import OTHER_APPLICATION_KEY
 from tests.campaign.invariants import Records, find_unserved_shards, find_violations, used_ids
 from tests.campaign.journal import read_journal
 
@@ -189,6 +190,10 @@ class Checker:
         for key in entries:
             if key in before:
                 self._find(f"{where}: {key} was written twice")
+        if OTHER_APPLICATION_KEY in revision.deletes:
+            self._find(f"{where}: the lease of another application was revoked")
+        if any(key.startswith("state/live/") for key in revision.puts):
+            self._find(f"{where}: a node that does not run was declared live")
         return entries
 
     def _check_new_ids(self, world: int, revision: int, records: Records) -> None:
@@ -231,8 +236,8 @@ class Checker:
             what = f"{call['who']} at {call['at']:.3f}: {call['what']} {call['ids']}"
             if call["answer"] == "crash":
                 self._find(f"{what} raised an error that it must not raise: {call['error']}")
-            if call.get("last") and call["answer"] != "done":
-                self._find(f"{what}: no command succeeded after the last fault: {call['error']}")
+            if call.get("expected") and call["answer"] != call["expected"]:
+                self._find(f"{what} must be {call['expected']}, but is {call['answer']}: {call.get('error')}")
             if call["answer"] == "refused":
                 self._check_refused(call, what)
             for outcome in call.get("outcomes", ()):

@@ -21,6 +21,9 @@ from typing import TYPE_CHECKING, Any
 
 from etcdmeta import errors
 from etcdmeta.cache.diff import list_records
+from etcdmeta.commands.database import CreateDatabase, DropDatabase
+from etcdmeta.commands.group import CreateShardGroup
+from etcdmeta.commands.node import AddNode, BeginNodeRemoval, FinishNodeRemoval
 from etcdmeta.commands.user import CreateUser
 from etcdmeta.store import MetaStore, new_operation_id
 from etcdmeta.store.metastore import open_strategy
@@ -28,7 +31,7 @@ from etcdmeta.store.operations import Operation
 from etcdmeta.testing.stores import serve_agent
 from tests.campaign.commands import HASH, random_command
 from tests.campaign.journal import Journal
-from tests.store.worlds import QUICK
+from tests.store.worlds import DAY, QUICK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -107,6 +110,12 @@ class Client:
                     set_clock(float(seconds))
                 case ["accept"]:
                     self._accept_restore()
+                case ["create-groups"]:
+                    self._create_groups()
+                case ["remove-nodes"]:
+                    self._remove_nodes()
+                case ["misuse"]:
+                    self._misuse()
                 case ["end"]:
                     self._ending.set()
             print("done", flush=True)
@@ -127,7 +136,7 @@ class Client:
                 else:
                     self._ask(who, operations[0].id)
         last = CreateUser(name=f"end of {who}", password_hash=HASH)
-        self._submit(who, self._new_operations([last]), RECOVERY_TIMEOUT, last=True)
+        self._submit(who, self._new_operations([last]), RECOVERY_TIMEOUT, expected="done")
 
     def _new_operations(
         self, commands: Sequence[Command], *, external: bool = False, ids: Sequence[str] | None = None
@@ -138,14 +147,14 @@ class Client:
             for own_id, command in zip(ids, commands, strict=True)
         ]
 
-    def _submit(self, who: str, operations: Sequence[Operation], timeout: float, *, last: bool = False) -> bool:
-        """Returns whether it is certain what became of the operations."""
+    def _submit(self, who: str, operations: Sequence[Operation], timeout: float, *, expected: str = "") -> bool:
+        """Returns whether it is certain what became of the operations. ``expected``: the only correct answer."""
         return self._call(
             who,
             [operation.command.NAME for operation in operations],
             [operation.id for operation in operations],
             lambda: self._store.submit(operations, timeout=timeout),
-            last=last,
+            expected=expected,
         )
 
     def _ask(self, who: str, operation_id: str) -> None:
@@ -183,6 +192,43 @@ class Client:
                 answer = {"answer": "crash", "error": traceback.format_exc()}
         self._journal.write("answer", who=who, call=call, **answer)
         return answer["answer"] in {"done", "refused"}
+
+    # --- Instructions of the campaign.
+
+    def _execute(self, *commands: Command) -> None:
+        self._submit(f"{self._name}/operator", self._new_operations(commands), TIMEOUT)
+
+    def _create_groups(self) -> None:
+        self._execute(CreateDatabase(name="race", replicas=3))
+        for week in range(20):
+            self._execute(CreateShardGroup(database="race", policy="", at=week * 7 * DAY))
+        self._execute(DropDatabase(name="race"))
+
+    def _remove_nodes(self) -> None:
+        """Adds nodes and removes them at once: in one batch, which must not work, and then in two steps."""
+        for _ in range(6):
+            host = f"race-{new_operation_id()}:1"
+            self._execute(AddNode(host=host, cluster_id=1, epoch=1))
+            for node in self._store.latest().nodes():
+                if node.host == host:
+                    begin, finish = BeginNodeRemoval(node_id=node.id), FinishNodeRemoval(node_id=node.id)
+                    self._execute(begin, finish)
+                    self._execute(begin)
+                    self._execute(finish)
+
+    def _misuse(self) -> None:
+        """Submits an operation id from the future, and a password that cannot be encoded."""
+        who = f"{self._name}/operator"
+        milliseconds = f"{(time.time_ns() + 90 * DAY) // 1_000_000:012x}"
+        ahead = f"{milliseconds[:8]}-{milliseconds[8:]}{new_operation_id()[13:]}"
+        operations = self._new_operations([CreateDatabase(name="ahead")], external=True, ids=[ahead])
+        self._submit(who, operations, TIMEOUT, expected="refused")
+
+        def verify() -> tuple[()]:
+            assert not self._store.verify_password("u0", "\ud800")
+            return ()
+
+        self._call(who, ["verify password"], [], verify, expected="refused")
 
     def _accept_restore(self) -> None:
         """Waits until the store has noticed that etcd was restored, and does what an operator would do."""

@@ -37,7 +37,7 @@ def random_command(rng: random.Random, snapshot: Snapshot) -> Command:
     group = rng.choice(groups) if groups else None
     shard = rng.choice(group.shards) if group is not None else None
     owner = rng.choice(shard.owners) if shard is not None and shard.owners else None
-    nodes = [node.id for node in snapshot.nodes()] or [1]
+    nodes = [node.id for node in snapshot.nodes() if node.state != NodeState.REMOVING or rng.random() < 0.2] or [1]
     target = rng.choice(nodes)
     makers: list[Callable[[], Command]] = [
         lambda: CreateDatabase(name=database, duration=Duration(DAY), replicas=2, group_duration=Duration(HOUR)),
