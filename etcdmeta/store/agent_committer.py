@@ -203,6 +203,8 @@ class AgentCommitter:
                 rule="the deadline had passed",
                 remedy="use a longer timeout (--timeout)",
             )
+        if type(failure) is Unavailable and not request.once:  # another submission may have been committed
+            raise _unknown_outcome(request, command_names, failure) from failure
         # When forwarding, the committer that sent the original call adds that nothing was changed.
         raise failure if is_forwarding else _not_committed(failure)
 

@@ -204,12 +204,11 @@ class CommitThread:
 
         Raises every refusal, and the errors of the strategy.
         """
+        if request.base is None and request.is_repeatable and self._answer_from_ledger(request, snapshot):
+            return None
         if not request.is_repair:
             self._cache.check_writable()
-        if request.base is None:
-            if request.is_repeatable and self._answer_from_ledger(request, snapshot):
-                return None
-        elif is_other_history(request.base, snapshot):
+        if request.base is not None and is_other_history(request.base, snapshot):
             raise ClusterRestored(
                 f"etcd was restored while {request.command_names!r} was waiting: it was not committed",
                 rule="a command that was prepared on lost data is refused",

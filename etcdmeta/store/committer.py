@@ -83,6 +83,8 @@ class EtcdCommitter:
         result = request.result
         if result is None:
             raise _deadline_passed(request) if is_withdrawn else unknown_outcome(request, None)
+        if type(result) is Unavailable and request.is_repeatable:
+            raise unknown_outcome(request, result)  # another submission may have been committed
         if isinstance(result, BaseException):
             raise result
         if not self._cache.waiters.wait(result[0].revision, deadline):

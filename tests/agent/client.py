@@ -52,10 +52,11 @@ class Client:
         position: bytes = b"",
         actor: str = "tester",
         timeout: float = SECONDS,
+        once: bool = False,
     ) -> pb.ExecuteResponse:
         ids = ids or [new_operation_id() for _ in commands]
         operations = [pb.Operation(id=i, command=command_to_wire(c)) for i, c in zip(ids, commands, strict=True)]
-        request = pb.ExecuteRequest(operations=operations, position=position, actor=actor)
+        request = pb.ExecuteRequest(operations=operations, position=position, actor=actor, once=once)
         return self.stub.Execute(request, timeout=timeout)
 
     def create(self, name: str) -> pb.ExecuteResponse:

@@ -179,7 +179,7 @@ def test_a_caller_with_data_of_another_history_may_not_write(client: Client) -> 
 
 def test_an_execute_without_etcd_is_refused_in_time(agents: Agents, client: Client) -> None:
     agents.links[0].disconnect()
-    error, _ = expect_error(lambda: client.create("metrics"))
+    error, _ = expect_error(lambda: client.execute(CreateDatabase(name="metrics"), once=True))
     assert isinstance(error, Unavailable)
 
 

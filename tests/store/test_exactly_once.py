@@ -166,6 +166,8 @@ def test_outcome_is_unknown_while_etcd_is_away(local: World, faulty: tuple[MetaS
     strategy.transact = transact  # type: ignore[method-assign]
     with pytest.raises(errors.Unavailable):
         store.outcome(operation_id, timeout=0.1)
+    with pytest.raises(errors.OutcomeUnknown):  # `Unavailable` would mean that it was not committed
+        store.execute(query("q"), operation_id=operation_id, timeout=0.2)
     strategy.reconnect()
     outcome = store.outcome(operation_id)
     assert outcome is not None
