@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 ROUND_SECONDS = 300.0
-QUOTA_BYTES = 96 << 20
+QUOTA_BYTES = 40 << 20
 CLUSTER = "campaign"
 ANSWER_SECONDS = 150.0
 """How long a client may take to obey an instruction, or to end."""
@@ -48,6 +48,8 @@ CLIENTS = {"direct-1": (2, 2), "direct-2": (2, 2), "remote-1": (2, 1), "remote-2
 """How many writers and readers each client has. The remote ones use the agents."""
 AGENTS = ("agent-1", "agent-2")
 OPERATOR = "direct-1"
+SLOW_TO_RECONNECT = "direct-2"
+"""Its follower waits for seconds after a failure, so that commands reach a restored etcd before the follower does."""
 
 
 class Process:
@@ -62,6 +64,7 @@ class Process:
             "journal": str(directory / f"{name}.log"),
             "writers": writers,
             "readers": readers,
+            "slow": name == SLOW_TO_RECONNECT,
         }
         self.name = name
         self._errors: IO[bytes] = (directory / f"{name}.err").open("wb")
@@ -231,7 +234,8 @@ class Round:
 
     def _fill_quota(self) -> None:
         """Fill etcd's quota with transactions on their way, so that etcd only notices it when it applies them."""
-        self._recorder.fetch(self._cluster.endpoints)
+        recorded = self._recorder.fetch(self._cluster.endpoints)
+        proxies = [proxy for name, links in self._links.items() if name != "agents" for proxy in links]
         leader = self._cluster.leader()
         followers = [member for member in range(3) if member != leader]
         with grpc.insecure_channel(self._cluster.endpoints[leader]) as channel:
@@ -240,10 +244,18 @@ class Round:
             with contextlib.suppress(grpc.RpcError):  # another member may already be full
                 while maintenance.Status(rpc.StatusRequest(), timeout=10).dbSize < QUOTA_BYTES - (8 << 20):
                     store.Put(put, timeout=10)
+            for proxy in proxies:
+                proxy.pause()  # so that the clients' transactions are queued behind the last puts
+            self._pause(0.3, 0.5)
             for member in followers:
                 self._cluster.freeze(member)
             waiting = [store.Put.future(put, timeout=20) for _ in range(12)]
-            self._pause(0.3, 0.6)
+            self._pause(0.2, 0.3)
+            # etcd learns its size when it writes to disk, which a compaction makes it do at once.
+            waiting.append(store.Compact.future(rpc.CompactionRequest(revision=recorded), timeout=20))
+            self._pause(0.02, 0.05)
+            heal(proxies)
+            self._pause(0.05, 0.1)
             for member in followers:
                 self._cluster.thaw(member)
             for each in waiting:
@@ -277,8 +289,9 @@ class Round:
         for name, proxies in self._links.items():
             if name != late:
                 heal(proxies)
+        self._pause(1, 3)
         self._instruct(OPERATOR, "accept")
-        self._pause(1, 6)
+        self._pause(1, 4)
         heal(self._links.get(late, []))
 
     def _change_clock(self) -> None:
@@ -288,7 +301,8 @@ class Round:
         self._instruct(name, "clock 0")
 
     def _interrupt(self) -> None:
-        self._instruct(self._rng.choice(list(CLIENTS)), f"interrupt {self._rng.uniform(1, 4)}")
+        for kind in ("direct", "remote"):
+            self._instruct(f"{kind}-{self._rng.randint(1, 2)}", f"interrupt {self._rng.uniform(0.5, 2)}")
 
     def _race(self) -> None:
         """One process removes new nodes while another one places shards on them."""

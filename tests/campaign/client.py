@@ -16,6 +16,7 @@ import threading
 import time
 import traceback
 import zlib
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -308,7 +309,8 @@ def serve(store: MetaStore) -> None:
 def main() -> None:
     settings = json.loads(sys.argv[1])
     strategy = open_strategy(settings["endpoints"])
-    with MetaStore(strategy, cluster=settings["cluster"], timeout=TIMEOUT, follower=QUICK) as store:
+    follower = replace(QUICK, backoff_base=8.0, backoff_max=8.0) if settings["slow"] else QUICK
+    with MetaStore(strategy, cluster=settings["cluster"], timeout=TIMEOUT, follower=follower) as store:
         store.wait_live(RECOVERY_TIMEOUT)
         if settings["writers"]:
             print("ready", flush=True)
