@@ -65,7 +65,7 @@ class RawMember:
 
 
 class RawWatch:
-    """A watch on grpcio's fastest kind of stream, as etcdmeta uses it. It is active when the constructor returns."""
+    """A watch on grpcio's fastest kind of stream. It is active when the constructor returns."""
 
     def __init__(self, endpoint: str, start: bytes, end: bytes) -> None:
         self._channel = grpc.insecure_channel(endpoint, (*_UNLIMITED, (ChannelOptions.SingleThreadedUnaryStream, 1)))
@@ -104,9 +104,9 @@ class RawCommand:
         self._template = encode_transaction(recorded).replace(source.prefix, target.prefix)
         request = rpc.TxnRequest.FromString(self._template)
         head = target.absolute(b"ledger/")
-        self._operation_id = next(c.key for c in request.compare if c.key.startswith(head))[len(head) :]
-        self._cluster_key = target.absolute(keys.CLUSTER)
-        self._cluster_revision = 0
+        written = [write.request_put.key for write in request.success]
+        self._operation_id = next(key for key in written if key.startswith(head))[len(head) :]
+        self._record_index = next(index for index, compare in enumerate(request.compare) if compare.key == written[0])
         self._record_revision = 0
 
     def begin(self, member: RawMember) -> None:
@@ -115,11 +115,9 @@ class RawCommand:
         for compare in request.compare:
             if compare.target == rpc.Compare.MOD:
                 found = member.range(rpc.RangeRequest(key=compare.key), timeout=_DEADLINE)
-                revision = found.kvs[0].mod_revision if found.kvs else self._put(member, compare.key)
-                if compare.key == self._cluster_key:
-                    self._cluster_revision = revision
-                else:
-                    self._record_revision = revision
+                compare.mod_revision = found.kvs[0].mod_revision if found.kvs else self._put(member, compare.key)
+        self._template = request.SerializeToString()
+        self._record_revision = request.compare[self._record_index].mod_revision
 
     def _put(self, member: RawMember, key: bytes) -> int:
         put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=b"x"))
@@ -127,17 +125,11 @@ class RawCommand:
 
     def prepare(self) -> Any:
         """Creates the next request, which only lacks the revision of the record."""
-        request = rpc.TxnRequest.FromString(self._template.replace(self._operation_id, new_operation_id().encode()))
-        for compare in request.compare:
-            if compare.target == rpc.Compare.MOD and compare.key == self._cluster_key:
-                compare.mod_revision = self._cluster_revision
-        return request
+        return rpc.TxnRequest.FromString(self._template.replace(self._operation_id, new_operation_id().encode()))
 
     def send(self, member: RawMember, request: Any) -> int:
         """Sends a prepared request and returns its revision."""
-        for compare in request.compare:
-            if compare.target == rpc.Compare.MOD and compare.key != self._cluster_key:
-                compare.mod_revision = self._record_revision
+        request.compare[self._record_index].mod_revision = self._record_revision
         answer = member.txn(request, timeout=_DEADLINE)
         if not answer.succeeded:
             raise RuntimeError("a raw transaction conflicted with another one")
