@@ -277,9 +277,12 @@ class Checker:
         self, call: dict[str, Any], what: str, operation_id: str, revision: int, generation: int | None, changed: bool,
         result: Any,
     ) -> None:  # fmt: skip
-        if not changed:
-            return  # the requested state was already there
         commits = self._commits.get(operation_id, [])
+        if not changed:
+            world, is_last = self._current_world(call["at"]), self._submitted[operation_id] < call["at"]
+            if is_last and any(commit.entry.touched_count and self._survives(commit, world) for commit in commits):
+                self._find(f"{what} was reported to have changed nothing, but was committed")
+            return
         commit = next((commit for commit in commits if commit.revision == revision), None)
         if commit is None:
             self._find(f"{what} was reported as done at revision {revision}, but was committed at {commits or 'none'}")

@@ -190,6 +190,7 @@ def test_data_of_a_real_server_is_imported_completely() -> None:
     [
         (make_data(make_group(1, 1, 2, make_shard(1, 1, 1))), Rule.OWNER_TWICE),
         (make_data(make_group(1, 1, 2, make_shard(0, 1))), Rule.ID_ZERO),
+        (make_data(make_group(1, 1, 2, make_shard(1, 0))), Rule.ID_ZERO),
         (make_data(ShardGroupInfo(ID=1, StartTime=1, EndTime=2, DeletedAt=0)), Rule.GROUP_WITHOUT_SHARDS),
         (make_data(make_group(1, -(2**63), 5)), Rule.TIME_OUT_OF_RANGE),
         (make_data(make_group(1, LAST_WEEK, LAST_WEEK + WEEK - 2**64)), Rule.TIME_OVERFLOW),
