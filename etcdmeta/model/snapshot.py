@@ -85,7 +85,7 @@ class Snapshot:
     epoch, so that positions from before a restore are not comparable with later ones.
     """
 
-    __slots__ = ("_cache", "cached_owner_counts", "decoder", "restores", "revision", "tables")
+    __slots__ = ("_cache", "_cluster", "cached_owner_counts", "decoder", "restores", "revision", "tables")
 
     def __init__(
         self,
@@ -102,6 +102,7 @@ class Snapshot:
         self.decoder = decoder
         self.restores = restores
         self._cache = DecodedRecordCache() if cache is None else cache
+        self._cluster: ClusterRecord | None = None
         self.cached_owner_counts: Mapping[int, int] | None = None
         """The result of `owner_counts` if it is already known."""
 
@@ -119,8 +120,9 @@ class Snapshot:
     @property
     def cluster(self) -> ClusterRecord | None:
         """The cluster record. None if there is no cluster yet."""
-        row = self.tables.cluster
-        return None if row is None else self.decode(ClusterRecord, row)
+        if self._cluster is None and (row := self.tables.cluster) is not None:  # a commit asks a dozen times
+            self._cluster = self.decode(ClusterRecord, row)
+        return self._cluster
 
     @property
     def generation_record(self) -> GenerationRecord | None:
@@ -474,7 +476,9 @@ class Snapshot:
         return record
 
     def decode_group(self, row: PolicyChildRow) -> ShardGroup:
-        return self.decode(ShardGroup, row, row[3], row[4])
+        # The value identifies the group, because it contains the id.
+        group: ShardGroup = self._cache.get(row[0], row, self.decoder.record, ShardGroup, row, row[3:])
+        return group
 
     def find_named(
         self,

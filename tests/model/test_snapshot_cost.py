@@ -192,3 +192,9 @@ def test_decoded_records_are_shared_until_they_change(builder: SnapshotBuilder) 
     assert now.group(1) is not first
     assert now.group(1).shards[0].owners[0].node_id == 9
     assert before.group(1).shards[0].owners[0].node_id == 1, "each snapshot has its own record"
+
+
+def test_groups_of_one_policy_stay_decoded_side_by_side(decoder: CountingDecoder, snapshot: Snapshot) -> None:
+    for group_id in (1, 2, 1, 2):
+        assert snapshot.group(group_id).id == group_id
+    assert decoder.decoded[ShardGroup] == 2
