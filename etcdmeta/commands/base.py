@@ -150,7 +150,7 @@ class Command(BaseModel):
         That is the case where people may ask years later who did it: the command deletes data, overrides a rule by
         force, or repairs the cluster.
         """
-        overrides_rule = getattr(self, "force", False) or getattr(self, "allow_last", False)
+        overrides_rule = vars(self).get("force") or vars(self).get("allow_last")
         return bool(self.KEPT_IN_LEDGER or overrides_rule or self.ALLOWED_WHEN_READ_ONLY)
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:

@@ -9,7 +9,7 @@ instead of the models.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any, NamedTuple, TypeVar
 
@@ -130,34 +130,39 @@ def _common_fields(model: type[FrozenModel], message: Descriptor) -> tuple[_Fiel
 
 def _fill(message: Message, model: FrozenModel) -> None:
     """Copies the fields of the model. The message keeps its other fields."""
+    values = vars(model)
     for name, is_list, _, is_name, default in _common_fields(type(model), message.DESCRIPTOR):
-        value = getattr(model, name)
+        value = values[name]
         if value is None:
             message.ClearField(name)
-        elif is_list:
-            _fill_list(getattr(message, name), value)
-        elif isinstance(value, Mapping):
-            getattr(message, name).clear()
-            getattr(message, name).update(value)
-        elif isinstance(value, tuple):
-            getattr(message, name)[:] = value
         elif is_name:
             setattr(message, name, text_to_bytes(value))
+        elif isinstance(value, (int, bytes)):
+            setattr(message, name, value)
+        elif isinstance(value, str):
+            setattr(message, name, "" if value == default else value)
+        elif is_list:
+            _fill_list(getattr(message, name), value)
+        elif isinstance(value, tuple):
+            getattr(message, name)[:] = value
         else:
-            setattr(message, name, "" if value == default and isinstance(value, str) else value)
-    if isinstance(model, MovePlan):
+            getattr(message, name).clear()
+            getattr(message, name).update(value)
+    if type(model) is MovePlan:
         _fill(message, model.limits)
 
 
 def _fill_list(messages: Any, models: tuple[FrozenModel, ...]) -> None:
     """The messages are matched with the models by their first field, the id, so that they keep unknown fields."""
-    # Kept as bytes: deleting the messages from the list also invalidates the objects.
-    old = {getattr(m, m.DESCRIPTOR.fields[0].name): m.SerializeToString() for m in messages}
-    del messages[:]
-    for model in models:
-        message = messages.add()
-        if old:
-            message.MergeFromString(old.get(next(iter(model))[1], b""))
+    ids = [next(iter(vars(model).values())) for model in models]
+    old_ids = [getattr(message, message.DESCRIPTOR.fields[0].name) for message in messages]
+    if ids != old_ids:
+        # Kept as bytes: deleting the messages from the list also invalidates the objects.
+        old = {old_id: message.SerializeToString() for old_id, message in zip(old_ids, messages, strict=True)}
+        del messages[:]
+        for model_id in ids:
+            messages.add().MergeFromString(old.get(model_id, b""))
+    for message, model in zip(messages, models, strict=True):
         _fill(message, model)
 
 

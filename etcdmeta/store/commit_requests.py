@@ -88,9 +88,9 @@ class CommitRequest:
         return " + ".join(operation.command.NAME for operation in self.operations)
 
     @property
-    def fences(self) -> tuple[Fence, ...]:
-        """The distinct fences that this request depends on."""
-        return tuple(dict.fromkeys(o.fence for o in self.operations if o.fence is not None))
+    def fences(self) -> list[Fence]:
+        """The fences that this request depends on."""
+        return [operation.fence for operation in self.operations if operation.fence is not None]
 
     def ledger_keys(self) -> list[bytes]:
         """The keys of the current attempt's ledger entries, one for each operation."""
@@ -270,9 +270,6 @@ def check_cluster_record(request: CommitRequest, snapshot: Snapshot) -> None:
 
 # --- Building the transaction.
 
-MAX_READS = 120
-"""etcd counts the operations of the longer branch of a transaction and allows 128."""
-
 
 def build_transaction(batch: Sequence[PreparedRequest], snapshot: Snapshot, keyspace: Keyspace) -> Transaction:
     """Combine prepared requests into one etcd transaction with absolute keys.
@@ -283,19 +280,19 @@ def build_transaction(batch: Sequence[PreparedRequest], snapshot: Snapshot, keys
     - compares the ledger entry of the snapshot's last commit. If etcd was restored from a backup, it does not have that
       entry, and nothing is written that was prepared on lost data;
     - writes the generation record and one ledger entry for each operation;
-    - reads, if a compare fails, the generation, the cluster record, the ledger entries and the compared keys. From
-      these the caller learns what went wrong.
+    - reads, if a compare fails, the generation and the keys named above. If they are as expected, another writer was
+      faster.
     """
-    absolute = keyspace.absolute
-    cluster_key, generation_key = absolute(keys.CLUSTER), absolute(keys.GENERATION)
-    compares: dict[Compare, None] = {}
-    if snapshot.cluster is not None:
-        compares[Compare.mod_revision(cluster_key, snapshot.cluster.mod_revision)] = None
-    last_commit = find_last_commit(snapshot, keyspace)
-    if last_commit is not None:
-        compares[last_commit] = None
-    for fence in (fence for prepared in batch for fence in prepared.request.fences):
-        compares[Compare.create_revision(absolute(fence.key), fence.create_revision)] = None
+    prefix = keyspace.prefix
+    cluster_key, generation_key = prefix + keys.CLUSTER, prefix + keys.GENERATION
+    compares: list[Compare] = []
+    if (last_commit := find_last_commit(snapshot, keyspace)) is not None:
+        compares.append(last_commit)
+    fences = dict.fromkeys([fence for prepared in batch for fence in prepared.request.fences])
+    compares += [Compare.create_revision(prefix + fence.key, fence.create_revision) for fence in fences]
+    reads = [Read(generation_key), Read(cluster_key), *[Read(compare.key, keys_only=True) for compare in compares]]
+    if (cluster := snapshot.cluster) is not None:
+        compares.append(Compare.mod_revision(cluster_key, cluster.mod_revision))
     writes: list[Write] = []
     ledger_puts: list[Put] = []
     ledger_names: list[str] = []
@@ -303,27 +300,18 @@ def build_transaction(batch: Sequence[PreparedRequest], snapshot: Snapshot, keys
         request = prepared.request
         for index, key in enumerate(request.ledger_keys()):
             operation = request.operations[index]
-            compares[Compare.absent(absolute(key))] = None
+            compares.append(Compare.absent(prefix + key))
             for attempt, revisions in enumerate(request.void_revisions):
-                void_key = absolute(keys.ledger(operation.id, attempt))
-                compares[Compare.create_revision(void_key, revisions[index])] = None
-            ledger_puts.append(Put(absolute(key), encode_entry(operation, prepared.transactions[index])))
+                compares.append(Compare.create_revision(prefix + keys.ledger(operation.id, attempt), revisions[index]))
+            ledger_puts.append(Put(prefix + key, encode_entry(operation, prepared.transactions[index])))
             ledger_names.append(key.removeprefix(b"ledger/").decode())
-        for compare in prepared.compares:
-            compares[_to_absolute_compare(compare, keyspace)] = None
+        compares += [_to_absolute_compare(compare, keyspace) for compare in prepared.compares]
         writes += _to_absolute_writes(prepared.writes, keyspace)
+    if len(batch) == 1:  # the requests of a larger batch are tried again alone, whatever has failed
+        reads += [Read(put.key) for put in ledger_puts]
     # With these names the follower finds the ledger entry of the last generation (failure mode F9, schemas/README.md).
-    generation = encode_generation(secrets.randbits(64), ledger_names)
-    writes.append(Put(generation_key, generation, return_previous=True))
-    writes += ledger_puts
-    reads = [Read(generation_key), Read(cluster_key), *(Read(put.key) for put in ledger_puts)]
-    known = {read.key for read in reads}
-    reads += [
-        Read(compare.key, compare.range_end, keys_only=True)
-        for compare in compares
-        if compare.range_end is not None or compare.key not in known
-    ]
-    return Transaction(tuple(compares), tuple(writes), tuple(reads[:MAX_READS]))
+    generation = Put(generation_key, encode_generation(secrets.randbits(64), ledger_names), return_previous=True)
+    return Transaction(tuple(dict.fromkeys(compares)), (*writes, generation, *ledger_puts), tuple(reads))
 
 
 def find_last_commit(snapshot: Snapshot, keyspace: Keyspace) -> Compare | None:

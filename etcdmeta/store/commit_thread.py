@@ -117,12 +117,13 @@ class CommitThread:
     def _run(self) -> None:
         waiting: list[CommitRequest] = []
         while True:
+            waiting = [request for request in waiting if request.result is None]
             waiting += self._receive(min((request.retry_at for request in waiting), default=None))
             if self.closing.is_set():
                 break
             now = time.monotonic()
             # This thread holds no `decision` here. So if one is locked, its caller has withdrawn the request.
-            waiting = [r for r in waiting if r.result is None and now < r.deadline and not r.decision.locked()]
+            waiting = [r for r in waiting if now < r.deadline and not r.decision.locked()]
             due = [request for request in waiting if request.retry_at <= now]
             try:
                 if due:
@@ -140,7 +141,7 @@ class CommitThread:
         received: list[CommitRequest | None] = []
         with contextlib.suppress(queue.Empty):
             received.append(self._submitted.get(timeout=None if until is None else max(0.0, until - time.monotonic())))
-            while True:
+            while not self._submitted.empty():
                 received.append(self._submitted.get_nowait())
         return [request for request in received if request is not None]
 
@@ -271,7 +272,7 @@ class CommitThread:
         self, requests: Sequence[CommitRequest], snapshot: Snapshot, txn: Transaction, result: TxnResult
     ) -> None:
         """A compare has failed. Find out why from what the transaction has read instead."""
-        found = {read.key: kvs for read, kvs in zip(txn.reads, result.reads, strict=True) if read.range_end is None}
+        found = {read.key: kvs for read, kvs in zip(txn.reads, result.reads, strict=True)}
         generation, cluster = (found[self._keyspace.absolute(key)] for key in (keys.GENERATION, keys.CLUSTER))
         if snapshot.cluster is not None and not cluster:
             raise ClusterDestroyed(
@@ -428,9 +429,7 @@ def check_within_ledger(operation: Operation, now: int) -> None:
 
 def _is_satisfied(key: bytes, revision: int, found: FoundKeys, *, created: bool = False) -> bool:
     """Whether a key has this mod revision, or create revision, among the keys that a failed transaction has read."""
-    kvs = found.get(key)
-    if kvs is None:
-        return True  # it was not read, because the number of reads is limited
+    kvs = found[key]
     return (0 if not kvs else kvs[0].create_revision if created else kvs[0].mod_revision) == revision
 
 

@@ -353,7 +353,8 @@ class MetaStore(CommandMethods):
         if not operations:
             return ()
         for operation in operations:
-            check_operation_id(operation.id)
+            if operation.external:
+                check_operation_id(operation.id)
         try:
             return self._committer.commit(operations, self.deadline(timeout))
         except EtcdMetaError:

@@ -15,7 +15,6 @@ from grpc.experimental import ChannelOptions
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.consensus.etcd.client import encode_transaction
 from etcdmeta.consensus.etcd.messages import rpc
-from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import Transaction, TxnResult
 from etcdmeta.store import new_operation_id
