@@ -22,6 +22,7 @@ from etcdmeta.cli.cluster_health import (
     judge_health,
 )
 from etcdmeta.cli.health import Quota
+from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.text import escape_unprintable, format_age, parse_size, to_ascii
 from etcdmeta.errors import EtcdMetaError, Unavailable
@@ -127,5 +128,6 @@ def _print_status_line(session: CliSession, status: int, text: str, values: list
     text = " ".join(text.replace("|", "/").split())  # one line; the first bar separates the performance data
     text = escape_unprintable(text if len(text) <= _MAX_TEXT_LENGTH else text[:_MAX_TEXT_LENGTH] + "…")
     line = f"ETCDMETA {STATUS_WORDS[status]} - {text}" + (f" | {' '.join(values)}" if values else "")
+    line = add_connection_flags(line, session.flags)
     is_utf8_stream = (getattr(session.stdout, "encoding", None) or "utf-8").lower().replace("-", "") == "utf8"
     session.stdout.write((line if is_utf8_stream else to_ascii(line)) + "\n")

@@ -11,12 +11,12 @@ from etcdmeta.cli.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.execute import execute
 from etcdmeta.cli.items import Id, Item
 from etcdmeta.cli.output import Listing
-from etcdmeta.cli.parse import quote_name
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column, format_fields
 from etcdmeta.cli.terminal import print_screens
 from etcdmeta.cli.text import pluralize
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
+from etcdmeta.model.names import quote_name
 from etcdmeta.model.snapshot import DatabaseView
 from etcdmeta.model.states import Privilege
 

@@ -12,6 +12,7 @@ import traceback
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta import errors
+from etcdmeta.cli.printed_commands import add_connection_flags
 
 if TYPE_CHECKING:
     from etcdmeta.cli.session import CliSession
@@ -123,6 +124,9 @@ def report_usage_error(session: CliSession, message: str, ctx: Any) -> int:
 
 def _print_error(session: CliSession, message: str, facts: dict[str, Any], code: int) -> None:
     facts = {name: value for name, value in facts.items() if value is not None}
+    message = add_connection_flags(message, session.flags)
+    if "remedy" in facts:
+        facts["remedy"] = add_connection_flags(facts["remedy"], session.flags)
     # Not from the settings, because the error may be that these are invalid.
     if (session.flags.get("log_format") or session.environ.get("ETCDMETA_LOG_FORMAT")) == "json":
         line = json.dumps({"level": "error", "message": message, **facts, "exitCode": code}, default=str)

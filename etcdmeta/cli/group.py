@@ -14,7 +14,7 @@ from etcdmeta.cli.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.execute import execute
 from etcdmeta.cli.items import Id, Item, Time
 from etcdmeta.cli.output import Listing
-from etcdmeta.cli.parse import format_policy, parse_id, parse_policy, parse_time_argument, select_policies
+from etcdmeta.cli.parse import parse_id, parse_policy, parse_time_argument, select_policies
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column, format_fields
 from etcdmeta.cli.terminal import print_screens
@@ -30,6 +30,7 @@ from etcdmeta.commands.group_maintenance import (
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.names import format_policy
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MAX_TIME, format_time
 

@@ -33,6 +33,7 @@ def help_(
         session.output.print_lines([f"Usage: {PROGRAM} help TOPIC", "", *lines])
     elif len(topic) == 1 and topic[0] in pages:
         text = pages[topic[0]]
+        session.output.flags = {}  # the examples of the manual are not meant for the user's cluster
         print_via_pager(session, _render(text, session) if session.output.is_terminal else text.splitlines())
     else:
         # Click prints the help of the command, or says which commands there are.

@@ -14,6 +14,7 @@ from typer.exceptions import TyperException
 
 from etcdmeta.cli.app import COMPLETE_VARIABLE, PROGRAM, make_root_command
 from etcdmeta.cli.exit_codes import INTERRUPTED, USAGE, report_error, report_usage_error
+from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession, Declined
 from etcdmeta.errors import InvalidInput
 
@@ -64,7 +65,8 @@ def run(session: CliSession, arguments: list[str]) -> int:
         if session.stderr.isatty():  # reset colours and show the cursor, in case a screen was being drawn
             session.stderr.write("\x1b[0m\x1b[?25h\n")
         # A command that was interrupted while it was committed has a note that names its operation.
-        session.stderr.write("\n".join(["interrupted", *getattr(interrupt, "__notes__", ())]) + "\n")
+        message = "\n".join(["interrupted", *getattr(interrupt, "__notes__", ())])
+        session.stderr.write(add_connection_flags(message, session.flags) + "\n")
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001  every error has its exit code
         return report_error(session, error)

@@ -17,7 +17,7 @@ from etcdmeta.cli.execute import execute
 from etcdmeta.cli.exit_codes import DEGRADED, UNAVAILABLE
 from etcdmeta.cli.items import Id, Item, Time
 from etcdmeta.cli.output import Listing
-from etcdmeta.cli.parse import format_policy, new_random_id, parse_labels
+from etcdmeta.cli.parse import new_random_id, parse_labels
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import MAGENTA, RED, Column, format_fields
 from etcdmeta.cli.terminal import print_screens
@@ -27,6 +27,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.health import NodeCondition, condition_of
+from etcdmeta.model.names import format_policy
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
 

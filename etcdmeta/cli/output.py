@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TextIO, TypeVar
 
 from etcdmeta.cli.items import Item
+from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.table import Column, RenderOptions, render_table
 from etcdmeta.cli.text import escape_unprintable, to_ascii
 from etcdmeta.errors import InvalidInput
@@ -99,6 +100,7 @@ class Output:
 
     ``utf8``: whether the text may contain characters beyond ASCII. ``marks``: whether to draw symbols instead of words.
     ``ascii_only`` applies only to terminals. ``note``: receives messages that are not data, and their level.
+    ``flags``: the global options that were given, for the commands that the output suggests.
     """
 
     stream: TextIO
@@ -107,6 +109,7 @@ class Output:
     ascii_only: bool
     quiet: bool
     note: Callable[[str, str], None]
+    flags: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.is_terminal = self.stream.isatty()
@@ -139,7 +142,8 @@ class Output:
             self._print_separated(listing)
         else:
             items = (item.to_dict() for item in listing.items)
-            self._print_document(make_envelope(listing.model.KIND, items, info, listing.summary, listing.warnings))
+            warnings = [add_connection_flags(warning, self.flags) for warning in listing.warnings]
+            self._print_document(make_envelope(listing.model.KIND, items, info, listing.summary, warnings))
 
     def print_table(self, columns: Sequence[Column[T]], items: Sequence[T]) -> None:
         """Print a table, whatever the selected format is."""
@@ -158,6 +162,7 @@ class Output:
             ascii=not self.utf8,
             wide=self.format == "wide",
             quiet=self.quiet,
+            flags=self.flags,
         )
 
     def print_result(self, message: str, listing: Listing[ItemT], info: SnapshotInfo | None = None) -> None:
@@ -173,9 +178,10 @@ class Output:
             self.print_lines([escape_unprintable(text)])
 
     def print_lines(self, lines: Iterable[str]) -> None:
-        """Print lines unchanged."""
+        """Print lines. In formats for people, the commands that they suggest get the connection flags."""
+        flags = self.flags if self.is_table else {}
         for line in lines:
-            self.stream.write(line + "\n")
+            self.stream.write(add_connection_flags(line, flags) + "\n")
 
     def to_json_line(self, value: JsonObject) -> str:
         """Return a JSON object as one line."""

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import InvalidInput, InvalidName
+from etcdmeta.model.names import quote_name
 from etcdmeta.model.times import format_time, parse_time
 
 if TYPE_CHECKING:
@@ -16,7 +17,6 @@ if TYPE_CHECKING:
 
 _NAME_PART = r'("(?:[^"\\]|\\.)*"|[^."]+)'
 _POLICY = re.compile(rf"{_NAME_PART}(?:\.{_NAME_PART})?")
-_UNQUOTED_NAME = re.compile(r'[^."\\\s]+')
 
 
 def parse_policy(text: str) -> tuple[str, str]:
@@ -57,18 +57,6 @@ def select_policies(snapshot: Snapshot, texts: Sequence[str]) -> Iterator[Policy
         name, policy = parse_policy(text)
         found = snapshot.database(name)
         yield from [found.policy(policy)] if policy else found.policies()
-
-
-def format_policy(database: str, policy: str) -> str:
-    """Return ``DB.POLICY`` in the form that `parse_policy` reads."""
-    return f"{quote_name(database)}.{quote_name(policy)}"
-
-
-def quote_name(name: str) -> str:
-    """Return one part of ``DB.POLICY``, in double quotes if it needs them."""
-    if _UNQUOTED_NAME.fullmatch(name):
-        return name
-    return '"' + name.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def parse_labels(labels: Sequence[str]) -> dict[str, str]:

@@ -14,7 +14,6 @@ from typing import Any
 
 from etcdmeta.cli.items import Id, Item, OptionalId, OptionalTime
 from etcdmeta.cli.output import Listing
-from etcdmeta.cli.parse import format_policy
 from etcdmeta.cli.table import Column
 from etcdmeta.cli.text import describe_copy, format_time_to_second, pluralize
 from etcdmeta.model.entities import ZONE_LABEL, Shard
@@ -29,6 +28,7 @@ from etcdmeta.model.moves import (
     limit_reason,
     move_state,
 )
+from etcdmeta.model.names import format_policy
 from etcdmeta.model.plans import Move, MovePlan, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import LeftOutShard, PlanDraft, measure_balance

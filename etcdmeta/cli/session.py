@@ -18,6 +18,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, TextIO, overload
 
 from etcdmeta.cli.passwords import find_etcd_password
+from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NotInitialised, WaitTimedOut
 
 if TYPE_CHECKING:
@@ -74,6 +75,7 @@ class CliSession:
             ascii_only=bool(self.flags.get("ascii")) or (self.stdout is sys.stdout and _is_c_locale(self.environ)),
             quiet=self.quiet,
             note=self.note,
+            flags=self.flags,
         )
 
     @property
@@ -117,6 +119,7 @@ class CliSession:
         """
         if self.quiet and level not in ("warning", "error"):
             return
+        text = add_connection_flags(text, self.flags)
         if self.flags.get("log_format") == "json" or self.settings.get("log-format") == "json":
             text = json.dumps({"level": level, **fields, "message": text})
         elif level in ("warning", "error"):
@@ -279,7 +282,7 @@ class CliSession:
             raise NotInitialised(
                 f"there is no cluster named {self.settings.cluster!r}",
                 value=self.settings.cluster,
-                remedy="create it with `etcdmeta cluster init`; the first `etcdmeta node join` does that, too",
+                remedy="create it with `etcdmeta cluster init`; the first node that joins does that, too",
             )
         generation = self.at_generation
         if generation is None:
@@ -338,7 +341,7 @@ def confirm(session: CliSession, consequence: str) -> None:
         return
     if not session.can_prompt:
         raise InvalidInput(f"{consequence}; cannot ask for confirmation: not a terminal", remedy="add --yes to confirm")
-    session.stderr.write(f"{consequence}.\nContinue? [y/N] ")
+    session.stderr.write(f"{add_connection_flags(consequence, session.flags)}.\nContinue? [y/N] ")
     session.stderr.flush()
     if session.stdin.readline().strip().lower() not in ("y", "yes"):
         raise Declined

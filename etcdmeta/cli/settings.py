@@ -13,6 +13,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
+from etcdmeta.cli.printed_commands import without_password
 from etcdmeta.cli.tree import LOG_FORMATS, OUTPUT_FORMATS
 from etcdmeta.errors import ConfigurationInvalid
 
@@ -130,7 +131,7 @@ class CliSettings:
 
     def display_value(self, setting: Setting) -> str | None:
         """Return the value without any password."""
-        return self.user if setting.name == "user" else setting.value
+        return setting.value and without_password(setting.name, setting.value)
 
     def _resolve(self, spec: _SettingSpec, flags: Mapping[str, Any], environ: Mapping[str, str]) -> Setting:
         setting = _find_given(spec, flags, environ)

@@ -16,7 +16,7 @@ from etcdmeta.cache.changes import Change
 from etcdmeta.cli.app import command_group, subcommand
 from etcdmeta.cli.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.output import Output, check_streaming_format, print_streamed_item
-from etcdmeta.cli.parse import format_policy
+from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.shard_json import ShardStatusChangeItem, make_status_listing
 from etcdmeta.cli.shard_screen import status_screen
@@ -28,6 +28,7 @@ from etcdmeta.errors import GroupNotFound
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
+from etcdmeta.model.names import format_policy
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 
@@ -89,7 +90,9 @@ def watch_screen(session: CliSession, make_view: Callable[[Snapshot], StatusView
         with live_screen(output.stream) as draw_screen:
             for snapshot in session.watch_snapshots():
                 view = make_view(snapshot)
-                draw_screen(status_screen(view, output.render_options()))
+                draw_screen(
+                    [add_connection_flags(line, session.flags) for line in status_screen(view, output.render_options())]
+                )
     else:
         last: list[str] = []
         for snapshot in session.watch_snapshots():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import islice
@@ -10,7 +11,9 @@ from etcdmeta.cli.shard_status import PlannedMove, StatusView
 from etcdmeta.cli.text import pluralize
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import Health, NodeAvailability, OwnerDetails, ShardStatus
+from etcdmeta.model.names import format_policy
 from etcdmeta.model.plans import PlanState
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 
 _UNREACHABLE = (NodeAvailability.DOWN, NodeAvailability.GONE)
@@ -31,7 +34,19 @@ def suggest_next_command(view: StatusView) -> str:
         return "etcdmeta shard status --copying --watch"
     if any(status.shared_zone for status in view.statuses):
         return "etcdmeta plan rebalance"
-    return "" if view.statuses or view.filtered else "etcdmeta group create DB.POLICY --at now"
+    return "" if view.statuses or view.filtered else _suggest_first_shard(view.snapshot)
+
+
+def _suggest_first_shard(snapshot: Snapshot) -> str:
+    """Return the next step towards the first shard. Where only the user can choose a name, that is a command's help."""
+    if not any(node.takes_shards for node in snapshot.nodes()):
+        return "etcdmeta node join --help  # shards need a node"
+    for database in snapshot.databases():
+        if policy := database.default_policy or next(iter(database.policies()), None):
+            return f"etcdmeta group create {shlex.quote(format_policy(database.name, policy.name))} --at now"
+    if snapshot.databases():
+        return "etcdmeta rp create --help  # shards need a retention policy"
+    return "etcdmeta db create --help  # shards need a database"
 
 
 def suggest_more_commands(view: StatusView, *, many: bool) -> list[tuple[str, str]]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from etcdmeta.cli.app import subcommand
 from etcdmeta.cli.items import Id, Item, Time
 from etcdmeta.cli.output import Listing
-from etcdmeta.cli.parse import format_policy
+from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.shard import ShardIds, app
 from etcdmeta.cli.shard_advice import suggest_shard_commands
@@ -46,6 +46,7 @@ from etcdmeta.model.health import (
     format_seconds,
 )
 from etcdmeta.model.moves import MoveState
+from etcdmeta.model.names import format_policy
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 
@@ -121,7 +122,10 @@ def explain_shards(session: CliSession, ids: ShardIds) -> None:
     ]
     listing = Listing(
         ShardExplanationItem,
-        explanations,
+        [
+            item.model_copy(update={"next": [add_connection_flags(command, session.flags) for command in item.next]})
+            for item in explanations
+        ],
         name=lambda item: str(item.shard_id),
         summary=summary_json(view.summary),
         warnings=view.warnings,

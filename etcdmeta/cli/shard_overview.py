@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from etcdmeta.cli.parse import quote_name
 from etcdmeta.cli.plan_view import MOVE_STATE_ORDER, PlanProgress
 from etcdmeta.cli.shard_status import StatusView
 from etcdmeta.cli.text import pluralize
 from etcdmeta.model.health import Health, ShardStatus
+from etcdmeta.model.names import quote_name
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus

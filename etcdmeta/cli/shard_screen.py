@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import isfinite
 
-from etcdmeta.cli.parse import format_policy
 from etcdmeta.cli.shard_advice import suggest_more_commands, suggest_next_command
 from etcdmeta.cli.shard_json import format_owner_words
 from etcdmeta.cli.shard_overview import LABEL_WIDTH, active_plan_lines, problem_lines, running_copy_lines
@@ -34,6 +33,7 @@ from etcdmeta.cli.text import (
     to_ascii,
 )
 from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
+from etcdmeta.model.names import format_policy
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
 from etcdmeta.model.times import format_time
 
@@ -62,11 +62,11 @@ def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
     """Return the lines of the screen."""
     above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(_plan_lines(view), options)]
     below = [] if options.quiet else _footer(view, options)
-    if _is_too_long(view, options, len(above) + 1 + len(below)):
+    if _is_too_long(view, options, len(above) + 1 + options.count_rows(below)):
         if not options.quiet:
             above = [*_header(view, options), *_fit_labelled_lines(_overview_lines(view, options), options)]
             below = _footer(view, options, many=True)
-        table = _shortened_table(view, options, len(above) + 1 + len(below))
+        table = _shortened_table(view, options, len(above) + 1 + options.count_rows(below))
     elif view.statuses:
         table = status_table(view.statuses, options)
     elif options.quiet:
@@ -174,8 +174,8 @@ def _footer(view: StatusView, options: RenderOptions, *, many: bool = False) -> 
         lines.append(f"Next: {command}")
         if not view.problem and view.summary.verdict is not Health.UNKNOWN:
             for more, why in suggest_more_commands(view, many=many):
-                line = f"      {more}  ({why})"
-                fits = options.width is None or display_width(line) <= options.width
+                line = f"      {more}  # {why}"
+                fits = options.count_rows([line]) == options.count_rows([f"      {more}"])
                 lines.append(line if fits else f"      {more}")
     return ["", *lines] if lines else []
 

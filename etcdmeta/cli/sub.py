@@ -11,12 +11,13 @@ from etcdmeta.cli.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.execute import execute
 from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing
-from etcdmeta.cli.parse import format_policy, parse_full_policy, select_policies
+from etcdmeta.cli.parse import parse_full_policy, select_policies
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import Subscription
+from etcdmeta.model.names import format_policy
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SubscriptionMode
 

@@ -6,13 +6,13 @@ out here and not by rich, because 10,000 rows must be drawn within a second.
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import zip_longest
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
-from etcdmeta.cli.text import display_width, escape_unprintable, shorten, to_ascii
+from etcdmeta.cli.printed_commands import add_connection_flags
+from etcdmeta.cli.text import count_rows, display_width, escape_unprintable, shorten, to_ascii, wrap_words
 from etcdmeta.model.health import Health
 
 COLUMN_GAP = "  "
@@ -45,6 +45,7 @@ class RenderOptions:
     - ``width``, ``height``: size of the terminal; None: not a terminal, so nothing is cut or wrapped.
     - ``marks``: show an owner's status as a mark (``●``) instead of a word.
     - ``wide``, ``quiet``: the options ``-o wide`` and ``-q``.
+    - ``flags``: the global options that were given.
     """
 
     width: int | None = None
@@ -54,6 +55,11 @@ class RenderOptions:
     wide: bool = False
     quiet: bool = False
     height: int | None = None
+    flags: Mapping[str, Any] = field(default_factory=dict)
+
+    def count_rows(self, lines: Iterable[str]) -> int:
+        """Return how many rows of the terminal the lines take, once their commands have the connection flags."""
+        return sum(count_rows(add_connection_flags(line, self.flags), self.width) for line in lines)
 
     def shorten(self, text: str, width: int) -> str:
         """Cut the text to ``width`` cells; see `etcdmeta.cli.text.shorten`."""
@@ -197,7 +203,7 @@ def _total_width(widths: Iterable[int]) -> int:
 
 def _wrap(text: str, width: int) -> list[str]:
     """Wrap a text to lines of ``width`` cells, but not narrower than a name."""
-    return [text] if display_width(text) <= width else textwrap.wrap(text, max(width, MIN_NAME_WIDTH))
+    return [text] if display_width(text) <= width else wrap_words(text, max(width, MIN_NAME_WIDTH))
 
 
 # --- Lists of fields

@@ -9,7 +9,9 @@ from contextlib import contextmanager, suppress
 from typing import Any, TextIO
 
 from etcdmeta.cli.output import Listing, SnapshotInfo
+from etcdmeta.cli.printed_commands import add_connection_flags, has_command
 from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.text import count_rows, display_width
 
 
 def print_screens(
@@ -30,6 +32,7 @@ def print_via_pager(session: CliSession, lines: Sequence[str]) -> None:
     ``$LESS`` is set, less gets the options ``FRX``: exit if all lines fit, keep colours, leave the text on the screen.
     """
     output = session.output
+    lines = [add_connection_flags(line, output.flags) for line in lines]
     pager = session.environ.get("PAGER", "less" if shutil.which("less") else "")
     height = shutil.get_terminal_size().lines
     if not output.is_terminal or len(lines) < height or pager in ("", "cat"):
@@ -57,6 +60,7 @@ _LEAVE_SCREEN = "\x1b[?7h\x1b[?25h\x1b[?1049l"
 _BEGIN_UPDATE = "\x1b[?2026h\x1b[H"  # terminals that support it show all of an update at once
 _END_UPDATE = "\x1b[?2026l"
 _CLEAR_LINE = "\x1b[K"
+_WRAPPED = "\x1b[?7h{}\x1b[?7l"  # for commands: one that is cut may do something else
 
 
 @contextmanager
@@ -71,10 +75,18 @@ def live_screen(stream: TextIO) -> Iterator[Callable[[Sequence[str]], None]]:
     def draw(lines: Sequence[str]) -> None:
         nonlocal last_lines
         last_lines = lines
-        height = shutil.get_terminal_size().lines
-        rows = [*lines[:height], *[""] * (height - len(lines))]
-        if len(lines) > height:
-            rows[-1] = f"… {len(lines) - height + 1} more lines"
+        width, free = shutil.get_terminal_size()
+        rows = []
+        for number, line in enumerate(lines, start=1):
+            needed = count_rows(line, width) if has_command(line) else 1
+            if needed + (number < len(lines)) > free:
+                rows.append(f"… {len(lines) - number + 1} more lines")
+                free -= 1
+                break
+            # The spaces overwrite the rest of the last row.
+            rows.append(line if needed == 1 else _WRAPPED.format(line + " " * (-display_width(line) % width)))
+            free -= needed
+        rows += [""] * free
         # Rows are cleared one by one, because clearing the whole screen would flicker.
         stream.write(_BEGIN_UPDATE + "\r\n".join(_CLEAR_LINE + row for row in rows) + _END_UPDATE)
         stream.flush()

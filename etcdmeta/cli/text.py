@@ -6,6 +6,7 @@ here escape what a terminal would interpret, and measure the width that the rest
 
 from __future__ import annotations
 
+import math
 import re
 import textwrap
 from collections.abc import Sequence
@@ -67,7 +68,26 @@ def wrap_text(text: str, width: int | None, indent: str = "") -> list[str]:
     """
     if width is None:
         return [indent + text]
-    return textwrap.wrap(text, width, initial_indent=indent, subsequent_indent=indent + "  ")
+    return wrap_words(text, width, indent, indent + "  ")
+
+
+def wrap_words(text: str, width: int, first_indent: str = "", indent: str = "") -> list[str]:
+    """Wrap the text at spaces. A command between backticks stays on one line, even if that gets too long."""
+    joined = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\0"), text)
+    lines = textwrap.wrap(
+        joined,
+        width,
+        initial_indent=first_indent,
+        subsequent_indent=indent,
+        break_long_words=joined == text,
+        break_on_hyphens=False,
+    )
+    return [line.replace("\0", " ") for line in lines]
+
+
+def count_rows(line: str, width: int | None) -> int:
+    """Return how many rows a line takes on a terminal that is ``width`` cells wide; None: not a terminal."""
+    return 1 if width is None else max(1, math.ceil(display_width(line) / width))
 
 
 def pluralize(count: int, noun: str, plural: str = "") -> str:

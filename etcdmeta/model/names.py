@@ -22,11 +22,24 @@ _MAX_HOST_LENGTH: Final = 253  # the limit of DNS
 _MAX_URL_LENGTH: Final = 2048
 _SCHEMES: Final = ("http", "https", "udp")
 _HOST: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_.])?")
+_UNQUOTED_NAME: Final = re.compile(r'[^."\\\s]+')
 _PORT: Final = re.compile(r"[0-9]{1,5}")
 _PASSWORD: Final = re.compile(r"((?:^|[,\s]|//)[^/@,:\s]*):[^@,\s]*@")
 
 
 # --- Names
+
+
+def format_policy(database: str, policy: str) -> str:
+    """Return ``DB.POLICY`` in the form that the command line reads."""
+    return f"{quote_name(database)}.{quote_name(policy)}"
+
+
+def quote_name(name: str) -> str:
+    """Return one part of ``DB.POLICY``, in double quotes if it needs them."""
+    if _UNQUOTED_NAME.fullmatch(name):
+        return name
+    return '"' + name.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def check_name(name: str, what: str = "database") -> str:

@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from etcdmeta.cli.parse import format_policy, parse_full_policy, parse_id, parse_labels, parse_policy
+from etcdmeta.cli.parse import parse_full_policy, parse_id, parse_labels, parse_policy
 from etcdmeta.errors import InvalidInput, InvalidName
+from etcdmeta.model.names import format_policy
 from tests.cli.conftest import Cli
 
 

@@ -194,7 +194,7 @@ def test_ten_thousand_shards_fit_one_page(terminal: str) -> None:
     (others,) = [line for line in lines if re.match(r"[0-9,]+ more: ", line)]
     assert f"{ok:,} ok" in others
     begin = next(number for number, line in enumerate(lines) if line.startswith("Next: etcdmeta shard explain "))
-    steps = [line.strip().partition("  (")[0] for line in lines[begin + 1 :]]
+    steps = [line.strip().partition("  # ")[0] for line in lines[begin + 1 :]]
     assert steps == ["etcdmeta node show 7", "etcdmeta shard repair --dry-run", "etcdmeta plan apply 5"]
 
 

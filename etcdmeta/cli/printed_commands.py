@@ -1,0 +1,69 @@
+"""Makes the commands that screens, notes and errors suggest act on the same cluster when they are pasted.
+
+The code that suggests a command does not know how the user connected; it may even run in an agent. It writes the plain
+command in one of two forms, and `add_connection_flags` completes it when the text is printed:
+
+- within a sentence, between backticks;
+- on a line of its own, optionally after a label such as ``Next:``. A remark follows behind ``#``.
+
+Arguments are real names, quoted with `shlex.quote`. A command is never cut or wrapped: the terminal continues a long
+line on the next row, and copies it as one line.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping
+from typing import Any
+
+from etcdmeta.cli.tree import COMMANDS
+
+_CLUSTER_FLAGS = ("config", "context", "endpoints", "cluster")
+_TLS_FLAGS = ("cacert", "cert", "key")
+_CREDENTIALS = re.compile(r"(^|,|//)(?:(?!//)[^,])*@")
+_COMMAND = re.compile(
+    r"(?P<before>`|^ *(?:\S+: +)?)etcdmeta "
+    rf"(?P<arguments>(?:-|(?:{'|'.join(command.name for command in COMMANDS)})\b)[^`\n]*)",
+    re.MULTILINE,
+)
+
+
+def add_connection_flags(text: str, flags: Mapping[str, Any]) -> str:
+    """Return the text with the connection flags among ``flags`` in each of its commands. Passwords are left out.
+
+    Settings from the environment and the configuration file are not repeated, because they apply to the next command,
+    too. A flag that a command already has stays as it is.
+    """
+
+    def complete(match: re.Match[str]) -> str:
+        added = _select_flags(match["arguments"].partition(" # ")[0].split(), flags)
+        return f"{match['before']}{shlex.join(['etcdmeta', *added])} {match['arguments']}"
+
+    return _COMMAND.sub(complete, text) if "etcdmeta " in text else text
+
+
+def has_command(text: str) -> bool:
+    """Whether the text suggests a command, and therefore must not be cut."""
+    return _COMMAND.search(text) is not None
+
+
+def without_password(name: str, value: str) -> str:
+    """Return the value of a setting without the password in ``USER:PASSWORD`` or ``USER:PASSWORD@HOST``."""
+    if name == "endpoints":
+        return _CREDENTIALS.sub(r"\1", value)
+    return value.partition(":")[0] if name == "user" else value
+
+
+def _select_flags(words: list[str], flags: Mapping[str, Any]) -> list[str]:
+    """Return the flags and values that a command with the arguments ``words`` lacks."""
+    names: tuple[str, ...] = (*_CLUSTER_FLAGS, "user", *_TLS_FLAGS)
+    if words[0] in ("help", "completion") or "--help" in words:
+        names = ()
+    elif any(word.startswith("agent://") for word in words):  # agents do not take etcd's credentials
+        names = _CLUSTER_FLAGS
+    elif any(word.startswith("agents://") for word in words):
+        names = (*_CLUSTER_FLAGS, *_TLS_FLAGS)
+    # A value with line breaks is not a name or a path. It may be a private key that was given instead of its file.
+    missing = [name for name in names if flags.get(name) and flags[name].isprintable() and f"--{name}" not in words]
+    return [word for name in missing for word in (f"--{name}", without_password(name, flags[name]))]
