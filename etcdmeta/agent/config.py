@@ -14,6 +14,7 @@ from etcdmeta.agent.tls import ServerTls
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress
 from etcdmeta.model.names import check_node_address
 from etcdmeta.services.base import ClusterService
+from etcdmeta.services.downtime import DowntimeService
 from etcdmeta.services.ledger import LedgerService
 from etcdmeta.services.plans import PlanService
 from etcdmeta.services.precreation import PrecreationService
@@ -199,6 +200,7 @@ SERVICE_CLASSES: Mapping[str, Callable[[], ClusterService]] = MappingProxyType(
         "retention": RetentionService,
         "stuck": StuckCopyService,
         "ledger": LedgerService,
+        "downtime": DowntimeService,
         REPAIR_SERVICE: RepairService,
     }
 )

@@ -100,7 +100,7 @@ class AgentOptions:
         typer.Option(
             metavar="NAMES",
             help="Which background jobs this agent may run: all (except repair), none, or a list of plans,precreation,"
-            "retention,stuck,ledger,repair. Each job runs on one agent at a time.  [default: all]",
+            "retention,stuck,ledger,downtime,repair. Each job runs on one agent at a time.  [default: all]",
         ),
     ] = None
     auto_repair: Annotated[

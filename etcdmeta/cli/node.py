@@ -38,6 +38,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``state``: the state in the node's record: joined, draining, removing, or removed.
     - ``condition``: the state together with liveness: live, down, draining, joining, unknown, removing, or removed.
     - ``live``: null if the node never reported.
+    - ``downSince``: when an agent first saw the node down; null if it is live, or if no agent has seen it.
     - ``owners``: number of shards in live groups that the node owns.
     - ``generation``: what the node last reported; ``lag``: how many generations that is behind this output.
     - ``cacheAgeSeconds``: age of the data in the node's cache; null if it was never up to date.
@@ -66,6 +67,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     flapping: bool | None = None
     interruptions: int | None = None
     schema_version: int | None = None
+    down_since: Time | None = None
 
 
 app = command_group("node")
@@ -205,6 +207,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int) -> NodeItem:
     item = NodeItem.of(
         node,
         live=live,
+        down_since=None if live else node.down_since or None,
         owners=snapshot.owner_counts().get(node.id, 0),
         condition=condition_of(node, live, now),
         joined_at=node.joined_at or None,
@@ -238,7 +241,9 @@ def _state_colour(item: NodeItem) -> str:
 
 
 def _format_since(item: NodeItem) -> str:
-    """Since when the node is live or joining. The time when a node went down is not stored, so it is ``?``."""
+    """Since when the node is live, down or joining."""
+    if item.condition == NodeCondition.DOWN and item.down_since:
+        return format_time_to_second(item.down_since)
     if item.live:
         return format_time_to_second(item.live_since) if item.live_since else "?"
     if item.condition == NodeCondition.JOINING and item.joined_at:

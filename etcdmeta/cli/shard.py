@@ -20,7 +20,7 @@ from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.shard_json import ShardStatusChangeItem, make_status_listing
 from etcdmeta.cli.shard_screen import status_screen
-from etcdmeta.cli.shard_status import DowntimeTracker, ShardFilter, StatusView, make_status_view, parse_shard_id
+from etcdmeta.cli.shard_status import ShardFilter, StatusView, make_status_view, parse_shard_id
 from etcdmeta.cli.table import format_fields
 from etcdmeta.cli.terminal import live_screen, print_screens, print_via_pager
 from etcdmeta.cli.text import describe_copy, format_optional_time, format_size, pluralize
@@ -57,7 +57,7 @@ def status(
 ) -> int:
     """Show the health of shards, problems first, and what to do."""
     output, max_age_seconds = session.output, int(Duration.parse(max_age)) / 1e9
-    make_view = partial(make_status_view, session, shards, max_age=max_age_seconds, downtimes=DowntimeTracker())
+    make_view = partial(make_status_view, session, shards, max_age=max_age_seconds)
     if watch:
         check_streaming_format(output)
         session.read_snapshot()  # raises `NotInitialised`

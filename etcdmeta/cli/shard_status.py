@@ -74,7 +74,6 @@ def make_status_view(
     snapshot: Snapshot | None = None,
     *,
     max_age: float | None = None,
-    downtimes: DowntimeTracker | None = None,
 ) -> StatusView:
     """Evaluate the selected shards as they are now, or as they were at the time of ``--at-generation``.
 
@@ -87,16 +86,13 @@ def make_status_view(
             now = info.as_of or now
             return evaluate_shards(snapshot, info, shard_filter, now=now, problem="past snapshot", past=True)
     freshness = session.store().freshness()
-    down_since = None if downtimes is None else downtimes.update(snapshot, now)
     problem = ""
     if freshness.problem is not None:
         problem = freshness.problem.message
     elif freshness.state is not FollowerState.LIVE:
         problem = f"cache {freshness.state}"
     info = SnapshotInfo.of(snapshot, freshness.age)
-    return evaluate_shards(
-        snapshot, info, shard_filter, now=now, max_age=max_age, problem=problem, down_since=down_since
-    )
+    return evaluate_shards(snapshot, info, shard_filter, now=now, max_age=max_age, problem=problem)
 
 
 def evaluate_shards(
@@ -107,19 +103,17 @@ def evaluate_shards(
     now: int,
     max_age: float | None = None,
     problem: str = "",
-    down_since: Mapping[int, int] | None = None,
     past: bool = False,
 ) -> StatusView:
     """Evaluate the health of the shards that the filter selects.
 
-    If the snapshot is older than ``max_age`` seconds, the health of every shard is unknown. ``down_since`` has the time
-    in nanoseconds since which a node is down, if known.
+    If the snapshot is older than ``max_age`` seconds, the health of every shard is unknown.
 
     Raises what `ShardSelector` raises.
     """
     stale = max_age is not None and info.age > max_age
     nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
-    builder = ShardStatusBuilder(snapshot, nodes, now, stale=stale, down_since=down_since)
+    builder = ShardStatusBuilder(snapshot, nodes, now, stale=stale)
     selector = ShardSelector(snapshot, shard_filter)
     statuses = [
         status
@@ -141,27 +135,6 @@ def evaluate_shards(
             for key, reason in snapshot.unreadable.items()
         ],
     )
-
-
-class DowntimeTracker:
-    """Remembers since when nodes are down.
-
-    A snapshot only says that a node is down. The time is known for nodes that went down while this process watched.
-    """
-
-    def __init__(self) -> None:
-        self._down_since: dict[int, int] = {}
-        self._previous: Snapshot | None = None
-
-    def update(self, snapshot: Snapshot, now: int) -> Mapping[int, int]:
-        """Compare the snapshot with the one of the previous call. Returns the times by node id."""
-        previous, self._previous = self._previous, snapshot
-        for node in snapshot.nodes():
-            if snapshot.is_live(node.id) is not False:
-                self._down_since.pop(node.id, None)
-            elif previous is not None and previous.is_live(node.id):
-                self._down_since[node.id] = now
-        return self._down_since
 
 
 # --- Filters

@@ -104,7 +104,7 @@ _KIND_NAMES = {
     "import": "",
 }
 _LIVENESS_VERBS = {"created": "is live", "changed": "reported", "removed": "is down"}
-_HIDDEN_FIELDS = frozenset(Record.model_fields) | {"identity_hash", "joined_at", "changed_at"}
+_HIDDEN_FIELDS = frozenset(Record.model_fields) | {"identity_hash", "joined_at", "down_since", "changed_at"}
 
 
 def describe_change(change: Change) -> str:

@@ -24,6 +24,7 @@ from etcdmeta.commands.base import (
 from etcdmeta.commands.cluster import init_cluster
 from etcdmeta.errors import InvalidInput, NodeExists, NodeNotFound, NodeOwnsShards, PlanConflict, TransitionRefused
 from etcdmeta.model.entities import Node
+from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.names import check_node_address
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -156,6 +157,40 @@ class UpdateNode(Command):
             return unchanged(f"node {node.id} already has these settings", result)
         builder.update(keys.node(node.id), node, **update)
         return builder.build(f"changed {', '.join(sorted(update))} of node {node.id}", result)
+
+
+# --- Downtime
+
+
+class RecordDowntime(Command):
+    """Stores the current time in a node that has gone down, or resets it in one that is live again.
+
+    The time is only shown to people, so the node's liveness is not compared (invariant I3).
+
+    Compares: ``mod(node/N)``.
+    Writes: ``node/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound`.
+    """
+
+    NAME: ClassVar[str] = "record downtime"
+
+    node_id: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        node = context.snapshot.node(self.node_id)
+        result = {"node_id": node.id}
+        if not is_downtime_outdated(context.snapshot, node, context.now):
+            return unchanged(f"the downtime of node {node.id} is up to date", result)
+        since = 0 if node.down_since else context.now
+        builder = TransactionBuilder().update(keys.node(node.id), node, down_since=since)
+        return builder.build(f"node {node.id} ({node.host}) is {'down' if since else 'live again'}", result)
+
+
+def is_downtime_outdated(snapshot: Snapshot, node: Node, now: int) -> bool:
+    """Whether `RecordDowntime` would change the node at the time ``now`` (nanoseconds)."""
+    live = snapshot.is_live(node.id)
+    return bool(live) if node.down_since else condition_of(node, live, now) is NodeCondition.DOWN
 
 
 # --- Labels

@@ -296,7 +296,8 @@ class Node(Record):
     """A database node. The record of a removed node stays, so that its id is never used again.
 
     ``reports_liveness``: the node has an agent that reports its liveness, so a missing report means that it is down.
-    ``joined_at`` is 0 if unknown.
+    ``joined_at`` is 0 if unknown. ``down_since``: when an agent first saw the node down, 0 if none has. It is reset a
+    few seconds after the node is back, so ask `Snapshot.is_live` first.
     """
 
     id: Id
@@ -306,6 +307,7 @@ class Node(Record):
     identity_hash: bytes = Field(default=b"", repr=False, exclude=True)
     reports_liveness: bool = False
     joined_at: int = 0
+    down_since: int = 0
 
     @property
     def takes_shards(self) -> bool:

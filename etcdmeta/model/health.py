@@ -1,6 +1,6 @@
 """The status of shards and nodes, as `etcdmeta shard status` and `etcdmeta node list` show it.
 
-Everything here is calculated from one snapshot, the current time and, if known, since when nodes are down.
+Everything here is calculated from one snapshot and the current time.
 
 - An owner **serves** a shard if its status is active or leaving and its node is live. If the node never reported its
   liveness, only the status counts.
@@ -161,22 +161,13 @@ class ShardStatusBuilder:
     - ``reports``: the snapshot. ``nodes``: its nodes by id, including removed ones.
     - ``now``: the current time in nanoseconds.
     - ``stale``: the snapshot is older than the caller accepts, so the health is at best `unknown`.
-    - ``down_since``: when each node was seen to go down (nanoseconds). The snapshot does not contain it.
     """
 
-    def __init__(
-        self,
-        reports: NodeReports,
-        nodes: Mapping[int, Node],
-        now: int,
-        *,
-        stale: bool = False,
-        down_since: Mapping[int, int] | None = None,
-    ) -> None:
+    def __init__(self, reports: NodeReports, nodes: Mapping[int, Node], now: int, *, stale: bool = False) -> None:
         self._reports = reports
         self._now = now
         self._stale = stale
-        self._down_since = down_since or {}
+        self._down_since = {n.id: n.down_since for n in nodes.values() if n.down_since and not reports.is_live(n.id)}
         self._zones = {node_id: node.zone() for node_id, node in nodes.items()}
         self._target_zones = {node.zone() for node in nodes.values() if node.takes_shards}
         self.availability = {node_id: self._find_availability(node) for node_id, node in nodes.items()}

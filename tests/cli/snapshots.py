@@ -55,10 +55,12 @@ class ClusterBuilder:
     def put(self, key: bytes, record: Record) -> None:
         self._kvs[key] = encode_record(record)
 
-    def node(self, node_id: int, *, live: bool | None = True, state: str = "joined") -> None:
+    def node(self, node_id: int, *, live: bool | None = True, state: str = "joined", down_since: int = 0) -> None:
         """Add a node. ``live`` None: it never reported."""
         host = f"h{node_id}:8088"
-        record = Node(id=node_id, host=host, labels={}, state=state, reports_liveness=live is not None)
+        record = Node(
+            id=node_id, host=host, labels={}, state=state, reports_liveness=live is not None, down_since=down_since
+        )
         self.put(keys.node(node_id), record)
         self._kvs[keys.host_name(host)] = encode_name_ref(node_id)
         if live:
@@ -156,7 +158,7 @@ def contract_example() -> ClusterBuilder:
     cluster = ClusterBuilder()
     for node_id in (1, 2, 4):
         cluster.node(node_id)
-    cluster.node(3, live=False)
+    cluster.node(3, live=False, down_since=NOW - 360 * 10**9)
     week, autogen = ("logs", "week"), ("metrics", "autogen")
     cluster.policy(*week, duration="30d")
     cluster.policy(*autogen)

@@ -21,7 +21,7 @@ COLUMNS = ["NODE", "STATE", "SINCE", "HOST", "LABELS", "SHARDS", "GENERATION", "
 WIDE = ["ADDRESS", "INSTANCE", "FLAPPING", "RECORD"]
 KEYS = [
     "id", "host", "state", "labels", "live", "liveSince", "version", "owners", "condition", "joinedAt", "generation",
-    "lag", "cacheAgeSeconds", "agentAddress", "instance", "flapping", "interruptions", "schemaVersion",
+    "lag", "cacheAgeSeconds", "agentAddress", "instance", "flapping", "interruptions", "schemaVersion", "downSince",
 ]  # fmt: skip
 
 

@@ -33,9 +33,7 @@ TERMINALS = {
 
 
 def contract() -> StatusView:
-    return evaluate_shards(
-        contract_example().snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW, down_since={3: NOW - 360 * 10**9}
-    )
+    return evaluate_shards(contract_example().snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW)
 
 
 def odd() -> StatusView:

@@ -63,8 +63,7 @@ def event(
 
 def small() -> StatusView:
     snapshot = contract_example().snapshot()
-    down_since = {3: NOW - 360 * 10**9}
-    return evaluate_shards(snapshot, SNAPSHOT_INFO, ShardFilter(), now=NOW, down_since=down_since)
+    return evaluate_shards(snapshot, SNAPSHOT_INFO, ShardFilter(), now=NOW)
 
 
 @cache

@@ -70,6 +70,7 @@ def shard_status(
     nodes = {
         n: Node(id=n, host=f"h{n}:1", labels={} if zone == " " else {"zone": zone}) for n, zone in enumerate(zones, 1)
     }
+    nodes[2] = nodes[2].model_copy(update={"down_since": more.pop("down_since", 0)})
     nodes[5] = Node(id=5, host="h5:1", labels={}, state=NodeState.REMOVED)
     builder = ShardStatusBuilder(FixedReports(live or {}, more.pop("progress", None)), nodes, NOW, **more)  # type: ignore[arg-type]
     (status,) = builder.build("db", policy(replicas), group(*parse_owners(owners)))
@@ -145,7 +146,7 @@ def test_stale_snapshot_shows_last_known_health() -> None:
 
 
 def test_reason_says_how_long_a_node_is_down() -> None:
-    assert shard_status("1  2", live={2: False}, down_since={2: NOW - 360 * SECOND}).reason == "n2: down for 6 min"
+    assert shard_status("1  2", live={2: False}, down_since=NOW - 360 * SECOND).reason == "n2: down for 6 min"
 
 
 def copying(attempt: int, updated: int) -> CopyProgress:

@@ -142,6 +142,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         identity_hash=st.binary(max_size=32),
         reports_liveness=st.booleans(),
         joined_at=times,
+        down_since=times,
     ),
     User: st.builds(User, id=ids, name=names, admin=st.booleans()),
     Database: st.builds(Database, id=ids, name=names, default_policy_id=ids),

@@ -127,7 +127,11 @@ def known_statuses(runners: list[ServiceRunner]) -> list[ServiceStatus]:
 
 
 def test_service_names() -> None:
-    assert parse_services("all") == DEFAULT_SERVICES == ("plans", "precreation", "retention", "stuck", "ledger")
+    assert (
+        parse_services("all")
+        == DEFAULT_SERVICES
+        == ("plans", "precreation", "retention", "stuck", "ledger", "downtime")
+    )
     assert parse_services("none") == ()
     assert parse_services("repair, plans,plans") == ("repair", "plans")
     with pytest.raises(ConfigurationInvalid, match="no service 'plan'"):

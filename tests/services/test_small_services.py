@@ -1,4 +1,4 @@
-"""The services ``ledger``, ``precreation`` and ``stuck``."""
+"""The services ``downtime``, ``ledger``, ``precreation`` and ``stuck``."""
 
 from __future__ import annotations
 
@@ -8,13 +8,29 @@ from etcdmeta.commands.shard import BeginCopy
 from etcdmeta.model.durations import DAY
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Delete, Put
+from etcdmeta.services.downtime import DowntimeService
 from etcdmeta.services.ledger import LedgerService
 from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.services.stuck import StuckCopyService, find_stuck_copies
 from etcdmeta.store import ledger
-from tests.services.support import NOW, TIMEOUT, PassContexts, WrongClock, create_groups
+from tests.services.support import NOW, TIMEOUT, PassContexts, WrongClock, create_groups, delete_liveness, report_live
 from tests.store.worlds import HOUR, World, wait_until
+
+
+def test_downtime(local: World, new_context: PassContexts) -> None:
+    clock = WrongClock()
+    store = local.open(clock=clock)
+    store.add_node("n1:1")
+    service, context = DowntimeService(), new_context(store, "downtime")
+    assert service.run(context) == ""  # a node without an agent is not down
+    report_live(local, store, 1)
+    delete_liveness(local, store, 1)
+    assert service.run(context) == "node 1 (n1:1) is down"
+    clock.by = 1
+    assert (service.run(context), store.snapshot().node(1).down_since) == ("", NOW)
+    report_live(local, store, 1)
+    assert (service.run(context), store.snapshot().node(1).down_since) == ("node 1 (n1:1) is live again", 0)
 
 
 def test_precreation(local: World, new_context: PassContexts) -> None:

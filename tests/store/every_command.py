@@ -26,6 +26,7 @@ from etcdmeta.commands.node import (
     DrainNode,
     FinishNodeRemoval,
     LabelNode,
+    RecordDowntime,
     UndrainNode,
     UpdateNode,
 )
@@ -242,6 +243,7 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         UpdateNode(node_id=5, state=NodeState.JOINED),
         DrainNode(node_id=target),
         UndrainNode(node_id=8),
+        RecordDowntime(node_id=8),
         UndrainNode(node_id=leaving),
         LabelNode(node_id=8, labels={"rack": "7"}, without=("zone",)),
         BeginNodeRemoval(node_id=another),

@@ -39,7 +39,7 @@ class NameRef(_message.Message):
     def __init__(self, id: _Optional[int] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at")
+    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at", "down_since")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -54,6 +54,7 @@ class Node(_message.Message):
     IDENTITY_HASH_FIELD_NUMBER: _ClassVar[int]
     REPORTS_LIVENESS_FIELD_NUMBER: _ClassVar[int]
     JOINED_AT_FIELD_NUMBER: _ClassVar[int]
+    DOWN_SINCE_FIELD_NUMBER: _ClassVar[int]
     id: int
     host: str
     labels: _containers.ScalarMap[str, str]
@@ -61,7 +62,8 @@ class Node(_message.Message):
     identity_hash: bytes
     reports_liveness: bool
     joined_at: int
-    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: bool = ..., joined_at: _Optional[int] = ...) -> None: ...
+    down_since: int
+    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: bool = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ...) -> None: ...
 
 class User(_message.Message):
     __slots__ = ("id", "name", "admin")
