@@ -1,6 +1,12 @@
 import signal
+import time
+from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
+
+from etcdmeta.consensus.etcd import EtcdStrategy
+from etcdmeta.records.transaction import DeleteRange, Transaction
 
 pytest_plugins = ["etcdmeta.testing.plugin"]
 
@@ -15,3 +21,17 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     One worker runs all tests of such a group, which can take minutes. If it started last, all others would wait for it.
     """
     items.sort(key=lambda item: item.get_closest_marker("xdist_group") is None)
+
+
+@pytest.fixture
+def etcd_prefix(etcd_prefix: str, request: pytest.FixtureRequest) -> Iterator[str]:
+    """Deletes the test's keys from the shared etcd afterwards.
+
+    Otherwise, a key whose lease expires would change the revision while a later test checks that nothing is written.
+    """
+    yield etcd_prefix
+    if "etcd_cluster" in request.fixturenames:
+        starts = (f"/etcdmeta/{etcd_prefix}".encode(), f"/{etcd_prefix}".encode())
+        deletes = tuple(DeleteRange(start, start + b"\xff") for start in starts)
+        with closing(EtcdStrategy(request.getfixturevalue("etcd_cluster").endpoints)) as etcd:
+            etcd.transact(Transaction((), deletes), deadline=time.monotonic() + 60)

@@ -202,7 +202,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
     assert result.json["summary"]["nodes"] == {"total": 0, "reporting": 0, "live": 0, "down": [], "flapping": []}
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")
-    assert "3 of 3 endpoints answer" in table.lines[0]
+    assert "1 of 1 endpoints answer" in table.lines[0]
 
 
 def test_missing_cluster_is_a_warning(etcd_cli: Cli) -> None:

@@ -57,7 +57,6 @@ DEFINITE = [
         "grpc: received message larger than max (3000019 vs. 2097152)",
         errors.RecordTooLarge,
     ),
-    (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded", errors.NoSpace),
     (
         Code.INVALID_ARGUMENT,
         "etcdserver: authentication failed, invalid user ID or password",
@@ -84,6 +83,14 @@ def test_definite_errors_are_the_same_for_all_calls(code: Any, message: str, exp
         if isinstance(found, errors.EtcdMetaError):
             assert "h:1" in found.message
             assert "etcdserver" not in str(found)
+
+
+def test_a_transaction_that_exceeds_the_quota_may_be_committed() -> None:
+    error = RpcError(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
+    assert type(etcd_errors.call_error(error, "h:1", repeatable=True)) is errors.NoSpace
+    found = etcd_errors.call_error(error, "h:1", repeatable=False)
+    assert isinstance(found, Ambiguous)
+    assert isinstance(found.refusal, errors.NoSpace)
 
 
 AMBIGUOUS = [

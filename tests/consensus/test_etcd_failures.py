@@ -213,8 +213,9 @@ def test_etcd_with_an_exceeded_quota(etcd_cluster_factory: ClusterFactory, open_
         for n in range(5_000):
             client.put(f"{n % 100}", b"x" * 100_000)
 
-    with pytest.raises(errors.NoSpace):
+    with pytest.raises(Ambiguous) as caught:
         fill()
+    assert isinstance(caught.value.refusal, errors.NoSpace)
     assert client.strategy.status(cluster.endpoints[0], deadline=client.new_deadline()).alarms == ("NOSPACE",)
     assert client.names()
 

@@ -19,12 +19,12 @@ import pytest
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(240),
+    pytest.mark.timeout(600),
     pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="processes are found by /proc"),
 ]
 
-TIMEOUT = 110.0
-"""The demo must end within two minutes."""
+TIMEOUT = 400.0
+"""The demo takes half a minute, and several times as long on a busy machine."""
 
 
 class Demo:

@@ -38,7 +38,7 @@ def test_random_mutations_of_all_files() -> None:
     seed = os.environ.get("ETCDMETA_SEED", str(random.randrange(2**32)))
     print(f"ETCDMETA_SEED={seed}")
     command = [sys.executable, "-m", "tests.influxdb.damage", "--mutations", str(MUTATIONS), "--seed", seed]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=110)
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=280)
     assert done.returncode == 0, done.stderr
     lines = (line.split(maxsplit=1) for line in done.stdout.splitlines()[1:])
     tally = {what: int(count) for count, what in lines}

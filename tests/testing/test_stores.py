@@ -22,7 +22,9 @@ def test_store_with_an_initialised_cluster() -> None:
         store.create_database("metrics", duration="30d")
         assert [d.name for d in store.snapshot().databases()] == ["metrics"]
         assert store.history()[-1].actor == "test"
-    assert set(threading.enumerate()) <= before, "all threads have ended"
+    # Python also lists the threads of gRPC's core, which earlier tests have started, once they have run Python code.
+    left = [thread for thread in set(threading.enumerate()) - before if not isinstance(thread, threading._DummyThread)]
+    assert left == [], "all threads have ended"
     with pytest.raises(errors.StoreClosed):
         store.snapshot()
 
