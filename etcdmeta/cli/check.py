@@ -95,6 +95,7 @@ def describe_health(found: ClusterHealth) -> tuple[int, str]:
     facts = [f"{len(found.answering)} of {len(found.members)} {'agents' if found.are_agents else 'members'} answer"]
     if not found.are_agents:
         facts += [f"{member.endpoint} is the leader" for member in found.answering if member.is_leader]
+        facts += [f"{member.endpoint} is a learner" for member in found.answering if member.is_learner]
     facts.append(f"cache {found.cache.state}, {format_age(found.cache.age)} behind")
     facts += found.unchecked
     if found.nodes.reporting:
@@ -109,8 +110,11 @@ def format_performance_data(found: ClusterHealth, *, quota: int) -> list[str]:
     members = len(found.members)
     values = [f"members={len(found.answering)};{members}:;;0;{members}"]
     if found.reporting and not found.are_agents:
-        sizes = [member.db_size for member in found.reporting]
-        values.append(f"db_size={max(sizes)}B;{int(quota * QUOTA_WARNING_FRACTION)};;0;{quota}")
+        fullest = max(found.reporting, key=lambda member: member.db_size / (member.quota or quota))
+        limit = fullest.quota or quota
+        values.append(f"db_size={fullest.db_size}B;{int(limit * QUOTA_WARNING_FRACTION)};;0;{limit}")
+        if fullest.db_size_in_use is not None:
+            values.append(f"db_size_in_use={fullest.db_size_in_use}B;;;0;{limit}")
     return [
         *values,
         f"age={age};;{MAX_CACHE_AGE_SECONDS:g};0",

@@ -97,7 +97,8 @@ class ClusterHealth:
 def collect_health(session: CliSession, *, quota: int, any_version: bool = False) -> ClusterHealth:
     """Ask the endpoints, and read the cache. Works without a quorum, as far as possible.
 
-    ``quota``: etcd's quota in bytes. ``any_version``: do not warn about etcd releases with known defects.
+    ``quota``: etcd's quota in bytes, for members that do not report theirs.
+    ``any_version``: do not warn about etcd releases with known defects.
     Raises `AccessRefused` and `SchemaTooNew`, because nothing can be judged then.
     """
     are_agents = session.settings.uses_agents
@@ -255,7 +256,10 @@ def find_member_warnings(
     quota: int = DEFAULT_QUOTA_BYTES,
     any_version: bool = False,
 ) -> list[str]:
-    """Return warnings about old or different etcd releases, and about databases near the quota (in bytes)."""
+    """Return warnings about old or different etcd releases, a downgrade, and databases near their quota.
+
+    ``quota``: in bytes, for members that do not report theirs.
+    """
     answering = [member for member in members.values() if not isinstance(member, EtcdMetaError)]
     versions = sorted({member.version for member in answering if member.version})
     warnings = []
@@ -265,14 +269,25 @@ def find_member_warnings(
             warnings.append(f"etcd {version} at {endpoints}: {'; '.join(defects)}; {_UPGRADE_ADVICE}")
     if len(versions) > 1:
         warnings.append(f"{'agents' if are_agents else 'members'} of different versions: {', '.join(versions)}")
-    assumption = " (etcd's default; --quota sets another)" if quota == DEFAULT_QUOTA_BYTES else ""
-    warnings += [
-        f"{member.endpoint}: the database of etcd has {member.db_size >> 20} MiB; etcd stops accepting writes at "
-        f"{quota >> 20} MiB{assumption}"
-        for member in answering
-        if member.db_size >= quota * QUOTA_WARNING_FRACTION
-    ]
-    return warnings
+    if target := next((member.downgrade_to for member in answering if member.downgrade_to), None):
+        warnings.append(f"a downgrade of etcd to {target} is in progress; finish it, or run `etcdctl downgrade cancel`")
+    return warnings + [warning for member in answering if (warning := _find_size_warning(member, quota))]
+
+
+def _find_size_warning(member: MemberStatus, assumed_quota: int) -> str | None:
+    quota = member.quota or assumed_quota
+    threshold = quota * QUOTA_WARNING_FRACTION
+    if member.db_size < threshold:
+        return None
+    warning = (
+        f"{member.endpoint}: the database of etcd has {member.db_size >> 20} MiB; "
+        f"etcd stops accepting writes at {quota >> 20} MiB"
+    )
+    if member.quota is None and quota == DEFAULT_QUOTA_BYTES:
+        warning += " (etcd's default; --quota sets another)"
+    if member.db_size_in_use is not None and member.db_size_in_use < threshold:
+        warning += f"; only {member.db_size_in_use >> 20} MiB are in use, and `etcdctl defrag` frees the rest"
+    return warning
 
 
 def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
@@ -296,6 +311,9 @@ _DEFECTS_BY_FIX: tuple[tuple[tuple[int, int, int], str], ...] = (
     ((3, 5, 3), "can lose consistency"),
     ((3, 5, 8), "a watch can go back in time"),
     ((3, 5, 13), "a watch can lose events after a compaction"),
+    ((3, 5, 17), "half of a transaction can be stored"),
+    ((3, 5, 18), "a watch can miss a deletion"),
+    ((3, 5, 28), "reads can be stale after a member was paused"),
     ((3, 5, 33), "permissions can leak"),
 )
 """(release that fixed the defect, what the defect is). It affects the earlier releases of the same minor version."""

@@ -29,16 +29,21 @@ class EtcdMemberItem(Item, kind="HealthList", plural="endpoints"):
 
     If it answered, but etcd shows the status of its members only to the user root, all of these fields are null.
 
-    ``dbSize`` is in bytes. For an agent, ``leader`` and ``dbSize`` are null, and ``problem`` may describe a problem
-    with its data.
+    ``dbSize``, ``dbSizeInUse`` and ``quota`` are in bytes. ``downgradeTo`` is the target version of a downgrade in
+    progress. etcd reports it and ``quota`` since 3.6. For an agent, these four, ``leader`` and ``learner`` are null,
+    and ``problem`` may describe a problem with its data.
     """
 
     endpoint: str
     version: str | None = None
     member_id: Id | None = None
     leader: bool | None = None
+    learner: bool | None = None
     revision: int | None = None
     db_size: int | None = None
+    db_size_in_use: int | None = None
+    quota: int | None = None
+    downgrade_to: str | None = None
     alarms: list[str]
     problem: str | None = None
 
@@ -50,7 +55,8 @@ Quota = Annotated[
     typer.Option(
         "--quota",
         metavar="BYTES",
-        help="Value of etcd's --quota-backend-bytes, such as 8GiB; a warning is printed at 80 % of it.",
+        help="Value of etcd's --quota-backend-bytes, such as 8GiB; a warning is printed at 80 % of it. "
+        "Not used if etcd reports its quota (3.6 and newer).",
     ),
 ]
 
@@ -89,6 +95,8 @@ def make_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> L
             Column("SIZE", lambda item: format_size(item.db_size) or "-", right=True),
             Column("ALARMS", lambda item: ",".join(item.alarms) or "-"),
             Column("PROBLEM", lambda item: item.problem or "", style=lambda _: RED),
+            Column("USED", lambda item: format_size(item.db_size_in_use) or "?", right=True, wide=True),
+            Column("QUOTA", lambda item: format_size(item.quota) or "?", right=True, wide=True),
             Column("MEMBER", lambda item: item.member_id and f"{item.member_id:x}", wide=True),
         ),
         summary={
@@ -124,13 +132,15 @@ def _make_item(endpoint: str, member: MemberStatus | EtcdMetaError, is_agent: bo
         return EtcdMemberItem(endpoint=endpoint, alarms=[])
     if is_agent:
         problem = "; ".join(member.alarms) or None
-        return EtcdMemberItem.of(member, leader=None, db_size=None, alarms=[], problem=problem)
-    return EtcdMemberItem.of(member, leader=member.is_leader)
+        return EtcdMemberItem.of(member, leader=None, learner=None, db_size=None, alarms=[], problem=problem)
+    return EtcdMemberItem.of(member, leader=member.is_leader, learner=member.is_learner)
 
 
 def _format_role(item: EtcdMemberItem) -> str:
     if item.leader is None:
         return "-" if item.version is None else "agent"
+    if item.learner:
+        return "learner"
     return "leader" if item.leader else "follower"
 
 

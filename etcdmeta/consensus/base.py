@@ -65,6 +65,14 @@ class MemberStatus:
     """Bytes."""
     alarms: tuple[str, ...] = ()
     """For an agent: the problem of its snapshot, if there is one."""
+    db_size_in_use: int | None = None
+    """Bytes that would be left of ``db_size`` after a defragmentation."""
+    quota: int | None = None
+    """Bytes of ``db_size`` at which the member stops accepting writes. Reported since etcd 3.6."""
+    is_learner: bool = False
+    """A learner receives the data, but does not vote and serves no stores."""
+    downgrade_to: str | None = None
+    """The target version while a downgrade of the cluster is in progress. Reported since etcd 3.6."""
 
 
 class WatchStream(Protocol):

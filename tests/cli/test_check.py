@@ -70,6 +70,12 @@ def test_performance_data() -> None:
     ]
 
 
+def test_sizes_are_those_of_the_member_nearest_to_its_quota() -> None:
+    members = answers(Member("a", db_size=5000), Member("b", db_size=900, db_size_in_use=300, quota=1000))
+    values = check.format_performance_data(replace(FOUND, members=members), quota=10_000)
+    assert values[1:3] == ["db_size=900B;800;;0;1000", "db_size_in_use=300B;;;0;1000"]
+
+
 def test_unknown_cache_age() -> None:
     assert "age=U;;30;0" in check.format_performance_data(replace(FOUND, cache=EMPTY_CACHE), quota=1)
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
 import time
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,12 +26,14 @@ from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, NotIn
 from etcdmeta.model.entities import Liveness, Node
 from etcdmeta.records import keys
 from etcdmeta.store import Freshness, MemberStatus
+from etcdmeta.testing.plugin import ClusterFactory
 from tests.cli.conftest import Cli
 from tests.cli.snapshots import ClusterBuilder
+from tests.store.worlds import wait_until
 
 
 @dataclass(frozen=True)
-class Member:
+class Member(MemberStatus):
     """The status of a member, or of an agent."""
 
     endpoint: str
@@ -126,10 +131,13 @@ def test_judge_unreadable_records() -> None:
     ("version", "count"),
     [
         ("3.4.23", 1),
-        ("3.5.1", 4),
-        ("3.5.3", 3),
-        ("3.5.12", 2),
-        ("3.5.16", 1),
+        ("3.5.1", 7),
+        ("3.5.3", 6),
+        ("3.5.12", 5),
+        ("3.5.16", 4),
+        ("3.5.17", 3),
+        ("3.5.18", 2),
+        ("3.5.28", 1),
         ("3.5.33", 0),
         ("3.6.0", 1),
         ("3.6.14", 0),
@@ -156,6 +164,19 @@ def test_warnings() -> None:
     old = answers(Member("a", version="3.5.7"))
     assert "back in time" in find_member_warnings(old)[0]
     assert find_member_warnings(old, any_version=True) == []
+
+
+def test_reported_quota_and_size_in_use() -> None:
+    assert find_member_warnings(answers(Member("a", db_size=3 << 30, quota=8 << 30))) == []
+    full = Member("a", db_size=2000 << 20, db_size_in_use=1990 << 20, quota=2 << 30)
+    assert find_member_warnings(answers(full), quota=8 << 30)[0].endswith("stops accepting writes at 2048 MiB")
+    fragmented = Member("a", db_size=2000 << 20, db_size_in_use=90 << 20)
+    assert "only 90 MiB are in use, and `etcdctl defrag`" in find_member_warnings(answers(fragmented))[0]
+
+
+def test_downgrade_is_reported_once() -> None:
+    (warning,) = find_member_warnings(answers(Member("a", downgrade_to="3.5.0"), Member("b", downgrade_to="3.5.0")))
+    assert "a downgrade of etcd to 3.5.0 is in progress" in warning
 
 
 def test_agent_versions_are_not_checked_for_etcd_defects() -> None:
@@ -189,6 +210,28 @@ def test_count_nodes() -> None:
     interruptions = tuple(now - n * 10**9 for n in range(3))
     builder.put(keys.liveness(6), Liveness(node_id=6, instance=1, since=now, interruptions=interruptions))
     assert count_nodes(builder.snapshot()) == NodeCounts(total=5, live=2, down=[2], flapping=[6])
+
+
+def test_cluster_with_a_learner(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
+    etcd = etcd_cluster_factory(1)
+    assert cli("cluster", "init", "--endpoints", etcd.endpoints[0]).code == 0
+    # The learner has its own loopback address, so it can use the ports that are reserved for the first member.
+    urls = re.findall(r"http://[\d.:]+", etcd.etcdctl("member", "list"))
+    peer, client = (url.replace("127.0.0.1", "127.0.0.2") for url in urls)
+    added = etcd.etcdctl("member", "add", "new", "--learner", f"--peer-urls={peer}")
+    settings = dict(re.findall(r'(ETCD_\w+)="(.*)"', added))
+    flags = [f"--listen-peer-urls={peer}", f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
+    at = ("--endpoints", f"{etcd.endpoints[0]},{client}")
+    with subprocess.Popen([etcd.binaries.etcd, *flags], env=settings, cwd=tmp_path) as process:
+        try:
+            wait_until(lambda: cli("health", *at).code == 0, "the learner has joined")
+            items = cli("health", *at, "-o", "json").items
+            assert [(item["leader"], item["learner"]) for item in items] == [(True, False), (False, True)]
+            assert all(item["dbSizeInUse"] > 0 for item in items)
+            assert " learner " in cli("health", *at).out
+            assert "is a learner" in cli("check", "--any-version", *at).out
+        finally:
+            process.kill()
 
 
 def test_healthy_cluster(etcd_cli: Cli) -> None:

@@ -106,6 +106,26 @@ def decode_range(response: Any) -> ReadResult:
 _ALARM = re.compile(r"alarm:(\w+)")
 
 
+def decode_status(endpoint: str, response: Any) -> MemberStatus:
+    """Converts a member's status. What its version of etcd does not report is None."""
+    return MemberStatus(
+        endpoint,
+        response.version,
+        response.header.revision,
+        member_id=response.header.member_id,
+        leader=response.leader,
+        is_leader=response.leader != 0 and response.leader == response.header.member_id,
+        db_size=response.dbSize,
+        # Not from the separate request for alarms, because that needs a quorum. An alarm looks like "memberID:123
+        # alarm:NOSPACE". Other errors, such as "etcdserver: no leader", are ignored.
+        alarms=tuple(sorted({found for error in response.errors for found in _ALARM.findall(error)})),
+        db_size_in_use=response.dbSizeInUse or None,
+        quota=response.dbSizeQuota if response.dbSizeQuota > 0 else None,  # negative if the quota is disabled
+        is_learner=response.isLearner,
+        downgrade_to=response.downgradeInfo.targetVersion if response.downgradeInfo.enabled else None,
+    )
+
+
 class EtcdStrategy(Strategy):
     """Implements `etcdmeta.consensus.base.Strategy` on an etcd cluster. Thread-safe, but cannot be used in a forked
     process.
@@ -204,18 +224,7 @@ class EtcdStrategy(Strategy):
             response = self._call("status", rpc.StatusRequest(), deadline, endpoint)
         except PermissionDenied:  # since 3.5.28 and 3.6.0, etcd shows it only to root
             return MemberStatus(endpoint, version="", revision=0, member_id=0, leader=0)
-        return MemberStatus(
-            endpoint,
-            response.version,
-            response.header.revision,
-            member_id=response.header.member_id,
-            leader=response.leader,
-            is_leader=response.leader != 0 and response.leader == response.header.member_id,
-            db_size=response.dbSize,
-            # Not from the separate request for alarms, because that needs a quorum. An alarm looks like "memberID:123
-            # alarm:NOSPACE". Other errors, such as "etcdserver: no leader", are ignored.
-            alarms=tuple(sorted({found for error in response.errors for found in _ALARM.findall(error)})),
-        )
+        return decode_status(endpoint, response)
 
     def peers(self, *, deadline: float) -> tuple[str, ...]:
         """The client URLs of all members, without duplicates.
