@@ -46,13 +46,21 @@ def test_authentication(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path
     for user in (reader, {"ETCDCTL_USER": "writer:geheim"}):
         health = cli("health", *at, "-o", "json", env=user)
         assert (health.code, health.items[0]["problem"]) == (0, None), "also if etcd shows its status only to root"
-        assert cli("check", *at, env=user).code == 0
+        assert cli("check", "--any-version", *at, env=user).code == 0
+        is_named = any("only to its user root" in warning for warning in health.json["warnings"])
+        assert is_named == (health.items[0]["version"] is None)
         assert cli("history", *at, env=user).code == 0
     assert cli("cluster", "id", *at, "--user", "writer").code == 2, "no password, and no terminal to ask on"
     login = {"ETCDMETA_USER": "writer", "ETCDMETA_PASSWORD": "geheim"}
     node = ("--host", "a:8088", "--data-dir", str(tmp_path / "node"), "--listen", "127.0.0.1:0")
     with AgentProcess(tmp_path, *node, "--metrics", "127.0.0.1:0", *at, env=login) as agent:
         agent.wait_for_log("ready")
+        for command in ("db create metrics", "node label n1 zone=a", f"backup {tmp_path}/backup"):
+            result = cli(*command.split(), *at, env=login)
+            assert result.code == 0, (command, result.err)
+        for command in ("cluster info", "node list", "node show n1", "db list", "shard status", "plan list"):
+            result = cli(*command.split(), *at, env=reader)
+            assert result.code == 0, (command, result.err)
 
 
 def test_no_quorum(cli: Cli, etcd_cluster_factory: ClusterFactory) -> None:
