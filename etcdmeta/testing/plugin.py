@@ -18,7 +18,7 @@ Then use them in a test::
 
 - ``meta_store`` is a store without etcd, which takes almost no time to create.
 - ``etcd_store`` is a store on ``etcd_cluster``, with a cluster name that no other test uses.
-- ``etcd_cluster`` is an etcd cluster with three members. It needs the extra ``etcdmeta[embedded]``. All tests of the
+- ``etcd_cluster`` is an etcd cluster with three members. It needs the extra ``etcdmeta[testing]``. All tests of the
   session share it (with pytest-xdist, all tests of one worker), so write only under the name from ``etcd_prefix``, and
   do not stop its members.
 - ``etcd_cluster_factory`` starts an etcd cluster for one test, which may do anything to it.
