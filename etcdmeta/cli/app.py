@@ -17,17 +17,24 @@ Help is typer's plain text, not its rich one: importing rich for every ``--help`
 from __future__ import annotations
 
 import inspect
+import re
+import shlex
 from collections.abc import Callable, Sequence
+from copy import copy
 from dataclasses import fields, is_dataclass
 from difflib import get_close_matches
 from functools import cache, wraps
-from typing import Annotated, Any, TypeVar, get_type_hints
+from typing import Annotated, Any, TypeVar, get_args, get_type_hints
 
 import typer
 from typer.core import TyperCommand, TyperGroup
+from typer.exceptions import TyperException
+from typer.models import OptionInfo, ParameterInfo
 
+from etcdmeta.cli.known_names import complete_names, find_name_kind, suggest_similar_names
 from etcdmeta.cli.session import CliSession, check_at_generation
-from etcdmeta.cli.tree import COMMAND_SUGGESTIONS, COMMANDS, OUTPUT_FORMATS
+from etcdmeta.cli.tree import COMMANDS, OUTPUT_FORMATS, translate_command
+from etcdmeta.errors import NotFound
 
 PROGRAM = "etcdmeta"
 COMPLETE_VARIABLE = "_ETCDMETA_COMPLETE"
@@ -73,16 +80,20 @@ def subcommand(
     printed below the options. Its paragraphs are wrapped to the width of the terminal, except those that begin with a
     line that is only ``\b``. If a parameter has a dataclass as its type, the command gets the fields as options.
     ``session_options``: `YES` and `DRY_RUN`, if the command supports them. The session has their values.
+    The shell completes names according to a parameter's ``metavar``; see `find_name_kind`.
     """
 
     def decorate(function: F) -> F:
-        app.command(name, cls=cls or Subcommand, epilog=epilog)(_adapt_parameters(function, session_options))
+        adapted = _adapt_parameters(function, session_options, app.info.name or "", name)
+        app.command(name, cls=cls or Subcommand, epilog=epilog)(adapted)
         return function
 
     return decorate
 
 
-def _adapt_parameters(function: Callable[..., Any], session_options: Sequence[inspect.Parameter]) -> Callable[..., Any]:
+def _adapt_parameters(
+    function: Callable[..., Any], session_options: Sequence[inspect.Parameter], group: str, command: str
+) -> Callable[..., Any]:
     """Return a function for typer: with typer's context instead of the session, and with the fields of dataclasses."""
     signature = inspect.signature(function, eval_str=True)
     bundles: dict[str, Any] = {
@@ -99,7 +110,7 @@ def _adapt_parameters(function: Callable[..., Any], session_options: Sequence[in
         else:
             annotation = typer.Context if param.annotation is CliSession else param.annotation
             parameters.append(param.replace(kind=param.KEYWORD_ONLY, annotation=annotation))
-    parameters += session_options
+    parameters = [*(_with_completion(param, group, command) for param in parameters), *session_options]
 
     @wraps(function)
     def call(**values: Any) -> Any:
@@ -116,19 +127,41 @@ def _adapt_parameters(function: Callable[..., Any], session_options: Sequence[in
     return call
 
 
-class RootGroup(TyperGroup):
+def _with_completion(param: inspect.Parameter, group: str, command: str) -> inspect.Parameter:
+    """Make the shell complete the parameter, if its values are names of things in the cluster."""
+    declared = copy(getattr(param.annotation, "__metadata__", [None])[0])  # commands share their annotations
+    if not isinstance(declared, ParameterInfo):
+        return param
+    option = str(declared.default) if isinstance(declared, OptionInfo) else None  # in `Annotated`, this is the flag
+    kind = find_name_kind(group, command, declared.metavar or "", option)
+    if kind is None:
+        return param
+    declared.autocompletion = lambda ctx: complete_names(ctx, kind)
+    return param.replace(annotation=Annotated[get_args(param.annotation)[0], declared])
+
+
+class _SuggestingGroup(TyperGroup):
+    """Answers an unknown command with a usage error that names the right one."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if args[0] not in self.list_commands(ctx) and not ctx.resilient_parsing and not args[0].startswith("-"):
+            ctx.fail(_describe_unknown_command(ctx, args))
+        return super().resolve_command(ctx, args)
+
+
+class RootGroup(_SuggestingGroup):
     """The top level: lists `COMMANDS`, and imports only the one that is called."""
 
     def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002  typer's signature
         return [command.name for command in COMMANDS]
 
-    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002  typer's signature
         for entry in COMMANDS:
             if entry.name == cmd_name:
                 command = typer.main.get_command(entry.load())
                 command.name = entry.name
                 return command
-        return _fail_unknown_command(ctx, cmd_name, cmd_name, self.list_commands(ctx))
+        return None
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002  typer's signature
         with formatter.section("Commands"):
@@ -151,12 +184,8 @@ class _GlobalOptionsMixin:
             formatter.write_text(text.strip("\n"))
 
 
-class SubcommandGroup(_GlobalOptionsMixin, TyperGroup):
+class SubcommandGroup(_GlobalOptionsMixin, _SuggestingGroup):
     """A group of subcommands that accepts the global options, too."""
-
-    def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        found = self.commands.get(cmd_name)
-        return found or _fail_unknown_command(ctx, f"{self.name} {cmd_name}", cmd_name, list(self.commands))
 
 
 class Subcommand(_GlobalOptionsMixin, TyperCommand):
@@ -166,7 +195,12 @@ class Subcommand(_GlobalOptionsMixin, TyperCommand):
         """Run the command. Usage error if ``--at-generation`` is given and the command does not support it."""
         if isinstance(ctx.obj, CliSession):
             check_at_generation(ctx, ctx.obj)
-        return super().invoke(ctx)
+        try:
+            return super().invoke(ctx)
+        except NotFound as error:
+            if ctx.obj.has_store:
+                suggest_similar_names(error, ctx.obj.store().latest(), ctx.params.values())
+            raise
 
 
 def _new_typer(**options: Any) -> typer.Typer:
@@ -190,15 +224,40 @@ def _hidden_global_options() -> tuple[Any, ...]:
     return tuple(params)
 
 
-def _fail_unknown_command(ctx: Any, full_name: str, typed: str, known: list[str]) -> Any:
-    """Usage error that suggests similar commands. ``full_name`` includes the group, ``typed`` does not."""
-    if ctx.resilient_parsing or typed.startswith("-"):
-        return None
-    if full_name in COMMAND_SUGGESTIONS:
-        return ctx.fail(f"no command {full_name!r}; use `{PROGRAM} {COMMAND_SUGGESTIONS[full_name]}`")
-    similar = get_close_matches(typed, known)
-    hint = f"did you mean {' or '.join(similar)}?" if similar else f"available: {' '.join(known)}"
-    return ctx.fail(f"no command {full_name!r}; {hint}")
+def _describe_unknown_command(ctx: Any, arguments: list[str]) -> str:
+    """Say which command to use instead. ``arguments`` begin with the unknown word."""
+    group = ctx.command_path.split()[1:]
+    # Parsing takes the global options out of the words, and stores them for the suggested command.
+    parser = Subcommand(PROGRAM, add_help_option=False)
+    first, *more = parser.make_context(
+        PROGRAM, arguments, parent=ctx, ignore_unknown_options=True, allow_extra_args=True
+    ).args
+    words = [*(first.split() or [first]), *more]  # a statement of InfluxQL may be in quotes
+    words[-1] = words[-1].removesuffix(";")
+    # The message names only the first word, because the others may contain a password.
+    unknown = f"no command {' '.join([*group, words[0]])!r}"
+    for name, rest in translate_command([*group, *words]):
+        noun, verb, *_ = name.split()
+        if command := ctx.find_root().command.get_command(ctx, noun).commands.get(verb):
+            return f"{unknown}; use `{shlex.join([PROGRAM, *name.split(), *_translate_arguments(command, rest)])}`"
+    known = ctx.command.list_commands(ctx)
+    similar = get_close_matches(words[0].lower(), known)
+    return f"{unknown}; " + (f"did you mean {' or '.join(similar)}?" if similar else f"available: {' '.join(known)}")
+
+
+def _translate_arguments(command: Any, words: Sequence[str]) -> Sequence[str]:
+    """Return the words if the command accepts them as its arguments, else ``--help``."""
+    if len(words) == 2 and words[0].lower() in ("on", "for"):  # SHOW RETENTION POLICIES ON metrics
+        words = words[1:]
+    # Clauses of InfluxQL would be taken for names, and URLs may contain passwords.
+    if any(word.lower() in ("on", "to", "from", "with", "--help") or "://" in word for word in words):
+        return ["--help"]
+    words = [word[1:-1] if re.fullmatch(r'"[^".]+"', word) else word for word in words]
+    try:
+        command.make_context(PROGRAM, list(words))
+    except TyperException:
+        return ["--help"]
+    return words
 
 
 # --- The global options. They are parameters of every command, but `CliSession.flags` has their values.

@@ -24,7 +24,11 @@ _SHELLS = ("bash", "zsh", "fish")
 def completion(
     session: CliSession, shell: Annotated[str, typer.Argument(metavar="|".join(_SHELLS), help="Name of the shell.")]
 ) -> None:
-    """Print a completion script for your shell."""
+    """Print a completion script for your shell.
+
+    It completes commands, options, and the names of databases, policies, nodes, plans, users, queries and
+    subscriptions. Names that need quotes are not offered, and none if the cluster does not answer within 2 seconds.
+    """
     if shell not in _SHELLS:
         raise InvalidInput(f"no completion for {shell!r}", value=shell, rule=f"one of: {', '.join(_SHELLS)}")
     script = get_completion_script(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE, shell=shell)

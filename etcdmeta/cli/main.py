@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import closing
@@ -35,7 +36,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             from typer.completion import completion_init  # type: ignore[attr-defined]
 
             completion_init()
-            make_root_command().main(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE)  # exits
+            _rejoin_bash_words()
+            make_root_command().main(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE, obj=session)  # exits
         code = run(session, list(sys.argv[1:] if arguments is None else arguments))
         session.stdout.flush()
     except BrokenPipeError:
@@ -75,6 +77,14 @@ def run(session: CliSession, arguments: list[str]) -> int:
 def _discard_buffered_output(session: CliSession) -> None:
     """Redirect stdout to /dev/null. Python flushes stdout at exit, which would fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), session.stdout.fileno())
+
+
+def _rejoin_bash_words() -> None:
+    """Undo that bash splits the words before the cursor at ``:`` and ``=``, as in ``--endpoints=host:2379``."""
+    if "\n" in os.environ.get("COMP_WORDS", ""):
+        words, cursor = os.environ["COMP_WORDS"].split("\n"), int(os.environ["COMP_CWORD"])
+        before = re.sub(r"\n([:=]+)\n", r"\1", "\n".join(words[:cursor]).removesuffix("\n=")).split("\n")
+        os.environ.update(COMP_WORDS="\n".join([*before, *words[cursor:]]), COMP_CWORD=str(len(before)))
 
 
 def _report_usage_error(session: CliSession, error: TyperException) -> int:

@@ -116,12 +116,24 @@ def show(
 )
 def join(
     session: CliSession,
-    host: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address at which other nodes reach the node.")],
+    address: Annotated[
+        str | None, typer.Argument(metavar="HOST:PORT", help="Address at which other nodes reach the node.")
+    ] = None,
+    host: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="The same address, as an option.")] = None,
     label: Annotated[
         list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label, such as zone=a; can be repeated.")
     ] = None,
 ) -> None:
     """Add a node to the cluster; it takes new shards from now on."""
+    hosts = {given for given in (address, host) if given is not None}
+    if len(hosts) != 1:
+        raise InvalidInput(
+            f"two addresses are given: {address!r} and --host {host!r}" if hosts else "the node's address is missing",
+            value=address,
+            rule="a node has one address",
+            remedy="give it as the argument, such as db-1:8088",
+        )
+    host = hosts.pop()
     command = AddNode(host=host, labels=parse_labels(label or []), cluster_id=new_random_id(), epoch=new_random_id())
     execute(session, command, show=list_nodes(host))
 
@@ -331,7 +343,7 @@ def owned_shard_fields(snapshot: Snapshot, node_id: int, max_lines: int | None =
     fields += [("Of", text) for text in shown_policies]
     listed = unusual[: available - len(shown_policies)]
     fields += [("Shard", shard.text) for shard in listed]
-    hint = f"to list them: -o wide, or etcdmeta shard status --node {node_id}"
+    hint = f"to list them: -o wide, or `etcdmeta shard status --node {node_id}`"
     return [*fields, ("", f"and {len(owned) - len(listed):,} more; {hint}")]
 
 

@@ -99,6 +99,11 @@ class CliSession:
         return self.flags.get("at_generation")
 
     @property
+    def has_store(self) -> bool:
+        """Whether the store is open."""
+        return self._store is not None
+
+    @property
     def can_prompt(self) -> bool:
         """Whether stdin and stderr are terminals, so that a question can be asked."""
         return self.stdin.isatty() and self.stderr.isatty()

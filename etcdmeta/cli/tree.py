@@ -6,8 +6,10 @@ To add a command: write its module, which binds the command to ``app``, and add 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
+from itertools import product
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -80,6 +82,12 @@ COMMAND_SUGGESTIONS: Final[Mapping[str, str]] = MappingProxyType(
         "shard list": "shard status",
         "shard replace": "node replace",
         "shard kill": "shard cancel",
+        "agent list": "agent status",
+        "db delete": "db drop",
+        "show grants": "user grants",
+        "set password": "user passwd",
+        "grant": "user grant",
+        "revoke": "user revoke",
         "status": "shard status",
         "show": "node list",
         "show-shards": "shard status -o wide",
@@ -94,3 +102,38 @@ COMMAND_SUGGESTIONS: Final[Mapping[str, str]] = MappingProxyType(
     }
 )
 """Commands that do not exist but that people type, from ``influxd-ctl`` or from another group → what to use instead."""
+
+_NOUNS: Final = {
+    "db": "dbs?|databases?",
+    "rp": "rps?|(retention )?polic(y|ies)",
+    "group": "(shard )?groups?",
+    "shard": "shards?",
+    "cq": "cqs?|continuous quer(y|ies)",
+    "sub": "subs?|subscriptions?",
+    "user": "users?",
+    "node": "nodes?|servers",
+    "plan": "plans?",
+    "agent": "agents?",
+    "cluster": "cluster",
+    "config": "config",
+}
+"""Group of commands → a pattern of the words for it, in InfluxQL and in plain English."""
+
+
+def translate_command(words: Sequence[str]) -> Iterator[tuple[str, Sequence[str]]]:
+    """Yield the commands that the words may mean, the most likely first, each with the words that are left.
+
+    Understands `COMMAND_SUGGESTIONS`, and verb and noun in either order: ``create database x``, ``SHOW USERS``,
+    ``nodes``. The caller checks whether the command exists.
+    """
+    for length in range(min(3, len(words)), 0, -1):
+        head, rest = [word.lower() for word in words[:length]], words[length:]
+        suggestion = COMMAND_SUGGESTIONS.get(" ".join(head))
+        if suggestion and not (head == ["show"] and rest):  # SHOW MEASUREMENTS does not ask for the nodes
+            yield suggestion, rest
+        readings = [(head[0], head[1:]), (head[-1], head[:-1]), *([] if rest else [("list", head)])]
+        for (verb, noun), (group, pattern) in product(readings, _NOUNS.items()):
+            if re.fullmatch(pattern, " ".join(noun)):
+                lists = verb in ("show", "get") and noun[-1].endswith("s")
+                command = f"{group} {'list' if lists else verb}"
+                yield COMMAND_SUGGESTIONS.get(command, command), rest

@@ -137,7 +137,7 @@ def test_a_node_with_many_shards_fits_the_terminal() -> None:
         "Shard:       11  metrics.autogen  group 11  failed (disk full)",
         "Shard:       7  metrics.autogen  group 7  copying",
         "Shard:       400  logs.autogen  group 400  copying",
-        "             and 417 more; to list them: -o wide, or etcdmeta shard status --node 1",
+        "             and 417 more; to list them: -o wide, or `etcdmeta shard status --node 1`",
     ]
     # All shards are listed if they fit, or if the output is not a terminal.
     for height in (None, 500):
