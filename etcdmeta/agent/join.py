@@ -110,7 +110,7 @@ def check_secret(node: Node, secret: bytes) -> Node:
             f"the secret does not belong to node {node.id}",
             value=node.id,
             rule="a node proves its identity with the secret in its data directory",
-            remedy="use that node's own data directory; an operator removes a node with `etcdmeta node remove`",
+            remedy=f"use that node's own data directory; an operator removes it with `etcdmeta node remove {node.id}`",
         )
     return node
 
@@ -129,7 +129,7 @@ def load_member_identity(data_dir: Path) -> NodeIdentity:
             f"{data_dir} does not contain a node that has joined a cluster",
             value=str(data_dir),
             rule="a node proves its identity with the secret in its data directory",
-            remedy="use the --data-dir of the node's agent; an operator removes a node with `etcdmeta node remove`",
+            remedy="use the --data-dir of the node's agent; without it, see `etcdmeta node remove --help`",
         )
     return identity
 

@@ -112,7 +112,7 @@ def parse_backup(content: bytes) -> Backup:
         raise ArchiveDamaged(
             "the file is not a backup of etcdmeta",
             rule="a backup begins with the line 'etcdmeta backup'",
-            remedy="for files of other formats use `etcdmeta import`",
+            remedy="for files of other formats see `etcdmeta import --help`",
         )
     block, offset = _read_block(content, len(MAGIC))
     if block.WhichOneof("content") != "header":

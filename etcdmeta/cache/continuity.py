@@ -312,5 +312,5 @@ def orphaned_records() -> PrefixNotEmpty:
         "there are records below this prefix, but no cluster record: a backup is being restored, or the cluster record "
         "was deleted",
         rule="the records of a cluster become visible together, when its cluster record is written",
-        remedy="wait for `etcdmeta restore` to finish, or undo it with --abort; or choose another --cluster",
+        remedy="wait for the restore, undo it with `etcdmeta restore --abort`, or choose another --cluster",
     )

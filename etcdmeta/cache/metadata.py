@@ -89,7 +89,7 @@ def _unreadable_error(unreadable: list[bytes]) -> RecordUnreadable:
         f"{len(unreadable)} records cannot be decoded; the first is {name}",
         value=name,
         rule="exports and imports must be complete",
-        remedy="look at the record with `etcdctl get`; `etcdmeta backup` and `etcdmeta restore` copy it as it is",
+        remedy="look at the record with `etcdctl get`; backup and restore copy it as it is",
     )
 
 

@@ -38,6 +38,6 @@ def find_expired(snapshot: Snapshot, *, keep: bool) -> tuple[str, list[Retention
     names = [f"{policy.database.name}.{policy.name} ({policy.duration.influxql()})" for policy in by_id.values()]
     listed = ", ".join(names[:MAX_POLICIES_SHOWN]) + " …" * (len(names) > MAX_POLICIES_SHOWN)
     return (
-        f"{count} will be kept forever, until `etcdmeta rp alter` sets the duration again: {listed}",
+        f"{count} will be kept forever, until you set the duration again (`etcdmeta rp alter --help`): {listed}",
         [policy.record.model_copy(update={"duration": FOREVER}) for policy in by_id.values()],
     )

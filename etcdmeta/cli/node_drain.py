@@ -144,7 +144,7 @@ def undrain(
     for plan in plans:
         after = store.snapshot().find_plan(plan.id)
         if after is not None and after.state == PlanState.ABORTING:
-            session.note(f"plan {plan.id} is still aborting; to watch it: etcdmeta plan abort {plan.id}")
+            session.note(f"plan {plan.id} is still aborting; to watch it: `etcdmeta plan abort {plan.id}`")
 
 
 # --- ``node replace``
@@ -199,7 +199,7 @@ def _check_new_node(snapshot: Snapshot, new_node: Node) -> None:
             f"node {new_node.id} ({new_node.host}) cannot replace another one: it is down",
             value=new_node.id,
             rule="a node that is down cannot copy shards",
-            remedy=f"start its agent; see etcdmeta node show {new_node.id}",
+            remedy=f"start its agent; see `etcdmeta node show {new_node.id}`",
         )
 
 
@@ -213,7 +213,7 @@ def _check_replaceable(snapshot: Snapshot, old_node: Node, draft: PlanDraft) -> 
             rule="a shard is copied from an owner that serves it, and moved by one plan at a time",
             remedy=_wait_for_plans(snapshot, draft)
             or "start a node that has the data, or give the data up: "
-            f"etcdmeta shard remove-owner {first} {old_node.id} --force --allow-last --reason TEXT",
+            f"`etcdmeta shard remove-owner {first} {old_node.id} --force --allow-last --reason 'data lost'`",
         )
 
 
@@ -303,7 +303,7 @@ def _drain_and_remove(session: CliSession, snapshot: Snapshot, node: Node, optio
             value=node.id,
             rule="a node can be removed when it owns no shards in live groups",
             remedy=_wait_for_plans(snapshot, draft)
-            or f"etcdmeta node drain {node.id} moves the other shards; node remove --force --reason TEXT removes the "
+            or f"`etcdmeta node drain {node.id}` moves the other shards; adding --force --reason TEXT removes the "
             "node without moving anything",
         )
     moved = f"{pluralize(len(draft.moves), 'shard')} {'is' if len(draft.moves) == 1 else 'are'} moved to other nodes"
@@ -368,7 +368,7 @@ def _wait_for_plans(snapshot: Snapshot, draft: PlanDraft) -> str:
     plan_ids = sorted({move.plan.id for move in moves if not move.is_settled})
     if not plan_ids:
         return ""
-    return f"wait until plan {plan_ids[0]} is done (etcdmeta plan apply {plan_ids[0]} shows the progress), or abort it"
+    return f"wait until plan {plan_ids[0]} is done (`etcdmeta plan apply {plan_ids[0]}` follows it), or abort it"
 
 
 def _print_removal_steps(session: CliSession, node: Node, *, owned: int = 0) -> None:

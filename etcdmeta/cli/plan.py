@@ -261,7 +261,7 @@ def undo(session: CliSession, plan: PlanId, options: PlanOptions) -> int:
             f"plan {plan} is {record.state}{by} and cannot be undone",
             value=str(record.state),
             rule="a plan can be undone once, after it has ended",
-            remedy=None if record.has_ended else f"etcdmeta plan abort {plan}, then undo it",
+            remedy=None if record.has_ended else f"`etcdmeta plan abort {plan}`, then undo it",
         )
     options = replace(options, reason=options.reason or f"undoes plan {plan}")
     return process_draft(session, plan_undo(snapshot, plan), options)

@@ -337,7 +337,7 @@ def _warn_remaining_shards(session: CliSession, plan: MovePlan) -> None:
         owned = [shard.id for _, shard, _ in session.store().latest().shards_of(node_id)]
         if owned:
             text = f"node {node_id} still owns {pluralize(len(owned), 'shard')}: {list_some(owned)}"
-            session.note(f"{text}; to see why: etcdmeta shard explain {owned[0]}", level="warning")
+            session.note(f"{text}; to see why: `etcdmeta shard explain {owned[0]}`", level="warning")
 
 
 # --- Waiting for the end of a plan

@@ -444,7 +444,7 @@ def describe_other_plans(snapshot: Snapshot, draft: PlanDraft) -> list[str]:
     notices += [
         f"{_describe_plan(snapshot, plan_id)} is proposed as well, and this plan does not take it into account. If you "
         "need both, apply one and create the other again "
-        f"(etcdmeta plan apply {plan_id}, or etcdmeta plan abort {plan_id})"
+        f"(`etcdmeta plan apply {plan_id}`, or `etcdmeta plan abort {plan_id}`)"
         for plan_id in draft.proposed_plans
     ]
     return notices

@@ -419,7 +419,7 @@ def read_shard_history(session: CliSession, shard_id: int) -> ShardHistory:
         events,
         f"the owners after {len(unknown)} of {len(events)} changes are not known, because etcd has compacted them; "
         f"the change at the end of this gap was made at {format_time_to_second(event.time)} by {event.actor}: "
-        f"{event.summary} (for all changes: etcdmeta history --shard {shard_id})",
+        f"{event.summary} (for all changes: `etcdmeta history --shard {shard_id}`)",
     )
 
 

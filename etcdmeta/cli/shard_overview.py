@@ -165,7 +165,7 @@ def active_plan_lines(snapshot: Snapshot, *, max_plans: int) -> list[str]:
         for plan in plans[:max_plans]
     ]
     if more := len(plans) - len(lines):
-        hint = f"{pluralize(more, 'more plan')} (etcdmeta plan list --active)"
+        hint = f"{pluralize(more, 'more plan')} (`etcdmeta plan list --active`)"
         lines = [*lines, hint] if max_plans > 1 else [f"{lines[0]}; {hint}"]
     return add_label("moving:", lines)
 

@@ -106,11 +106,11 @@ def _wait_for_copy(session: CliSession, shard_id: int, node_id: int) -> None:
         progress = _describe_copy(snapshot, shard_id, owner)
         return "" if owner.serves else f"shard {shard_id} to node {node_id}: {progress}"
 
-    remedy = f"the copy continues; to wait for it: etcdmeta shard wait {shard_id} --for active"
+    remedy = f"the copy continues; to wait for it: `etcdmeta shard wait {shard_id} --for active`"
     try:
         session.wait_for("copied", find_missing, remedy)
     except KeyboardInterrupt:
-        session.note(f"the copy continues; to cancel it: etcdmeta shard cancel {shard_id} {node_id}")
+        session.note(f"the copy continues; to cancel it: `etcdmeta shard cancel {shard_id} {node_id}`")
         raise
     view = make_status_view(session, ShardFilter(shards=[shard_id]))
     session.output.print_result(

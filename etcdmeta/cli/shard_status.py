@@ -338,5 +338,5 @@ def check_no_plan_adds_owner(snapshot: Snapshot, shard_id: int, node_id: int) ->
                 f"plan {plan.id} ({plan.kind}) moves shard {shard_id} to node {node_id} and would copy it again",
                 value=plan.id,
                 rule="an owner that a running plan adds is not removed by hand",
-                remedy=f"etcdmeta plan pause {plan.id}, or etcdmeta plan abort {plan.id}; or --force",
+                remedy=f"`etcdmeta plan pause {plan.id}`, or `etcdmeta plan abort {plan.id}`; or --force",
             )

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import Any, Generic, TypeVar
 
-from etcdmeta.cli.printed_commands import add_connection_flags
+from etcdmeta.cli.printed_commands import add_connection_flags, has_command
 from etcdmeta.cli.text import count_rows, display_width, escape_unprintable, shorten, to_ascii, wrap_words
 from etcdmeta.model.health import Health
 
@@ -62,7 +62,9 @@ class RenderOptions:
         return sum(count_rows(add_connection_flags(line, self.flags), self.width) for line in lines)
 
     def shorten(self, text: str, width: int) -> str:
-        """Cut the text to ``width`` cells; see `etcdmeta.cli.text.shorten`."""
+        """Cut the text to ``width`` cells; see `etcdmeta.cli.text.shorten`. Never cuts a suggested command."""
+        if has_command(text):
+            return text
         return shorten(to_ascii(text), width, "...") if self.ascii else shorten(text, width)
 
     def paint(self, text: str, colour: str) -> str:

@@ -184,7 +184,7 @@ def add_group(
             _cannot_create(policy),
             value=0,
             rule="a shard group needs at least one node that is joined and not draining",
-            remedy="`etcdmeta node join --host HOST:PORT`",
+            remedy="add a node; `etcdmeta node join --help` shows how",
         )
     ids = context.ids.take(group=1, shard=shards_per_group(len(zones), policy.replicas))
     owners = choose_group_owners(zones, policy.replicas, snapshot.generation, load)

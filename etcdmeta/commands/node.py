@@ -6,6 +6,7 @@ A node with an agent joins with `etcdmeta.commands.join`.
 from __future__ import annotations
 
 import hashlib
+import shlex
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
@@ -92,11 +93,13 @@ class AddNode(Command):
                 remedy="join under another address, or start with the data directory of the registered node",
             )
         if self.labels and dict(self.labels) != dict(node.labels):
+            changes = [f"{key}={value}" for key, value in self.labels.items()]
+            changes += [f"{key}-" for key in node.labels if key not in self.labels]
             raise NodeExists(
                 f"{self.host} is already registered as node {node.id}, with other labels",
                 value=dict(node.labels),
                 rule="joining again changes nothing, so the labels must match the existing ones",
-                remedy=f"join without labels, or change them: `etcdmeta node label {node.id} NAME=VALUE`",
+                remedy=f"join without labels, or change them: `etcdmeta node label {node.id} {shlex.join(changes)}`",
             )
         cluster_id = 0 if snapshot.cluster is None else snapshot.cluster.cluster_id
         return unchanged(
@@ -479,7 +482,7 @@ def get_unremoved_node(snapshot: Snapshot, node_id: int) -> Node:
             f"node {node_id} was removed",
             value=node_id,
             rule="the id of a removed node is not used again",
-            remedy="`etcdmeta node join` adds a new node",
+            remedy="add a new node; `etcdmeta node join --help` shows how",
         )
     return node
 

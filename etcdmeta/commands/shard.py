@@ -369,7 +369,7 @@ class RemoveOwner(Command):
                 f"{wanted}",
                 value=active,
                 rule=rule,
-                remedy=f"`etcdmeta shard copy {edit.shard.id} --from NODE --to NODE` first, or --force --reason TEXT",
+                remedy="add an owner first (`etcdmeta shard copy --help`), or add --force --reason TEXT",
             )
         if not any(owner.serves for owner in others) and not self.allow_last:
             raise ServiceWouldEnd(

@@ -7,6 +7,7 @@ stored under ``secret/U`` only. It does not appear in any summary, result, error
 from __future__ import annotations
 
 import re
+import shlex
 from typing import ClassVar, Final
 
 from pydantic import Field
@@ -164,7 +165,7 @@ class GrantPrivilege(Command):
                 "there is no privilege to grant",
                 value=self.privilege.value,
                 rule="the privilege is read, write or all",
-                remedy="`etcdmeta user revoke` removes privileges",
+                remedy=f"`etcdmeta user revoke {shlex.quote(self.user)} {shlex.quote(self.database)}` removes all",
             )
         user = context.snapshot.user(self.user)
         database = context.snapshot.database(self.database)

@@ -19,6 +19,7 @@ answer would be correct.
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple, TypeVar
@@ -54,6 +55,7 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
+from etcdmeta.model.names import format_policy, quote_name
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.states import NodeState, Privilege
 from etcdmeta.model.tables import (
@@ -187,10 +189,13 @@ class Snapshot:
         if default is None:
             default_id = view.record.default_policy_id
             self.require_readable(f"the default policy of {database!r}", "policy", view.id, default_id)
+            names = [shlex.quote(format_policy(database, other.name)) for other in view.policies()]
             raise PolicyNotFound(
                 f"database {database!r} has no default policy",
                 value=database,
-                remedy=f"name the policy, or set a default with `etcdmeta rp set-default {database}.POLICY`",
+                remedy=f"name the policy, or set a default with `etcdmeta rp set-default {names[0]}`"
+                if names
+                else "create a policy; `etcdmeta rp create --help` shows how",
             )
         return default
 
@@ -556,7 +561,7 @@ class DatabaseView:
             raise PolicyNotFound(
                 f"there is no retention policy {name!r} in database {self.name!r}",
                 value=name,
-                remedy=f"`etcdmeta rp list {self.name}` shows the policies",
+                remedy=f"`etcdmeta rp list {shlex.quote(self.name)}` shows the policies",
             )
         return view
 
@@ -588,7 +593,7 @@ class DatabaseView:
             raise QueryNotFound(
                 f"there is no continuous query {name!r} in database {self.name!r}",
                 value=name,
-                remedy=f"`etcdmeta cq list {self.name}` shows the queries",
+                remedy=f"`etcdmeta cq list {shlex.quote(self.name)}` shows the queries",
             )
         return query
 
@@ -737,7 +742,7 @@ class PolicyView:
             raise SubscriptionNotFound(
                 f"there is no subscription {name!r} in {self.database.name!r}.{self.name!r}",
                 value=name,
-                remedy=f"`etcdmeta sub list {self.database.name}` shows the subscriptions",
+                remedy=f"`etcdmeta sub list {shlex.quote(quote_name(self.database.name))}` shows the subscriptions",
             )
         return subscription
 

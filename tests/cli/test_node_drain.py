@@ -130,7 +130,7 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
         result = cluster.cli("node", "drain", "1")
     assert result.code == 8
     assert f"shard {lost}: no live node has a complete copy" in result.out
-    assert f"node 1 still owns 1 shard: {lost}; to see why: etcdmeta shard explain {lost}" in result.err
+    assert f"node 1 still owns 1 shard: {lost}; to see why: `etcdmeta shard explain {lost}`" in result.err
     assert (cluster.owned(1), cluster.plans()[0].state) == ({lost}, "done")
 
 

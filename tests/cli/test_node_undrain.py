@@ -92,7 +92,7 @@ def test_abort_option_aborts_the_plan(cluster: DrainedCluster) -> None:
     result = cluster.cli(*undrain, "--yes")
     assert result.code == 0
     assert f"plan {plan} (decommission) is aborting; it was running: it works again" in result.out
-    assert f"to watch it: etcdmeta plan abort {plan}" in result.err
+    assert f"to watch it: `etcdmeta plan abort {plan}`" in result.err
     assert cluster.store.read_consistent().plan(plan).state == "aborting"
     assert cluster.states() == ["joined"] * 4
 

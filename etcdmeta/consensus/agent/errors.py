@@ -96,7 +96,7 @@ def _refusal(error: grpc.RpcError, endpoint: str) -> EtcdMetaError | None:
         return UnsupportedVersion(
             f"{endpoint} is {other}, not an agent of this version",
             value=endpoint,
-            rule="an endpoint of agent:// is the address of an `etcdmeta agent run` (port 8188 by default)",
+            rule="an endpoint of agent:// is the address of an agent (port 8188 by default)",
             remedy="check host and port, and the version of the agent",
         )
     if code is Code.RESOURCE_EXHAUSTED and "larger than max" in message:
