@@ -64,7 +64,7 @@ def test_a_node_that_owns_shards_is_refused_before_the_confirmation(
         result = cli("node", "leave", "--data-dir", str(data_dir), *where, *more)
         assert result.code == 4, result
         assert "owns 1 of the live shards" in result.err
-        assert "etcdmeta node drain 1" in result.err
+        assert " node drain 1`" in result.err
     assert etcd_store.read_consistent().node(1).state == "joined"
 
 
