@@ -22,10 +22,12 @@ class ServiceNote(NamedTuple):
     """Something that an operator should look at.
 
     ``text`` is a sentence with the command to type. ``things`` is the number of objects that it is about.
+    ``is_outdated`` is asked every few seconds. If it returns True, the next pass begins early and replaces the note.
     """
 
     text: str
     things: int = 1
+    is_outdated: Callable[[], bool] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,6 +53,7 @@ class ProgressReporter:
         self._monotonic = monotonic
         self._fence = fence
         self._last_written: tuple[float, int | None] | None = None
+        self._progressed_at = 0
         self.last_report_at = last_report_at
         self.cancelled: CopyCancelled | None = None
 
@@ -73,6 +74,9 @@ class ProgressReporter:
         now, rate = self._monotonic(), None
         if self._last_written is not None and done is not None and self._last_written[1] is not None:
             rate = max(0, int((done - self._last_written[1]) / max(now - self._last_written[0], 1e-3)))
+        # A transfer that hangs may keep reporting the same number of bytes.
+        if self._last_written is None or done is None or done != self._last_written[1]:
+            self._progressed_at = self._clock.now()
         self._last_written, self.last_report_at = (now, done), now
         group = self._copy.group
         record = CopyProgress(
@@ -84,7 +88,7 @@ class ProgressReporter:
             bytes_done=done,
             bytes_total=total,
             bytes_per_second=rate,
-            updated=self._clock.now(),
+            updated=self._progressed_at,
         )
         try:
             self._put(record)

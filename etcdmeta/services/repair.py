@@ -71,7 +71,10 @@ class RepairService(ClusterService):
                 f"{down} of {nodes} nodes are down, which is too many for an automatic repair; `etcdmeta node list` "
                 "shows them, and `etcdmeta shard repair` starts a repair if they will not come back"
             )
-            context.notes.append(ServiceNote(text, len(due)))
+            live = set(snapshot.tables.liveness)
+            context.notes.append(
+                ServiceNote(text, len(due), lambda: set(context.store.latest().tables.liveness) != live)
+            )
             log.warning("%s", text)
             return ""
         due = due[: self._max_shards]

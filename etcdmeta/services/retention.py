@@ -20,7 +20,7 @@ import logging
 import time
 from typing import NamedTuple
 
-from etcdmeta.commands.group_maintenance import ExpireShardGroups, PruneShardGroups
+from etcdmeta.commands.group_maintenance import ExpireShardGroups, PruneShardGroups, expired_groups
 from etcdmeta.consensus.base import Ambiguous
 from etcdmeta.errors import Unavailable
 from etcdmeta.model.snapshot import Snapshot
@@ -65,7 +65,10 @@ class RetentionService(ClusterService):
             if not left:
                 break
         if left and not context.stopping.is_set():
-            note = ServiceNote(cap_reached_message(left, cap), left)
+            # Outdated only if none is left: an early pass must not get around the cap.
+            note = ServiceNote(
+                cap_reached_message(left, cap), left, lambda: not any(expired_groups(context.store.latest(), now))
+            )
             context.notes.append(note)
             log.warning("%s", note.text)
         return marked

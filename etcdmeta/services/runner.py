@@ -22,7 +22,7 @@ from etcdmeta.store.operations import Clock
 
 log = logging.getLogger(__name__)
 
-MAX_RETRY_DELAY_SECONDS = 60.0
+MAX_RETRY_DELAY_SECONDS = 10.0
 STOP_TIMEOUT_SECONDS = 3.0
 
 
@@ -124,10 +124,9 @@ class ServiceRunner:
 
     def _run_service(self, worker: _Worker) -> None:
         """The thread of one service."""
-        delay = 0.0
         try:
-            while not self._stopping.wait(delay):
-                delay = self._try_pass(worker)
+            while not self._stopping.is_set():
+                self._wait(worker, self._try_pass(worker))
         except StoreClosed:
             log.info("the service %s ends, because the store was closed", worker.service.name)
         except Exception as error:
@@ -137,6 +136,18 @@ class ServiceRunner:
             worker.status.leads = False
             worker.lock.release()
 
+    def _wait(self, worker: _Worker, seconds: float) -> None:
+        """Wait for the next pass. End early if the status has become wrong, or it would be shown for up to an hour."""
+        status, end = worker.status, time.monotonic() + seconds
+        while (left := end - time.monotonic()) > 0 and not self._stopping.wait(min(left, self._ttl / 2)):
+            if status.leads and worker.lock.fence() is None:
+                return
+            try:
+                if any(note.is_outdated and note.is_outdated() for note in status.notes):
+                    return
+            except EtcdMetaError as error:
+                log.info("service %s: cannot check its notes: %s", worker.service.name, error.message)
+
     def _try_pass(self, worker: _Worker) -> float:
         """Make a pass if this process is or becomes the leader. Returns the seconds until the next call."""
         service, status = worker.service, worker.status
@@ -145,7 +156,7 @@ class ServiceRunner:
             leader = worker.lock.last_seen_leader
             status.leader, status.since = ("", 0) if leader is None else (leader.name, leader.since)
             if not leads:
-                status.leads, status.notes = False, ()
+                status.leads, status.notes, status.last_error = False, (), None
                 # At least twice per time to live, at random times, so that the agents do not all ask at once.
                 return self._ttl * random.uniform(0.3, 0.5)
             if not status.leads:
@@ -156,6 +167,8 @@ class ServiceRunner:
                 self._store, service.name, worker.lock.fence, self._stopping, self._clock, self._node_id
             )
             status.pass_began = self._clock.now()
+            if not service.interval:
+                status.last_error = None  # this pass does not end while all is well
             did = service.run(context)
         except Fenced as lost:
             status.leads, status.notes = False, ()

@@ -62,7 +62,11 @@ class StuckCopyService(ClusterService):
         if found:
             longest = min(found.values(), key=lambda copy: copy.last_report)
             more = f"; and {len(found) - 1} more: `etcdmeta shard status --copying`" if len(found) > 1 else ""
-            context.notes.append(ServiceNote(_describe(longest) + more, len(found)))
+
+            def is_outdated() -> bool:
+                return {*find_stuck_copies(context.store.latest(), context.now(), self._timeout)} != {*found.values()}
+
+            context.notes.append(ServiceNote(_describe(longest) + more, len(found), is_outdated))
         return ""
 
 

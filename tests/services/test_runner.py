@@ -93,6 +93,32 @@ def test_failed_pass_is_reported_and_retried(local: World) -> None:
     assert 0 < status.problem_at <= status.did_at <= status.pass_ended
 
 
+@pytest.mark.parametrize("interval", [0.0, 3600.0], ids=["failure of an endless pass", "note"])
+def test_a_trouble_that_is_over_is_not_reported(local: World, interval: float) -> None:
+    over = threading.Event()
+
+    class TroubledService(CountingService):
+        def run(self, context: PassContext) -> str:
+            if not over.is_set() and interval:
+                context.notes.append(ServiceNote("look", 1, over.is_set))
+            elif not over.is_set():
+                raise Unavailable("etcd is away")
+            elif not interval:
+                context.stopping.wait()
+            return ""
+
+    store = local.open()
+    store.init_cluster()
+    runner = ServiceRunner(store, [TroubledService("a", threading.Semaphore(0), interval)], ttl=2.0)
+    runner.start()
+    try:
+        wait_until(lambda: any(s.notes or s.last_error for s in runner.status()), "the trouble is reported")
+        over.set()
+        wait_until(lambda: not any(s.notes or s.last_error for s in runner.status()), "it is not reported any more")
+    finally:
+        runner.stop()
+
+
 def test_other_processes_know_the_leader(local: World) -> None:
     store = local.open()
     store.init_cluster()

@@ -98,3 +98,6 @@ def test_stuck_copy(local: World, new_context: PassContexts, caplog: pytest.LogC
     store.wait_for(lambda snapshot: not snapshot.tables.progress, TIMEOUT)
     # A copy without a progress record is also found.
     assert [copy.shard_id for copy in find_stuck_copies(store.snapshot(), NOW + HOUR)] == [1]
+    assert not context.notes[0].is_outdated()
+    store.cancel_copy(1, 2)
+    assert context.notes[0].is_outdated()
