@@ -7,7 +7,7 @@ from textwrap import shorten
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
 import typer
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator, Field, PlainSerializer
 
 from etcdmeta.cli.agent import app, split_addresses
 from etcdmeta.cli.app import subcommand
@@ -37,6 +37,8 @@ class AgentItem(Item, kind="AgentList", plural="agents"):
 
     - ``answers``: if false, ``problem`` is the reason, and all other fields except ``address`` and ``nodeId`` are null.
       The exception is an agent that refuses requests because it is overloaded: its ``state`` is "busy".
+    - ``address``: null if the node is down, because only a running agent reports it. Then ``state`` is "down", and
+      ``host`` is that of the node.
     - ``problem``: if the agent answers, what is wrong with its data.
     - ``nodeId``: null if the agent does not belong to a node.
     - ``ageSeconds``: how old the agent's data is; null if it has never been current.
@@ -47,7 +49,7 @@ class AgentItem(Item, kind="AgentList", plural="agents"):
     - ``services``: services that the agent runs or could run.
     """
 
-    address: str
+    address: Annotated[str, PlainSerializer(lambda address: address or None, return_type=str | None)]
     answers: bool
     node_id: OptionalId = None
     host: OptionalText = None
@@ -121,7 +123,7 @@ def status(
     session: CliSession,
     addresses: Annotated[
         list[str] | None,
-        typer.Argument(metavar="ADDRESS", help="Agents as HOST:PORT.  [default: the agents of all live nodes]"),
+        typer.Argument(metavar="ADDRESS", help="Agents as HOST:PORT.  [default: the agents of all nodes]"),
     ] = None,
 ) -> int:
     """Show the state of each agent, and which one runs each service.
@@ -133,15 +135,17 @@ def status(
 
     info: SnapshotInfo | None = None
     nodes: dict[str, int] = {}
+    dead: list[AgentItem] = []
     given = split_addresses(",".join(addresses or ()))
     if not given:
+        session.store(or_agents=True)
         snapshot, info = session.read_snapshot()
-        nodes = find_agent_nodes(snapshot)
+        nodes, dead = find_agent_nodes(snapshot), find_dead_agents(snapshot)
     targets = list(dict.fromkeys(given or [*nodes, *_configured_agents(session)]))
     with session.show_progress(f"asking {pluralize(len(targets), 'agent')}"):
         answers = read_agent_statuses(
             targets,
-            timeout=session.remaining_seconds(CONNECT_SECONDS),
+            timeout=max(1.0, session.remaining_seconds(CONNECT_SECONDS)),  # waiting for etcd may have used it up
             ca=session.settings.get("cacert"),
             cert=session.settings.get("cert"),
             key=session.settings.get("key"),
@@ -151,6 +155,7 @@ def status(
         if isinstance(answer, ConfigurationInvalid) or (address in given and isinstance(answer, InvalidInput)):
             raise answer
     items = [make_agent_item(address, answer, nodes.get(address)) for address, answer in answers.items()]
+    items += [agent for agent in dead if all(item.node_id != agent.node_id for item in items)]
     session.output.print_listing(make_listing(items, None if info is None else info.cluster_id), info)
     if session.output.is_table:
         print_service_table(session.output, items)
@@ -168,6 +173,19 @@ def find_agent_nodes(snapshot: Snapshot) -> dict[str, int]:
         if liveness is not None and liveness.agent_address:
             nodes[liveness.agent_address] = node.id
     return nodes
+
+
+def find_dead_agents(snapshot: Snapshot) -> list[AgentItem]:
+    """Return an item for each node that has had an agent, and is down."""
+    items = []
+    for node in snapshot.nodes():
+        if snapshot.is_live(node.id) is False:
+            since = f" (down since {format_time_to_second(node.down_since)})" if node.down_since else ""
+            problem = f"start the agent of {node.host}{since}"
+            items.append(
+                AgentItem(address="", answers=False, node_id=node.id, host=node.host, state="down", problem=problem)
+            )
+    return items
 
 
 def _configured_agents(session: CliSession) -> tuple[str, ...]:
@@ -189,7 +207,7 @@ def make_listing(items: list[AgentItem], cluster_id: int | None = None) -> Listi
         items,
         columns=(
             Column("NODE", lambda item: item.node_id and f"n{item.node_id}", right=True),
-            Column("ADDRESS", lambda item: item.address),
+            Column("ADDRESS", lambda item: item.address or "?"),
             *cluster,
             Column("STATE", _format_state, style=lambda item: "" if item.state == "live" else RED),
             Column("GENERATION", lambda item: item.generation, right=True),
@@ -204,7 +222,7 @@ def make_listing(items: list[AgentItem], cluster_id: int | None = None) -> Listi
             Column("QUARANTINED", lambda item: item.quarantined, right=True, wide=True),
             Column("STARTED", lambda item: item.started and format_time(item.started), wide=True),
         ),
-        name=lambda item: item.address,
+        name=lambda item: item.address or "?",
         csv_cells={"services": _services_cell},
         summary={"agents": len(items), "answering": sum(item.answers for item in items)},
         warnings=[*find_cluster_warnings(items, cluster_id), *find_service_warnings(items)],

@@ -13,11 +13,13 @@ from etcdmeta.cli.app import single_command, subcommand
 from etcdmeta.cli.cluster_health import ClusterHealth, collect_health, judge_health
 from etcdmeta.cli.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.items import Id, Item
+from etcdmeta.cli.next_steps import next_lines
 from etcdmeta.cli.output import Listing, SnapshotInfo
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import HEALTH_COLOURS, RED, Column
 from etcdmeta.cli.text import format_age, format_size, parse_size, to_ascii
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.advice import Advice, advise_on_down_nodes
 from etcdmeta.model.health import Health
 
 if TYPE_CHECKING:
@@ -78,7 +80,21 @@ def health(session: CliSession, quota: Quota = "2GiB") -> int:
         as_of = time.time_ns() - int(cache.age * 1e9)
         info = SnapshotInfo(cache.cluster_id, cache.generation, cache.revision, as_of, cache.age)
     output.print_listing(make_listing(found, verdict, reasons), info)
+    if output.is_table and not session.quiet and (advice := _advise(session, found)):
+        output.print_lines(["", *next_lines(advice, output.render_options())])
     return find_verdict_exit_code(verdict)
+
+
+def _advise(session: CliSession, found: ClusterHealth) -> list[Advice]:
+    advice = []
+    if not found.are_agents:
+        steps = [f"Start etcd at {', '.join(found.problems)}, or check the network."] if found.problems else []
+        if not found.answering or (found.reporting and not any(member.leader for member in found.reporting)):
+            steps.append("More than half of etcd's members must run and reach each other.")
+        advice += [Advice(remark=step) for step in steps]
+    if found.nodes.down:
+        advice += advise_on_down_nodes(session.store().snapshot(), found.nodes.down, time.time_ns())
+    return advice
 
 
 def make_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> Listing[EtcdMemberItem]:

@@ -16,6 +16,7 @@ from etcdmeta.cli.app import DRY_RUN, ExitCode, command_group, subcommand
 from etcdmeta.cli.execute import execute
 from etcdmeta.cli.exit_codes import DEGRADED, UNAVAILABLE
 from etcdmeta.cli.items import Id, Item, Time
+from etcdmeta.cli.next_steps import next_lines
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.parse import new_random_id, parse_labels
 from etcdmeta.cli.session import CliSession
@@ -24,6 +25,7 @@ from etcdmeta.cli.terminal import print_screens
 from etcdmeta.cli.text import format_time_to_second, pluralize
 from etcdmeta.commands.node import AddNode, LabelNode
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.advice import advise_on_lost_node
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.health import NodeCondition, condition_of
@@ -86,6 +88,7 @@ def list_(
     node last reported; LAG is how far that is behind. Exit code with --exit-code: 10 if a node is down, 11 if all nodes
     are down.
     """
+    session.store(or_agents=True)
     snapshot, info = session.read_snapshot()
     listing = make_node_listing(snapshot, snapshot.nodes(include_removed=removed))
     session.output.print_listing(listing, info)
@@ -104,11 +107,19 @@ def show(
     If the terminal cannot show all shards, they are counted, and only those with problems are listed; -o wide lists
     all.
     """
+    session.store(or_agents=True)
     snapshot, info = session.read_snapshot()
     listing = make_node_listing(snapshot, map(snapshot.node, nodes))
     options = session.output.render_options()
-    height = None if options.wide else options.height
-    print_screens(session, (format_node_details(snapshot, item, height) for item in listing.items), listing, info)
+
+    def draw(item: NodeItem) -> list[str]:
+        below = []
+        if item.live is False and item.state != NodeState.REMOVED and session.at_generation is None:
+            below = ["", *next_lines(advise_on_lost_node(snapshot, snapshot.node(item.id), time.time_ns()), options)]
+        height = None if options.wide or options.height is None else options.height - options.count_rows(below)
+        return [*format_node_details(snapshot, item, height), *below]
+
+    print_screens(session, map(draw, listing.items), listing, info)
 
 
 @subcommand(

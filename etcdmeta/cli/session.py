@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TextIO, overload
 
 from etcdmeta.cli.passwords import find_etcd_password
 from etcdmeta.cli.printed_commands import add_connection_flags
-from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NotInitialised, WaitTimedOut
+from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NotInitialised, Unavailable, WaitTimedOut
 
 if TYPE_CHECKING:
     from etcdmeta.cache.changes import Change, Lagged
@@ -165,14 +165,15 @@ class CliSession:
             )
         return None if found is None else (found[0], found[1]())
 
-    def store(self, *, wait: bool = True) -> MetaStore:
+    def store(self, *, wait: bool = True, or_agents: bool = False) -> MetaStore:
         """Return the store that the settings describe. The first call opens it, and `close` closes it.
 
         With ``wait=False`` it is returned before it has any data, even if etcd cannot be reached.
+        ``or_agents`` is for screens that must work without etcd: it then uses the `KnownAgents`, with a warning.
         Raises ConfigurationInvalid, and what `MetaStore.open` raises.
         """
         if self._store is None:
-            self._store = self._open_store(wait=wait)
+            self._store = self._open_store(wait=wait, or_agents=or_agents)
         return self._store
 
     def close(self) -> None:
@@ -180,7 +181,7 @@ class CliSession:
         self._store = None
         self._resources.close()
 
-    def _open_store(self, *, wait: bool) -> MetaStore:
+    def _open_store(self, *, wait: bool, or_agents: bool) -> MetaStore:
         settings = self.settings
         password = self.read_etcd_password()
         self.trace(f"trying {settings.describe('endpoints', 'cluster', 'user', 'cacert', 'cert', 'key')}")
@@ -188,22 +189,34 @@ class CliSession:
             self.trace(f"password from {password[0]}")
         self._show_log()
         with self.show_progress(f"connecting to {settings.endpoints}"):
+            from etcdmeta.cli.known_agents import KnownAgents
             from etcdmeta.model.health import format_seconds
             from etcdmeta.store import MetaStore
 
-            store = MetaStore.open(
-                settings.endpoints,
-                cluster=settings.cluster,
-                timeout=self.remaining_seconds(CONNECT_SECONDS),
-                user=settings.user,
-                password=password[1] if password else None,
-                cacert=settings.get("cacert"),
-                cert=settings.get("cert"),
-                key=settings.get("key"),
-                wait=wait,
-            )
+            agents = KnownAgents(settings, self.environ)
+            has_fallback = or_agents and bool(agents.addresses)
+            timeout = self.remaining_seconds(CONNECT_SECONDS) / (2 if has_fallback and settings.timeout else 1)
+            try:
+                store = MetaStore.open(
+                    settings.endpoints,
+                    cluster=settings.cluster,
+                    timeout=timeout,
+                    user=settings.user,
+                    password=password[1] if password else None,
+                    cacert=settings.get("cacert"),
+                    cert=settings.get("cert"),
+                    key=settings.get("key"),
+                    wait=wait,
+                )
+            except Unavailable as error:
+                fallback = agents.open_store(timeout) if has_fallback else None
+                if fallback is None:
+                    raise
+                self.note(f"{error.message}; showing what the agents know", level="warning")
+                store = fallback
             self._resources.enter_context(store)
         if wait:
+            agents.remember(store.latest())
             fresh = store.freshness()
             position = f"generation {fresh.generation}, revision {fresh.revision}"
             self.trace(f"{fresh.endpoint}: {position}, {time.monotonic() - self._started_at:.3f} s")

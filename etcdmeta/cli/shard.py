@@ -1,7 +1,7 @@
-"""``etcdmeta shard status``, ``show`` and ``wait``: the health of shards.
+"""``etcdmeta shard status``, ``show``, ``explain`` and ``wait``: the health of shards.
 
-The other subcommands are in modules of their own: `explain` in `etcdmeta.cli.shard_explain`, `map` and `timeline` in
-`etcdmeta.cli.shard_map`, and those that change owners in `etcdmeta.cli.shard_owners`.
+The other subcommands are in modules of their own: `map` and `timeline` in `etcdmeta.cli.shard_map`, and those that
+change owners in `etcdmeta.cli.shard_owners`.
 """
 
 from __future__ import annotations
@@ -15,10 +15,17 @@ import typer
 from etcdmeta.cache.changes import Change
 from etcdmeta.cli.app import command_group, subcommand
 from etcdmeta.cli.exit_codes import find_verdict_exit_code
-from etcdmeta.cli.output import Output, check_streaming_format, print_streamed_item
+from etcdmeta.cli.output import Listing, Output, check_streaming_format, print_streamed_item
 from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.shard_json import ShardStatusChangeItem, make_status_listing
+from etcdmeta.cli.shard_explain import (
+    AdviceItem,
+    ShardExplanationItem,
+    explain_shard,
+    explanation_lines,
+    read_shard_history,
+)
+from etcdmeta.cli.shard_json import ShardStatusChangeItem, make_status_listing, summary_json
 from etcdmeta.cli.shard_screen import status_screen
 from etcdmeta.cli.shard_status import ShardFilter, StatusView, make_status_view, parse_shard_id
 from etcdmeta.cli.table import format_fields
@@ -28,6 +35,7 @@ from etcdmeta.errors import GroupNotFound
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
+from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -60,6 +68,8 @@ def status(
     make_view = partial(make_status_view, session, shards, max_age=max_age_seconds)
     if watch:
         check_streaming_format(output)
+    session.store(or_agents=True)
+    if watch:
         session.read_snapshot()  # raises `NotInitialised`
         view = (watch_screen if output.is_table else watch_json)(session, make_view)
     else:
@@ -202,6 +212,48 @@ def _format_owner_details(owner: OwnerDetails, nodes: Mapping[int, Node]) -> str
     if record.reason:
         facts.append(f"reason: {record.reason}")
     return ", ".join(facts)
+
+
+# --- ``shard explain``
+
+
+@subcommand(
+    app,
+    "explain",
+    epilog="The history goes back as far as the ledger is kept and etcd is not compacted.",
+)
+def explain_shards(session: CliSession, ids: ShardIds) -> None:
+    """Explain the health of shards, and what to do.
+
+    Shows the rule behind the health, the history of each owner, what a copy waits for, and the commands that help.
+    """
+    session.store(or_agents=True)
+    view = make_status_view(session, ShardFilter(shards=ids))
+    explanations = [
+        explain_shard(
+            status,
+            read_shard_history(session.store(), status.shard_id, session.remaining_seconds()),
+            view.snapshot,
+            find_active_moves(view.snapshot, status.shard_id),
+            view.now,
+        )
+        for status in view.select(ids)
+    ]
+    listing = Listing(
+        ShardExplanationItem,
+        [_with_connection_flags(item, session) for item in explanations],
+        name=lambda item: str(item.shard_id),
+        summary=summary_json(view.summary),
+        warnings=view.warnings,
+    )
+    options = session.output.render_options()
+    screens = (explanation_lines(explanation, options) for explanation in explanations)
+    print_screens(session, screens, listing, view.snapshot_info)
+
+
+def _with_connection_flags(item: ShardExplanationItem, session: CliSession) -> ShardExplanationItem:
+    advice = [AdviceItem.of(step, command=add_connection_flags(step.command, session.flags)) for step in item.advice]
+    return item.model_copy(update={"advice": advice, "next": [step.command for step in advice if step.command]})
 
 
 # --- ``shard wait``

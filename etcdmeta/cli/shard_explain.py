@@ -1,4 +1,4 @@
-"""``etcdmeta shard explain``: explains the health of a shard and the history of its owners, and suggests commands.
+"""Explains the health of a shard and the history of its owners, for ``etcdmeta shard explain``.
 
 `read_shard_history` reads what the ledger and etcd still know about the shard. `explain_shard` computes the explanation
 without any I/O, and `explanation_lines` formats it.
@@ -6,23 +6,13 @@ without any I/O, and `explanation_lines` formats it.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from etcdmeta.cli.app import subcommand
 from etcdmeta.cli.items import Id, Item, Time
-from etcdmeta.cli.output import Listing
-from etcdmeta.cli.printed_commands import add_connection_flags
-from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.shard import ShardIds, app
-from etcdmeta.cli.shard_advice import suggest_shard_commands
-from etcdmeta.cli.shard_json import summary_json
-from etcdmeta.cli.shard_screen import legend_conditions
-from etcdmeta.cli.shard_status import PlannedMove, ShardFilter, find_active_moves, make_status_view
+from etcdmeta.cli.next_steps import next_lines
 from etcdmeta.cli.table import HEALTH_COLOURS, RenderOptions
-from etcdmeta.cli.terminal import print_screens
 from etcdmeta.cli.text import (
     describe_copy,
     escape_unprintable,
@@ -35,23 +25,24 @@ from etcdmeta.cli.text import (
 from etcdmeta.commands.plan import AdvanceMove
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.advice import Advice, advise_on_shard
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import Node, ShardOwner
+from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.health import (
-    COPY_STALL_TIMEOUT,
     Health,
     NodeAvailability,
     OwnerDetails,
     ShardStatus,
     format_seconds,
 )
-from etcdmeta.model.moves import MoveState
+from etcdmeta.model.moves import MoveState, PlannedMove
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.plans import PlanState
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 
 if TYPE_CHECKING:
-    from etcdmeta.store import HistoryEntry
+    from etcdmeta.store import HistoryEntry, MetaStore
 
 
 class OwnerHistoryItem(Item):
@@ -77,6 +68,13 @@ class OwnerExplanationItem(Item):
     history: list[OwnerHistoryItem]
 
 
+class AdviceItem(Item):
+    """A command, and when or why to run it. If ``command`` is "", ``remark`` says what to do by hand."""
+
+    command: str
+    remark: str
+
+
 class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
     """Why a shard has its health, and what to do.
 
@@ -84,6 +82,7 @@ class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
     - ``formerOwners``: nodes that once owned the shard.
     - ``plans``: the active plans that move the shard.
     - ``next``: suggested commands, the most helpful first.
+    - ``advice``: the same commands with their conditions, and what must be done by hand.
     - ``gap``: which part of the history is not known any more, and why; "" if it is complete.
     """
 
@@ -96,43 +95,7 @@ class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
     plans: list[str]
     next: list[str]
     gap: str
-
-
-@subcommand(
-    app,
-    "explain",
-    epilog="The history goes back as far as the ledger is kept and etcd is not compacted.",
-)
-def explain_shards(session: CliSession, ids: ShardIds) -> None:
-    """Explain the health of shards, and what to do.
-
-    Shows the rule behind the health, the history of each owner, what a copy waits for, and the commands that help.
-    """
-    view = make_status_view(session, ShardFilter(shards=ids))
-    nodes = {node.id: node for node in view.snapshot.nodes(include_removed=True)}
-    explanations = [
-        explain_shard(
-            status,
-            read_shard_history(session, status.shard_id),
-            nodes,
-            find_active_moves(view.snapshot, status.shard_id),
-            time.time_ns(),
-        )
-        for status in view.select(ids)
-    ]
-    listing = Listing(
-        ShardExplanationItem,
-        [
-            item.model_copy(update={"next": [add_connection_flags(command, session.flags) for command in item.next]})
-            for item in explanations
-        ],
-        name=lambda item: str(item.shard_id),
-        summary=summary_json(view.summary),
-        warnings=view.warnings,
-    )
-    options = session.output.render_options()
-    screens = (explanation_lines(explanation, options) for explanation in explanations)
-    print_screens(session, screens, listing, view.snapshot_info)
+    advice: list[AdviceItem]
 
 
 # --- The screen
@@ -166,21 +129,22 @@ def explanation_lines(explanation: ShardExplanationItem, options: RenderOptions)
         lines += ["", *wrap("", [f"The history is incomplete: {explanation.gap}."])]
     if explanation.plans:
         lines += ["", options.paint("Plans", "1"), *wrap("  ", explanation.plans)]
-    # Commands are not wrapped, so that they can be copied.
-    commands = explanation.next or ["nothing to do"]
-    return [*lines, "", options.paint("Next", "1"), *(f"  {command}" for command in commands)]
+    advice = [Advice(step.command, step.remark) for step in explanation.advice] or [Advice(remark="nothing to do")]
+    return [*lines, "", options.paint("Next", "1"), *next_lines(advice, options, label="  ")]
 
 
 # --- The explanation
 
 
 def explain_shard(
-    status: ShardStatus, history: ShardHistory, nodes: Mapping[int, Node], plans: Sequence[PlannedMove], now: int
+    status: ShardStatus, history: ShardHistory, snapshot: Snapshot, plans: Sequence[PlannedMove], now: int
 ) -> ShardExplanationItem:
     """Explain one shard.
 
-    ``nodes`` must include removed ones; ``plans`` are the shard's moves in active plans; ``now`` is in nanoseconds.
+    ``plans`` are the shard's moves in active plans; ``now`` is in nanoseconds.
     """
+    nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
+    advice = advise_on_shard(snapshot, status, plans, now)
 
     def explain_owner(node_id: int, state: str, waits_for: Sequence[str] = ()) -> OwnerExplanationItem:
         return OwnerExplanationItem(
@@ -204,7 +168,8 @@ def explain_shard(
             explain_owner(node_id, "not an owner any more") for node_id in sorted(all_owner_ids - owner_ids)
         ],
         plans=[_describe_planned_move(planned) for planned in plans],
-        next=list(suggest_shard_commands(status, nodes, plans)),
+        next=[step.command for step in advice if step.command],
+        advice=[AdviceItem(command=command, remark=remark) for command, remark in advice],
         gap=history.gap,
     )
 
@@ -228,7 +193,8 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
         return (f"It has no owners, but {policy_wants}. There is no copy of its data in this cluster.",)
     owners = pluralize(len(status.owners), "owner")
     serving = f"{status.ready} of its {owners} {'serve' if status.ready > 1 else 'serves'} it; {policy_wants}."
-    conditions = legend_conditions({owner.condition for owner in status.owners})
+    used = {owner.condition for owner in status.owners}
+    conditions = [name for name, info in OWNER_STATUSES.items() if info.symbol.common or name in used]
     serving_statuses = " or ".join(condition for condition in conditions if condition in SERVING_STATUSES)
     serving_rule = f"An owner serves a shard when it is {serving_statuses} and its node is live."
     match status.health:
@@ -296,7 +262,7 @@ def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> 
         found.append(f"Its source n{owner.record.source} {problem}; {alternative}.")
     if owner.progress is None:
         found.append("It has not reported any progress.")
-    elif now - owner.progress.updated > COPY_STALL_TIMEOUT:
+    elif owner.stalled:
         found.append(f"It has reported no progress for {format_seconds((now - owner.progress.updated) / SECOND)}.")
     return tuple(found)
 
@@ -397,13 +363,15 @@ class ShardHistory:
     gap: str = ""
 
 
-def read_shard_history(session: CliSession, shard_id: int) -> ShardHistory:
-    """Read the history of a shard from the ledger.
+def read_shard_history(store: MetaStore, shard_id: int, timeout: float | None = None) -> ShardHistory:
+    """Read the history of a shard from the ledger. ``timeout`` is in seconds.
 
     If this fails, the history has a gap, and no error is raised: the current state can still be explained.
     """
+    if (problem := store.freshness().problem) is not None:
+        return ShardHistory((), f"the history of shard {shard_id} cannot be read: {problem.message}")
     try:
-        events = session.store().owner_history(shard_id, timeout=session.remaining_seconds())
+        events = store.owner_history(shard_id, timeout=timeout)
         events = select_shard_events(events, shard_id)
     except EtcdMetaError as error:
         return ShardHistory((), f"the history of shard {shard_id} cannot be read: {error.message}")

@@ -261,7 +261,9 @@ def timeline(session: CliSession, ids: ShardIds) -> None:
     snapshot, info = session.read_snapshot()
     for shard_id in ids:
         snapshot.shard(shard_id)  # raises `ShardNotFound`
-    histories = {shard_id: read_shard_history(session, shard_id) for shard_id in ids}
+    histories = {
+        shard_id: read_shard_history(session.store(), shard_id, session.remaining_seconds()) for shard_id in ids
+    }
     listing = Listing(
         ShardEventItem,
         [

@@ -37,6 +37,8 @@ PROBLEM_NAMES = {
     "failed": "failed",
     "unknown": "status unknown to this version",
     "no owners": "no owners",
+    "stalled": "copy makes no progress",
+    "too few nodes": "too few nodes for the policy",
     "few": "fewer owners than wanted",
     "copying": "copy in progress",
     "surplus": "more owners than wanted",
@@ -68,6 +70,8 @@ class ShardProblem:
 def find_problems(statuses: Iterable[ShardStatus]) -> list[ShardProblem]:
     """Find the problems of all shards, most frequent first, minor ones last.
 
+    Stalled copies come before all others, because nothing else on a full screen may show them.
+
     A shard can have several kinds of problems.
     """
     found: dict[str, ShardProblem] = {}
@@ -82,13 +86,16 @@ def find_problems(statuses: Iterable[ShardStatus]) -> list[ShardProblem]:
                 problem.reasons[reason] += 1
         for kind in kinds:
             found[kind].shards += 1
-    return sorted(found.values(), key=lambda problem: (problem.kind in _MINOR_PROBLEMS, -problem.shards, problem.kind))
+    return sorted(found.values(), key=lambda p: (p.kind != "stalled", p.kind in _MINOR_PROBLEMS, -p.shards, p.kind))
 
 
 def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
     """Return (kind, node id or 0, reason or "") for each problem. Problems of owners hide those of the whole shard."""
     if status.shared_zone:
         yield "zone", 0, ""
+    for owner in status.owners:
+        if owner.stalled and not status.is_deleted:
+            yield "stalled", owner.node_id, ""
     if status.health is Health.OK:
         return
     conditions = [(owner.condition, owner) for owner in status.owners]
@@ -103,10 +110,10 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
     elif status.health is Health.SURPLUS:
         yield "surplus", 0, ""
     elif len(staying) < status.wanted:
-        yield "few", 0, ""
+        yield "too few nodes" if status.missing_nodes else "few", 0, ""
     elif status.health is not Health.UNKNOWN:
         for owner in status.owners:
-            if owner.status == OwnerStatus.COPYING:
+            if owner.status == OwnerStatus.COPYING and not owner.stalled:
                 yield "copying", owner.node_id, ""
 
 

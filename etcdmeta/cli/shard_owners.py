@@ -25,7 +25,6 @@ from etcdmeta.cli.shard_status import (
     OptionalShardIds,
     ShardFilter,
     check_no_plan_adds_owner,
-    find_active_moves,
     make_status_view,
     parse_shard_id,
 )
@@ -33,6 +32,7 @@ from etcdmeta.cli.text import describe_copy, pluralize
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import CopyCancelled, MoveBlocked, Refused
 from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
@@ -197,11 +197,14 @@ def repair(session: CliSession, options: ImmediatePlanOptions, ids: OptionalShar
     if not draft.left_out:
         return code
     if not draft.moves and not session.dry_run:
+        first = draft.left_out[0].shard_id
+        (status,) = make_status_view(session, ShardFilter(shards=[first]), snapshot).statuses
+        way_out = "add a node or lower --replicas; see " if status.ready and status.missing_nodes else ""
         raise MoveBlocked(
             describe_left_out(draft.left_out),
-            value=draft.left_out[0].shard_id,
+            value=first,
             rule="a shard is copied from an owner that serves it to a node that takes shards",
-            remedy=f"etcdmeta shard explain {draft.left_out[0].shard_id}",
+            remedy=f"{way_out}`etcdmeta shard explain {first}`",
         )
     session.note(describe_left_out(draft.left_out), level="warning")
     return code if session.dry_run else code or exit_codes.PARTLY_DONE

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import isfinite
 
-from etcdmeta.cli.shard_advice import suggest_more_commands, suggest_next_command
+from etcdmeta.cli.next_steps import next_lines
 from etcdmeta.cli.shard_json import format_owner_words
 from etcdmeta.cli.shard_overview import LABEL_WIDTH, active_plan_lines, problem_lines, running_copy_lines
 from etcdmeta.cli.shard_status import StatusView
@@ -32,6 +32,7 @@ from etcdmeta.cli.text import (
     pluralize,
     to_ascii,
 )
+from etcdmeta.model.advice import CHECK_ETCD, Advice, advise_on_shards
 from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
@@ -60,12 +61,15 @@ def legend_conditions(used: Collection[str]) -> list[str]:
 
 def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
     """Return the lines of the screen."""
-    above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(_plan_lines(view), options)]
-    below = [] if options.quiet else _footer(view, options)
+    advice = [] if options.quiet else _advise(view, options)
+    stalled = any(owner.stalled for status in view.statuses for owner in status.owners)  # its shard may well be ok
+    summary = _overview_lines(view, options) if stalled else _plan_lines(view)
+    above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
+    below = [] if options.quiet else _footer(view, advice, options)
     if _is_too_long(view, options, len(above) + 1 + options.count_rows(below)):
         if not options.quiet:
             above = [*_header(view, options), *_fit_labelled_lines(_overview_lines(view, options), options)]
-            below = _footer(view, options, many=True)
+            below = _footer(view, advice, options, many=True)
         table = _shortened_table(view, options, len(above) + 1 + options.count_rows(below))
     elif view.statuses:
         table = status_table(view.statuses, options)
@@ -164,20 +168,23 @@ def _join_to_width(parts: Sequence[str], separator: str, indent: int, options: R
 # --- Below the table
 
 
-def _footer(view: StatusView, options: RenderOptions, *, many: bool = False) -> list[str]:
+def _footer(view: StatusView, advice: Sequence[Advice], options: RenderOptions, *, many: bool = False) -> list[str]:
     """Return the legend and the suggested commands. ``many``: the table does not show all shards."""
     lines = []
     if options.marks and view.statuses:
         legend = _legend(view, only_used=many and _is_small_terminal(options))
         lines += _join_to_width(legend, "  ", 0, options)
-    if command := suggest_next_command(view):
-        lines.append(f"Next: {command}")
-        if not view.problem and view.summary.verdict is not Health.UNKNOWN:
-            for more, why in suggest_more_commands(view, many=many):
-                line = f"      {more}  # {why}"
-                fits = options.count_rows([line]) == options.count_rows([f"      {more}"])
-                lines.append(line if fits else f"      {more}")
+    lines += next_lines(advice, options)
     return ["", *lines] if lines else []
+
+
+def _advise(view: StatusView, options: RenderOptions) -> list[Advice]:
+    if view.past:
+        return []
+    if view.problem or view.summary.verdict is Health.UNKNOWN:
+        return [CHECK_ETCD]
+    max_nodes = 1 if _is_small_terminal(options) else 3
+    return advise_on_shards(view.snapshot, view.statuses, view.now, filtered=view.filtered, max_nodes=max_nodes)
 
 
 def _legend(view: StatusView, *, only_used: bool) -> list[str]:
@@ -265,7 +272,7 @@ def _reason_below_owners(status: ShardStatus) -> str:
 # --- Tables with more rows than the terminal has lines
 
 MIN_ROWS = 5
-MIN_ROWS_SMALL_TERMINAL = 3
+MIN_ROWS_SMALL_TERMINAL = 1
 """At least this many shards are shown, even if the terminal then has to scroll."""
 
 

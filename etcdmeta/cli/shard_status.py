@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 import typer
 
@@ -29,8 +29,8 @@ from etcdmeta.model.health import (
     summarise_health,
     worst_first,
 )
-from etcdmeta.model.moves import SETTLED_MOVE_STATES, MoveState, assess_move
-from etcdmeta.model.plans import Move, MovePlan, PlanState
+from etcdmeta.model.moves import find_active_moves
+from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 
@@ -46,6 +46,7 @@ class StatusView:
     """The selected shards with their health, worst first.
 
     - ``availability``: the state of each node, by id.
+    - ``now``: the time of the evaluation, in nanoseconds.
     - ``problem``: why the local cache does not follow etcd; "" while it does.
     - ``filtered``: the user asked for some shards only.
     - ``past``: the snapshot is an old one (``--at-generation``), so no commands are suggested.
@@ -57,6 +58,7 @@ class StatusView:
     summary: HealthSummary
     statuses: Sequence[ShardStatus]
     availability: Mapping[int, NodeAvailability]
+    now: int
     problem: str = ""
     filtered: bool = False
     past: bool = False
@@ -127,6 +129,7 @@ def evaluate_shards(
         summary=summarise_health(statuses, builder.availability, stale=stale),
         statuses=worst_first(statuses),
         availability=builder.availability,
+        now=now,
         problem=problem,
         filtered=shard_filter != ShardFilter(),
         past=past,
@@ -299,32 +302,6 @@ class ShardSelector:
 
 
 # --- Plans that affect a shard
-
-
-class PlannedMove(NamedTuple):
-    """One move of a shard, with its plan. ``blocked``: why it cannot continue now; "" if it can."""
-
-    plan: MovePlan
-    move: Move
-    state: MoveState = MoveState.WAITING
-    blocked: str = ""
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the plan has nothing more to do for the shard."""
-        return self.state in SETTLED_MOVE_STATES
-
-
-def find_active_moves(snapshot: Snapshot, shard_id: int) -> list[PlannedMove]:
-    """Find the shard's moves, finished ones included, in plans that are running, paused or aborting."""
-    found = []
-    for plan in snapshot.plans():
-        if plan.is_active:
-            for move in snapshot.plan_moves(plan.id):
-                if move.shard_id == shard_id:
-                    assessment = assess_move(snapshot, plan, move)
-                    found.append(PlannedMove(plan, move, assessment.state, assessment.blocked_reason))
-    return found
 
 
 def check_no_plan_adds_owner(snapshot: Snapshot, shard_id: int, node_id: int) -> None:

@@ -17,6 +17,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress
 from etcdmeta.model.health import TotalCopyProgress, format_seconds
+from etcdmeta.model.names import pluralize as pluralize  # noqa: PLC0414
 from etcdmeta.model.times import format_time
 
 # Characters that are one cell wide. A set comparison is fast, and nearly all cells of a large table pass it.
@@ -88,11 +89,6 @@ def wrap_words(text: str, width: int, first_indent: str = "", indent: str = "") 
 def count_rows(line: str, width: int | None) -> int:
     """Return how many rows a line takes on a terminal that is ``width`` cells wide; None: not a terminal."""
     return 1 if width is None else max(1, math.ceil(display_width(line) / width))
-
-
-def pluralize(count: int, noun: str, plural: str = "") -> str:
-    """``1 shard``, ``2 shards``, ``3 policies``, ``10,000 shards``."""
-    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
 
 
 def list_some(names: Sequence[object], most: int = 5) -> str:

@@ -212,8 +212,8 @@ class JoinNode(Command):
                 f"{self.host} is already registered as node {node.id}, with another data directory",
                 value=self.host,
                 rule="a new machine that uses an old address does not inherit the node id",
-                remedy="join under another address, start with the data directory of the registered node, or replace "
-                f"or remove node {node.id} first",
+                remedy=f"start with the data directory of node {node.id}; if that is lost, "
+                f"`etcdmeta node show {node.id}` leads through the repair",
             )
         builder = TransactionBuilder()
         claim_identity(builder, self.identity_hash, node.id)

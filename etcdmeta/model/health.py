@@ -85,7 +85,8 @@ class OwnerDetails(NamedTuple):
     """An owner of a shard, together with the state of its node and of its copy.
 
     ``progress`` is that of the current attempt to copy the shard, if there is one. ``down_since`` is when the node was
-    seen to go down (nanoseconds), None if unknown.
+    seen to go down (nanoseconds), None if unknown. ``stalled``: the owner is copying, and has made no progress for
+    `COPY_STALL_TIMEOUT` although its node is not down.
     """
 
     record: ShardOwner
@@ -93,6 +94,7 @@ class OwnerDetails(NamedTuple):
     serves: bool
     progress: CopyProgress | None = None
     down_since: int | None = None
+    stalled: bool = False
 
     @property
     def node_id(self) -> int:
@@ -123,6 +125,7 @@ class ShardStatus:
     """The status of one shard: a row of `shard status`.
 
     ``ready`` is the number of owners that serve the shard, ``wanted`` the number that the retention policy requires.
+    ``missing_nodes`` is how many more nodes the cluster needs for that.
     ``shared_zone`` is the failure zone with several owners, although they could be better spread; empty if there is
     none. ``reason`` explains anything unusual. ``revision`` is when the shard group was last changed. Times are
     nanoseconds since 1970.
@@ -142,6 +145,7 @@ class ShardStatus:
     heat: Heat
     ready: int
     wanted: int
+    missing_nodes: int
     owners: tuple[OwnerDetails, ...]
     health: Health
     shared_zone: str
@@ -169,6 +173,7 @@ class ShardStatusBuilder:
         self._stale = stale
         self._down_since = {n.id: n.down_since for n in nodes.values() if n.down_since and not reports.is_live(n.id)}
         self._zones = {node_id: node.zone() for node_id, node in nodes.items()}
+        self._joined = {node.id for node in nodes.values() if node.takes_shards}
         self._target_zones = {node.zone() for node in nodes.values() if node.takes_shards}
         self.availability = {node_id: self._find_availability(node) for node_id, node in nodes.items()}
 
@@ -197,6 +202,7 @@ class ShardStatusBuilder:
                 heat=heat,
                 ready=ready,
                 wanted=wanted,
+                missing_nodes=self._count_missing_nodes(owners, wanted),
                 owners=owners,
                 health=health,
                 shared_zone=shared_zone,
@@ -216,12 +222,22 @@ class ShardStatusBuilder:
     def _build_owner(self, shard: Shard, owner: ShardOwner) -> OwnerDetails:
         availability = self.availability.get(owner.node_id, NodeAvailability.GONE)
         serves = owner.serves and availability in _MAY_BE_UP
-        progress = None
+        progress, stalled = None, False
         if owner.status == OwnerStatus.COPYING:
             progress = self._reports.progress(shard.id, owner.node_id)
             if progress is not None and progress.attempt != owner.attempt:
                 progress = None  # it belongs to an earlier attempt
-        return OwnerDetails(owner, availability, serves, progress, self._down_since.get(owner.node_id))
+            last = _last_progress(owner, progress)
+            if last is not None and availability in _MAY_BE_UP and not self._stale:
+                stalled = self._now - last > COPY_STALL_TIMEOUT
+        return OwnerDetails(owner, availability, serves, progress, self._down_since.get(owner.node_id), stalled)
+
+    def _count_missing_nodes(self, owners: Iterable[OwnerDetails], wanted: int) -> int:
+        """Nodes that are down count, because they can be started. A draining node counts while it has a copy."""
+        if wanted <= len(self._joined):
+            return 0
+        holders = {o.node_id for o in owners if o.record.serves and o.availability is not NodeAvailability.GONE}
+        return max(0, wanted - len(self._joined | holders))
 
     def _find_shared_zone(self, owners: Iterable[OwnerDetails]) -> str:
         """The zone with at least two more owners than another zone that accepts shards, or an empty text."""
@@ -268,23 +284,27 @@ class ShardStatusBuilder:
         problem = OWNER_STATUSES.get(record.status, UNKNOWN_STATUS).problem
         reason = f" ({record.reason})" if record.reason else ""
         text = problem.format(node=node, reason=reason, status=str(record.status))
-        return text + self._describe_copy(record, owner.progress) if condition == OwnerStatus.COPYING else text
+        return text + self._describe_copy(owner) if condition == OwnerStatus.COPYING else text
 
-    def _describe_copy(self, owner: ShardOwner, progress: CopyProgress | None) -> str:
+    def _describe_copy(self, details: OwnerDetails) -> str:
         """The source of a copy, and whether the copy makes progress."""
-        text = ""
+        owner, text = details.record, ""
         if owner.source is not None:
             text += f" from n{owner.source}"
             source = self.availability.get(owner.source, NodeAvailability.GONE)
             if source not in _MAY_BE_UP:
                 text += f", which is {source}"
-        last_report = owner.since if progress is None else progress.updated  # before the first report: its start
-        if last_report is not None and self._now - last_report > COPY_STALL_TIMEOUT and not self._stale:
-            text += f", no progress{self._format_time_since(last_report)}"
+        if details.stalled:
+            text += f", no progress{self._format_time_since(_last_progress(owner, details.progress))}"
         return text
 
     def _format_time_since(self, since: int | None) -> str:
         return "" if since is None else f" for {format_seconds((self._now - since) / SECOND)}"
+
+
+def _last_progress(owner: ShardOwner, progress: CopyProgress | None) -> int | None:
+    """When a copy last made progress. Before its first report, when it began."""
+    return owner.since if progress is None else progress.updated
 
 
 def health_of(owners: tuple[OwnerDetails, ...], ready: int, wanted: int) -> Health:

@@ -167,6 +167,32 @@ def available_sources(snapshot: Snapshot, move: Move) -> frozenset[int]:
     return frozenset(owner.node_id for owner in _source_owners(snapshot, found[1], move.to_node))
 
 
+class PlannedMove(NamedTuple):
+    """One move of a shard, with its plan. ``blocked``: why it cannot continue now; "" if it can."""
+
+    plan: MovePlan
+    move: Move
+    state: MoveState = MoveState.WAITING
+    blocked: str = ""
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the plan has nothing more to do for the shard."""
+        return self.state in SETTLED_MOVE_STATES
+
+
+def find_active_moves(snapshot: Snapshot, shard_id: int) -> list[PlannedMove]:
+    """Find the shard's moves, finished ones included, in plans that are running, paused or aborting."""
+    found = []
+    for plan in snapshot.plans():
+        if plan.is_active:
+            for move in snapshot.plan_moves(plan.id):
+                if move.shard_id == shard_id:
+                    assessment = assess_move(snapshot, plan, move)
+                    found.append(PlannedMove(plan, move, assessment.state, assessment.blocked_reason))
+    return found
+
+
 # --- The rules
 
 

@@ -177,3 +177,8 @@ def _invalid_destination(shown: str, rule: str) -> InvalidAddress:
     return InvalidAddress(
         f"a subscription cannot send to {shown}", value=shown, rule=rule, remedy="write it as http://h1:9092"
     )
+
+
+def pluralize(count: int, noun: str, plural: str = "") -> str:
+    """``1 shard``, ``2 shards``, ``3 policies``, ``10,000 shards``."""
+    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"

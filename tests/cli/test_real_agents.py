@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -133,3 +134,14 @@ def test_warning_if_agent_lost_its_connection_to_etcd(cli: Cli) -> None:
     assert "metrics" in result.out
     assert "warning: the data shown is" in result.err
     assert "has no connection to etcd" in result.err
+
+
+def test_the_configured_agent_answers_instead_of_etcd(
+    cli: Cli, agents: tuple[InProcessAgent, InProcessAgent], tmp_path: Path
+) -> None:
+    file = tmp_path / "config.toml"
+    file.write_text(f'endpoints = "127.0.0.1:1"\ncluster = "{NAME}"\n[agent]\nlisten = "{agents[0].address}"')
+    result = cli("node", "list", "--config", str(file), "--timeout", "4s")
+    assert "h1:8088" in result.out
+    assert "showing what the agents know" in result.err
+    assert cli("node", "list", "--config", str(file), "--timeout", "1s", "--endpoints", "127.0.0.1:2").code == 5

@@ -4,22 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from etcdmeta.cli.shard_advice import suggest_shard_commands
 from etcdmeta.cli.shard_explain import ShardHistory, explain_shard
-from etcdmeta.cli.shard_status import (
-    PlannedMove,
-    ShardFilter,
-    check_no_plan_adds_owner,
-    evaluate_shards,
-    find_active_moves,
-)
+from etcdmeta.cli.shard_status import ShardFilter, check_no_plan_adds_owner, evaluate_shards
 from etcdmeta.errors import PlanConflict
+from etcdmeta.model.advice import advise_on_lost_node, advise_on_shard
 from etcdmeta.model.entities import ShardOwner
-from etcdmeta.model.moves import MoveState
+from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_moves
-from tests.cli.snapshots import NOW, SNAPSHOT_INFO, ClusterBuilder, owner
+from tests.cli.snapshots import DAY, NOW, SNAPSHOT_INFO, ClusterBuilder, owner
 
 
 def build_cluster(*owners: ShardOwner, down: int = 0, gone: int = 0, unreported: int = 0) -> ClusterBuilder:
@@ -36,51 +30,39 @@ def build_cluster(*owners: ShardOwner, down: int = 0, gone: int = 0, unreported:
 def suggest(cluster: ClusterBuilder, *plans: PlannedMove) -> tuple[str, ...]:
     snapshot = cluster.snapshot()
     (status,) = evaluate_shards(snapshot, SNAPSHOT_INFO, ShardFilter(), now=NOW).statuses
-    nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
-    return tuple(command.removeprefix("etcdmeta ") for command in suggest_shard_commands(status, nodes, plans))
+    advice = advise_on_shard(snapshot, status, plans, NOW)
+    return tuple(step.command.removeprefix("etcdmeta ") or BY_HAND for step in advice)
 
 
-def copying(source: int) -> ShardOwner:
-    return owner(2, "copying", source=source, attempt=1)
+def copying(source: int, since: int = NOW) -> ShardOwner:
+    return owner(2, "copying", source=source, attempt=1, since=since)
 
 
 WAIT = "shard wait 1 --for ok"
 REPAIR = "shard repair 1"
+BY_HAND = "(by hand)"
+START_2 = (BY_HAND, "node show 2")
+COPY_AGAIN = ("shard cancel 1 2", "shard copy 1 --from 1 --to 2")
 TABLE = {
     "ok": (build_cluster(owner(1), owner(2)), ()),
-    "failed": (build_cluster(owner(1), owner(2, "failed")), (REPAIR, "shard copy 1 --from 1 --to 2")),
-    "failed, and its node is down": (
-        build_cluster(owner(1), owner(2, "failed"), down=2),
-        (REPAIR, "node show 2", "shard copy 1 --from 1 --to NODE"),
-    ),
-    "down": (build_cluster(owner(1), owner(2), down=2), (REPAIR, "node show 2", "shard copy 1 --from 1 --to NODE")),
-    "gone": (build_cluster(owner(1), owner(2), gone=2), (REPAIR, "shard copy 1 --from 1 --to NODE")),
-    "gone, enough others": (build_cluster(owner(1), owner(2), owner(3), gone=2), (REPAIR, "shard remove-owner 1 2")),
-    "leaving, and a node is down": (
-        build_cluster(owner(1), owner(2, "leaving"), owner(3), down=2),
-        ("node show 2",),
-    ),
-    "all failed, nodes live": (
-        build_cluster(owner(1, "failed"), owner(2, "failed")),
-        ("shard timeline 1", "node show 1", "node show 2"),
-    ),
+    "failed": (build_cluster(owner(1), owner(2, "failed")), (REPAIR,)),
+    "failed, and its node is down": (build_cluster(owner(1), owner(2, "failed"), down=2), (*START_2, REPAIR)),
+    "down": (build_cluster(owner(1), owner(2), down=2), (*START_2, REPAIR)),
+    "gone": (build_cluster(owner(1), owner(2), gone=2), (REPAIR,)),
+    "gone, enough others": (build_cluster(owner(1), owner(2), owner(3), gone=2), (REPAIR,)),
+    "leaving, and a node is down": (build_cluster(owner(1), owner(2, "leaving"), owner(3), down=2), START_2),
+    "all failed, nodes live": (build_cluster(owner(1, "failed"), owner(2, "failed")), ("shard timeline 1",)),
     "no owners": (build_cluster(), ("shard timeline 1",)),
     "copying": (build_cluster(owner(1), copying(1)), (WAIT,)),
+    "copying, no progress": (build_cluster(owner(1), copying(1, NOW - DAY)), COPY_AGAIN),
     "copying, already ok": (build_cluster(owner(1), owner(3), copying(1)), ("shard wait 1 --for active",)),
     "copying from a node that is down": (
         build_cluster(owner(1), owner(3), copying(3), down=3),
-        (
-            REPAIR,
-            "node show 3",
-            "shard copy 1 --from 1 --to NODE",
-            "shard cancel 1 2",
-            "shard copy 1 --from 1 --to 2",
-            WAIT,
-        ),
+        (BY_HAND, "node show 3", *COPY_AGAIN, REPAIR),
     ),
-    "too few owners": (build_cluster(owner(1)), (REPAIR, "shard copy 1 --from 1 --to NODE")),
+    "too few owners": (build_cluster(owner(1)), (REPAIR,)),
     "too many owners": (build_cluster(owner(1), owner(2), owner(3)), ("shard remove-owner 1 3",)),
-    "no serving owner": (build_cluster(owner(1, "failed"), owner(2), down=2), ("node show 2",)),
+    "no serving owner": (build_cluster(owner(1, "failed"), owner(2), down=2), START_2),
 }
 
 
@@ -94,12 +76,20 @@ def test_suggested_commands(case: str) -> None:
 def test_explain_warns_of_a_copy_to_a_node_that_never_reported(unreported: int, expected: bool) -> None:
     snapshot = build_cluster(owner(1), copying(1), unreported=unreported).snapshot()
     (status,) = evaluate_shards(snapshot, SNAPSHOT_INFO, ShardFilter(), now=NOW).statuses
-    explanation = explain_shard(status, ShardHistory(()), {node.id: node for node in snapshot.nodes()}, (), NOW)
+    explanation = explain_shard(status, ShardHistory(()), snapshot, (), NOW)
     (waits,) = (found.waits_for for found in explanation.owners if found.node_id == 2)
     assert (
         any("never reported: perhaps no process that could copy is running there" in sentence for sentence in waits)
         is expected
     )
+
+
+@pytest.mark.parametrize(("other", "is_last"), [("active", False), ("failed", True)])
+def test_a_lost_node_with_the_last_copy(other: str, is_last: bool) -> None:
+    snapshot = build_cluster(owner(1, other), owner(2), down=2).snapshot()
+    start, *_, remove, _ = advise_on_lost_node(snapshot, snapshot.node(2), NOW)
+    assert ("(1 unavailable now)" in start.remark) is is_last
+    assert ("--allow-last" in remove.command) is ("only copy of 1 shard" in remove.remark) is is_last
 
 
 def plan(state: PlanState) -> MovePlan:

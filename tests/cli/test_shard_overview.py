@@ -35,6 +35,7 @@ def evaluate(*shards: list[ShardOwner]) -> list[ShardStatus]:
         ([owner(1)], ["few"]),
         ([owner(1), owner(2, "copying", source=1, attempt=1)], ["copying"]),
         ([owner(1), owner(5), owner(2, "copying", source=1, attempt=1)], ["down"]),
+        ([owner(1), owner(3), owner(2, "copying", source=1, attempt=1, since=NOW - WEEK)], ["stalled"]),
         ([owner(1), owner(2), owner(3)], ["surplus"]),
     ],
 )

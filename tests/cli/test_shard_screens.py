@@ -21,12 +21,12 @@ import pytest
 from etcdmeta.cli.shard_explain import ShardHistory, explain_shard, explanation_lines
 from etcdmeta.cli.shard_map import make_map, map_lines, timeline_lines
 from etcdmeta.cli.shard_screen import status_screen
-from etcdmeta.cli.shard_status import PlannedMove, ShardFilter, StatusView, evaluate_shards
+from etcdmeta.cli.shard_status import ShardFilter, StatusView, evaluate_shards
 from etcdmeta.cli.table import RenderOptions
 from etcdmeta.cli.text import display_width
 from etcdmeta.model.entities import Node, ShardOwner
 from etcdmeta.model.health import Health
-from etcdmeta.model.moves import MoveState
+from etcdmeta.model.moves import MoveState, PlannedMove
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.records import keys
 from etcdmeta.store import HistoryEntry
@@ -146,12 +146,11 @@ def draw(screen: str, options: RenderOptions) -> list[str]:
         case "timeline":
             return timeline_lines(18, example_history(), NOW, options)
     status = next(status for status in view.statuses if status.shard_id == (21 if screen == "explain-lost" else 18))
-    nodes = {node.id: node for node in view.snapshot.nodes()}
     has_history = screen == "explain-copying"
     explanation = explain_shard(
         status,
         example_history() if has_history else ShardHistory((), "the ledger has no entries about shard 21 any more"),
-        nodes,
+        view.snapshot,
         example_plans() if has_history else (),
         NOW,
     )
@@ -192,9 +191,9 @@ def test_ten_thousand_shards_fit_one_page(terminal: str) -> None:
     assert any(re.search("1 shard from n[0-9]+ to n[0-9]+;", line) for line in lines), "running copies"
     (others,) = [line for line in lines if re.match(r"[0-9,]+ more: ", line)]
     assert f"{ok:,} ok" in others
-    begin = next(number for number, line in enumerate(lines) if line.startswith("Next: etcdmeta shard explain "))
-    steps = [line.strip().partition("  # ")[0] for line in lines[begin + 1 :]]
-    assert steps == ["etcdmeta node show 7", "etcdmeta shard repair --dry-run", "etcdmeta plan apply 5"]
+    begin = next(number for number, line in enumerate(lines) if line.startswith("Next: n7 (db-7.example:8088) "))
+    steps = [line.strip().partition("  # ")[0] for line in lines[begin + 1 :] if "etcdmeta" in line]
+    assert steps == ["etcdmeta node show 7 31", "etcdmeta shard explain 904", "etcdmeta plan apply 5"]
 
 
 @pytest.mark.parametrize("terminal", TERMINALS)
@@ -277,8 +276,6 @@ def test_explain_describes_the_move_of_a_plan(state: MoveState, blocked: str, ex
     status = next(status for status in view.statuses if status.shard_id == 18)
     plan = MovePlan(id=3, kind=PlanKind.REBALANCE, state=PlanState.RUNNING, moves=1, pages=1)
     planned = PlannedMove(plan, Move(18, 1, 2), state, blocked)
-    explanation = explain_shard(
-        status, example_history(), {node.id: node for node in view.snapshot.nodes()}, [planned], NOW
-    )
+    explanation = explain_shard(status, example_history(), view.snapshot, [planned], NOW)
     assert expected in explanation.plans[0]
     assert ("etcdmeta plan show 3" in explanation.next) is not planned.is_settled

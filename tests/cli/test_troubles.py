@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
+import shutil
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -17,10 +18,14 @@ import pytest
 from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.embedded import Cluster
+from etcdmeta.errors import NodeExists
+from etcdmeta.model import health
 from etcdmeta.services.copying import Copying, CopyJob, ShardTransfer
 from etcdmeta.store import SystemClock
+from etcdmeta.testing.plugin import ClusterFactory
 from tests.cli.conftest import Cli, CliResult
 from tests.docs.test_pages import find_table, page
+from tests.store.worlds import wait_until
 
 TIMEOUT = 60.0
 ROWS = {row[0]: row[1:] for row in find_table(page("operating").read_text(), "## When something is wrong")}
@@ -120,10 +125,104 @@ class Site:
             assert (screen.code, "Next" in screen.out) == (0, False), screen.out + screen.err
 
 
+@pytest.fixture(autouse=True)
+def _nodes_are_not_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a node that stops in its first seconds is joining, not down."""
+    monkeypatch.setattr(health, "JOINING_TIMEOUT", 0)
+
+
 @pytest.fixture
 def site(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> Iterator[Site]:
     with closing(Site(cli, etcd_cluster, etcd_prefix, tmp_path)) as site:
         yield site
+
+
+def test_node_down(site: Site) -> None:
+    node, _ = site.create(nodes=2)
+    site.stop(node)
+    site.start(3, services=("downtime",))
+    site.store.wait_for(lambda snapshot: snapshot.node(node).down_since, TIMEOUT)
+    status = site.check_row("A node is down", node=node)
+    assert f"Next: n{node} (db-{node}:8088)" in status.out
+    assert "repair" not in status.out
+    agents = site.run("etcdmeta agent status -o json")
+    dead = agents.items[-1]
+    assert (agents.code, dead["state"], dead["host"], dead["address"]) == (10, "down", f"db-{node}:8088", None)
+    site.start(node)
+    site.check_healthy()
+    assert site.run("etcdmeta agent status").code == 0
+
+
+@pytest.mark.parametrize("way_out", ["node remove", "node replace"])
+def test_node_gone_for_good(site: Site, way_out: str) -> None:
+    node, _ = site.create(nodes=4 if way_out == "node remove" else 2)
+    site.stop(node)
+    if way_out == "node replace":
+        assert "start an agent on a new machine" in site.follow(site.run("etcdmeta health"), "node show").out
+        site.start(3)
+    status = site.check_row("A node is gone for good", node=node)
+    site.follow(site.follow(status, "node show"), way_out)
+    site.check_healthy()
+
+
+def test_node_rebuilt(site: Site) -> None:
+    node, _ = site.create(nodes=2)
+    site.stop(node)
+    shutil.rmtree(site.folder / f"db-{node}")
+    with pytest.raises(NodeExists) as refusal:
+        site.start(node)
+    site.check_row("A node was rebuilt with an empty disk, and its agent is refused", node=node)
+    steps = site.follow(str(refusal.value.remedy), "node show")
+    site.follow(steps, "--force")
+    site.start(node)
+    site.follow(steps, "shard repair")
+    site.check_healthy()
+
+
+@pytest.mark.parametrize("by_plan", [False, True])
+def test_copy_without_progress(site: Site, monkeypatch: pytest.MonkeyPatch, by_plan: bool) -> None:
+    monkeypatch.setattr(health, "COPY_STALL_TIMEOUT", 0)
+    node, source = site.create(nodes=2, services=("plans",) if by_plan else ())
+    site.transfer.hanging.add((1, 1))
+    site.store.fail_owner(1, node, "checksum error")
+    site.run("etcdmeta shard repair --detach" if by_plan else f"etcdmeta shard copy 1 --from {source} --to {node}")
+    site.store.wait_for(lambda snapshot: snapshot.shard(1).last_attempt, TIMEOUT)
+    status = site.check_row("A copy makes no progress", node=node)
+    explanation = site.follow(status, "shard explain")
+    assert "shard wait" not in explanation.out
+    site.follow(status, "shard cancel")
+    if not by_plan:
+        site.follow(explanation, "shard copy")
+    site.store.wait_for(lambda snapshot: len(snapshot.shard(1).serving_owners()) == 2, TIMEOUT)
+    site.check_healthy()
+
+
+@pytest.mark.parametrize("add_node", [False, True])
+def test_too_few_nodes(site: Site, add_node: bool) -> None:
+    site.create(nodes=1, replicas=2)
+    status = site.check_row("Too few nodes for the replication factor", node=1)
+    assert "shard repair" not in site.follow(status, "shard explain").out
+    assert "add a node or lower --replicas" in site.run("etcdmeta shard repair").err
+    if add_node:
+        site.start(2)
+        site.follow(site.follow(site.run("etcdmeta shard status"), "shard explain"), "shard repair")
+    else:
+        site.follow(status, "rp alter")
+    site.check_healthy()
+
+
+def test_etcd_without_majority(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
+    etcd = etcd_cluster_factory(2)
+    with closing(Site(cli, etcd, "prod", tmp_path)) as site:
+        site.create(nodes=1, replicas=1)
+        site.check_healthy()
+        agent = site.store.snapshot().liveness(1).agent_address
+        etcd.kill(1)
+        wait_until(lambda: not cli("agent", "status", agent, "-o", "json").items[0]["live"], "the agent has noticed")
+        status = site.check_row("etcd has no majority", node=1, timeout="4s")
+        assert "metrics.autogen" in status.out
+        etcd.restart(1)
+        site.check_healthy()
 
 
 def test_lost_copy(site: Site) -> None:

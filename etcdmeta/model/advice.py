@@ -1,0 +1,235 @@
+"""What an operator should do next about shards and nodes that are not healthy.
+
+Everything is calculated from one snapshot. The step that moves the least data comes first: a node that is down is
+started, not replaced. The table of troubles in docs/operating.md has the result for each trouble.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.entities import Node
+from etcdmeta.model.health import Health, NodeAvailability, OwnerDetails, ShardStatus, format_seconds
+from etcdmeta.model.moves import PlannedMove, find_active_moves
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.plans import PlanState
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.model.times import format_time
+
+_UNREACHABLE = (NodeAvailability.DOWN, NodeAvailability.GONE)
+
+
+class Advice(NamedTuple):
+    """A command, and a remark that says when or why to run it.
+
+    If ``command`` is empty, ``remark`` consists of sentences about something that must be done by hand.
+    """
+
+    command: str = ""
+    remark: str = ""
+
+
+CHECK_ETCD = Advice("etcdmeta health", "the data is not current")
+
+# --- For many shards
+
+
+def advise_on_shards(
+    snapshot: Snapshot, statuses: Sequence[ShardStatus], now: int, *, filtered: bool = False, max_nodes: int = 3
+) -> list[Advice]:
+    """Return what helps these shards, the most helpful first; nothing if all is well.
+
+    ``statuses`` are sorted worst first, and ``filtered`` if they are not all of the cluster. ``now`` is in nanoseconds.
+    For ``max_nodes``, see `advise_on_down_nodes`.
+    """
+    if not statuses:
+        return [] if filtered else [_create_first_shard(snapshot)]
+    if statuses[0].health is Health.UNKNOWN:
+        return [CHECK_ETCD]
+    unhealthy = [status for status in statuses if status.health is not Health.OK]
+    down = Counter(node for status in unhealthy for node in _down_nodes(status))
+    needed = Counter(node for status in unhealthy if not status.ready for node in _down_nodes(status))
+    advice = advise_on_down_nodes(snapshot, sorted(down, key=lambda n: (-needed[n], -down[n], n)), now, max_nodes)
+    for status, owner in islice(
+        ((s, o) for s in statuses if s.ready and not s.is_deleted for o in s.owners if o.stalled), 1
+    ):
+        advice.append(_cancel_copy(status, owner, find_active_moves(snapshot, status.shard_id)))
+    for status in islice((status for status in unhealthy if status.ready and status.missing_nodes), 1):
+        advice += _add_node_or_lower_replicas(status)
+    if unhealthy:
+        advice.append(Advice(f"etcdmeta shard explain {unhealthy[0].shard_id}"))
+    elif any(owner.status == OwnerStatus.COPYING for s in statuses if not s.is_deleted for owner in s.owners):
+        advice.append(Advice("etcdmeta shard status --copying --watch"))
+    elif any(status.shared_zone for status in statuses):
+        advice.append(Advice("etcdmeta plan rebalance"))
+    targets = _target_nodes(snapshot)
+    # A repair of everything would also replace the nodes that only need to be started.
+    if not down and sum(_is_repairable(status, targets) for status in unhealthy) > 1:
+        advice.append(Advice("etcdmeta shard repair", "all at once"))
+    paused = [plan.id for plan in snapshot.plans() if plan.state == PlanState.PAUSED]
+    if advice and paused and not filtered:
+        advice.append(Advice(f"etcdmeta plan apply {paused[0]}", "it is paused"))
+    return advice
+
+
+def _create_first_shard(snapshot: Snapshot) -> Advice:
+    """Return the next step towards the first shard. Where only the user can choose a name, that is a command's help."""
+    if not any(node.takes_shards for node in snapshot.nodes()):
+        return Advice("etcdmeta node join --help", "shards need a node")
+    for database in snapshot.databases():
+        if policy := database.default_policy or next(iter(database.policies()), None):
+            return Advice(f"etcdmeta group create {shlex.quote(format_policy(database.name, policy.name))} --at now")
+    if snapshot.databases():
+        return Advice("etcdmeta rp create --help", "shards need a retention policy")
+    return Advice("etcdmeta db create --help", "shards need a database")
+
+
+# --- For one shard
+
+
+def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[PlannedMove], now: int) -> list[Advice]:
+    """Return what helps this shard, the most helpful first; nothing if all is well.
+
+    ``plans`` are the shard's moves in active plans. ``now`` is in nanoseconds.
+    """
+    if status.is_deleted:
+        return []
+    if status.health is Health.UNKNOWN:
+        return [CHECK_ETCD]
+    shard, down, targets = status.shard_id, _down_nodes(status), _target_nodes(snapshot)
+    advice = advise_on_down_nodes(snapshot, down, now)
+    copies = [owner for owner in status.owners if owner.condition == OwnerStatus.COPYING]
+    sources = [owner.node_id for owner in status.owners if owner.serves]
+    blocked = [owner for owner in copies if owner.stalled or owner.record.source not in sources]
+    active = {planned.plan.id: planned.plan.state for planned in plans if not planned.is_settled}
+    for owner in blocked if sources else ():
+        advice.append(_cancel_copy(status, owner, plans))
+        if not active and owner.node_id in targets:
+            source = next((node for node in sources if node != owner.record.source), sources[0])
+            advice.append(Advice(f"etcdmeta shard copy {shard} --from {source} --to {owner.node_id}", "then try again"))
+    if status.ready and status.missing_nodes:
+        advice += _add_node_or_lower_replicas(status)
+    if active:
+        advice += [
+            Advice(f"etcdmeta plan {'apply' if s == PlanState.PAUSED else 'show'} {n}") for n, s in active.items()
+        ]
+    elif status.health is Health.SURPLUS:  # the owner that was added last is the least likely to be in use
+        advice.append(Advice(f"etcdmeta shard remove-owner {shard} {sources[-1]}"))
+    elif _is_repairable(status, targets):
+        advice.append(Advice(f"etcdmeta shard repair {shard}", f"only if n{down[0]} is gone for good" if down else ""))
+    elif sources:
+        failed = [o.node_id for o in status.owners if o.status == OwnerStatus.FAILED and o.node_id in targets]
+        advice += [Advice(f"etcdmeta shard copy {shard} --from {sources[0]} --to {node}") for node in failed]
+    if copies and not blocked:
+        goal = "ok" if status.ready + len(copies) == status.wanted else "active"
+        advice.append(Advice(f"etcdmeta shard wait {shard} --for {goal}"))
+    if advice or status.health is Health.OK:
+        return advice
+    if not status.ready:
+        return [Advice(f"etcdmeta shard timeline {shard}", "shows which nodes had the data")]
+    if any(owner.condition == "unknown" for owner in status.owners):
+        return [Advice(remark="Use the newer version of etcdmeta that has stored the unknown status.")]
+    # There are enough nodes, but those that could take a copy are down.
+    return advise_on_down_nodes(
+        snapshot, [n.id for n in snapshot.nodes() if n.takes_shards and n.id not in targets], now
+    )
+
+
+def _cancel_copy(status: ShardStatus, owner: OwnerDetails, plans: Iterable[PlannedMove]) -> Advice:
+    command = f"etcdmeta shard cancel {status.shard_id} {owner.node_id}"
+    why = "the copy makes no progress" if owner.stalled else "its source does not serve the shard"
+    for plan, move, *_ in plans:
+        if plan.state == PlanState.RUNNING and move.to_node == owner.node_id:
+            return Advice(f"{command} --force", f"{why}; plan {plan.id} starts it again")
+    return Advice(command, why)
+
+
+def _add_node_or_lower_replicas(status: ShardStatus) -> list[Advice]:
+    policy, possible = format_policy(status.database, status.policy), status.wanted - status.missing_nodes
+    return [
+        Advice(
+            remark=f"{policy} wants {status.wanted} copies, but only {pluralize(possible, 'node')} can hold one: "
+            "add a node or lower --replicas."
+        ),
+        Advice(f"etcdmeta rp alter {shlex.quote(policy)} --replicas {possible}", "if no node will be added"),
+    ]
+
+
+def _is_repairable(status: ShardStatus, targets: set[int]) -> bool:
+    """Whether `shard repair` can replace, add or remove an owner. ``targets``: the nodes that can get copies."""
+    if not status.ready or status.health is Health.OK:
+        return False
+    staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
+    lost = {o.node_id for o in staying if o.availability in _UNREACHABLE or o.status == OwnerStatus.FAILED}
+    if lost & targets or (lost and status.ready >= status.wanted):
+        return True
+    return bool((lost or len(staying) < status.wanted) and targets - {owner.node_id for owner in status.owners})
+
+
+def _down_nodes(status: ShardStatus) -> list[int]:
+    return [owner.node_id for owner in status.owners if owner.availability is NodeAvailability.DOWN]
+
+
+def _target_nodes(snapshot: Snapshot) -> set[int]:
+    return {node.id for node in snapshot.nodes() if node.takes_shards and snapshot.is_live(node.id) is not False}
+
+
+# --- For nodes that are down
+
+
+def advise_on_down_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, max_nodes: int = 3) -> list[Advice]:
+    """Return the advice to start the first ``max_nodes`` of these nodes, and where to find more.
+
+    ``now`` is in nanoseconds.
+    """
+    advice = [_start_node(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
+    if node_ids:
+        remark = f"if {'one' if node_ids[1:] else 'it'} was rebuilt, or is gone for good"
+        if more := len(node_ids) - len(advice):
+            remark = f"{more} more down; or {remark}"
+        advice.append(Advice(f"etcdmeta node show {' '.join(map(str, node_ids))}", remark))
+    return advice
+
+
+def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
+    """Yield all ways out for a node that is down: start it, replace it, or give its data up."""
+    yield _start_node(snapshot, node, now)
+    targets, counts = _target_nodes(snapshot), snapshot.owner_counts()
+    shards = [shard for _, shard, _ in snapshot.shards_of(node.id)]
+    if not shards:
+        yield Advice(f"etcdmeta node remove {node.id}", "only if it was rebuilt, or is gone for good")
+        return
+    last_copies = sum([owner.node_id for owner in shard.serving_owners()] == [node.id] for shard in shards)
+    if all(shard.serving_owners(snapshot) for shard in shards):
+        if spare := [target for target in sorted(targets) if not counts.get(target)]:
+            yield Advice(f"etcdmeta node replace {node.id} {spare[-1]}", "only if it is gone for good")
+        elif all(targets - {owner.node_id for owner in shard.owners} for shard in shards):
+            yield Advice(f"etcdmeta node remove {node.id}", "only if it is gone for good; copies its shards")
+        else:
+            yield Advice(remark="If it is gone for good, start an agent on a new machine, and look here again.")
+    yield Advice(remark="If its data is lost, for example because it was rebuilt with an empty disk:")
+    remove = f"etcdmeta node remove {node.id} --force --reason 'data lost'"
+    if last_copies:
+        yield Advice(f"{remove} --allow-last", f"gives up the only copy of {pluralize(last_copies, 'shard')}")
+    else:
+        yield Advice(remove)
+    yield Advice("etcdmeta shard repair", "after its agent has started as a new node")
+
+
+def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
+    state = "is down"
+    if node.down_since:
+        since, seconds = format_time(node.down_since // SECOND * SECOND), (now - node.down_since) / SECOND
+        state = f"has been down since {since} ({format_seconds(seconds)})"
+    text = f"n{node.id} ({node.host}) {state}: start its agent there."
+    if shards := [shard for _, shard, owner in snapshot.shards_of(node.id) if owner.serves]:
+        unavailable = sum(not shard.serving_owners(snapshot) for shard in shards)
+        text += f" That brings back {pluralize(len(shards), 'shard')}"
+        text += f" ({unavailable:,} unavailable now)." if unavailable else "."
+    return Advice(remark=text)
