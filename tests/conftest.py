@@ -1,9 +1,11 @@
+import gc
 import signal
 import time
 from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.records.transaction import DeleteRange, Transaction
@@ -13,6 +15,17 @@ pytest_plugins = ["etcdmeta.testing.plugin"]
 # A shell starts background jobs with SIGINT ignored, and the processes that the tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# On a busy machine, any example can be slow.
+settings.register_profile("patient", settings.default, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("patient")
+
+gc.set_threshold(50_000)  # like `etcdmeta.cli.main`, and for the same reason
+
+
+def pytest_collection_finish() -> None:
+    """Modules and tests stay until the end, so the garbage collector need not visit them again and again."""
+    gc.freeze()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

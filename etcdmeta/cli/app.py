@@ -33,7 +33,7 @@ from typer.models import OptionInfo, ParameterInfo
 
 from etcdmeta.cli.known_names import complete_names, find_name_kind, suggest_similar_names
 from etcdmeta.cli.session import CliSession, check_at_generation
-from etcdmeta.cli.tree import COMMANDS, OUTPUT_FORMATS, translate_command
+from etcdmeta.cli.tree import COMMANDS, OUTPUT_FORMATS, TopLevelCommand, translate_command
 from etcdmeta.errors import NotFound
 
 PROGRAM = "etcdmeta"
@@ -47,8 +47,9 @@ _GLOBAL_OPTIONS_HINT = (
 F = TypeVar("F", bound=Callable[..., Any])
 
 
+@cache
 def make_root_command() -> TyperGroup:
-    """Return the complete ``etcdmeta`` command."""
+    """Return the complete ``etcdmeta`` command. It is built once, so do not change it."""
     app = _new_typer(cls=RootGroup, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
     app.callback()(global_options)
     return typer.main.get_group(app)
@@ -158,14 +159,19 @@ class RootGroup(_SuggestingGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002  typer's signature
         for entry in COMMANDS:
             if entry.name == cmd_name:
-                command = typer.main.get_command(entry.load())
-                command.name = entry.name
-                return command
+                return _load_command(entry)
         return None
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002  typer's signature
         with formatter.section("Commands"):
             formatter.write_dl([(command.name, command.help) for command in COMMANDS])
+
+
+@cache
+def _load_command(entry: TopLevelCommand) -> Any:
+    command = typer.main.get_command(entry.load())
+    command.name = entry.name
+    return command
 
 
 class _GlobalOptionsMixin:
@@ -254,7 +260,7 @@ def _translate_arguments(command: Any, words: Sequence[str]) -> Sequence[str]:
         return ["--help"]
     words = [word[1:-1] if re.fullmatch(r'"[^".]+"', word) else word for word in words]
     try:
-        command.make_context(PROGRAM, list(words))
+        command.make_context(PROGRAM, list(words), help_option_names=[])  # typer would keep its default, without -h
     except TyperException:
         return ["--help"]
     return words

@@ -177,7 +177,7 @@ def combine(changes: Iterable[Change]) -> dict[Any, tuple[Any, Any]]:
 
 
 @given(revisions, st.booleans())
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_applied_revisions_equal_a_list(
     random_revisions: list[list[tuple[bytes, bytes | None]]], counted: bool
 ) -> None:

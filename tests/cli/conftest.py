@@ -52,7 +52,8 @@ class CliResult:
 
 def validate(document: Mapping[str, Any]) -> None:
     schema = json.loads((SCHEMAS / f"{document['kind']}.json").read_text())
-    jsonschema.validate(document, schema, jsonschema.Draft202012Validator)
+    # `jsonschema.validate` would also check the schema, which takes 25 times as long. test_schema.py does that once.
+    jsonschema.Draft202012Validator(schema).validate(document)
 
 
 Cli = Callable[..., CliResult]

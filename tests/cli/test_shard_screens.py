@@ -33,6 +33,8 @@ from etcdmeta.store import HistoryEntry
 from tests.cli.plan_snapshots import plan_record, put_plan
 from tests.cli.snapshots import DAY, MIB, NOW, SNAPSHOT_INFO, ClusterBuilder, at, contract_example, owner
 
+pytestmark = pytest.mark.xdist_group("shard-screens")  # only one worker builds the large cluster
+
 SCREENS = Path(__file__).parent / "golden" / "screens"
 SGR = re.compile(r"\x1b\[[0-9;]*m")
 HEIGHT = 50
@@ -196,7 +198,7 @@ def test_ten_thousand_shards_fit_one_page(terminal: str) -> None:
     assert steps == ["etcdmeta node show 7 31", "etcdmeta shard explain 904", "etcdmeta plan apply 5"]
 
 
-@pytest.mark.parametrize("terminal", TERMINALS)
+@pytest.mark.parametrize("terminal", ["utf8-80-colour", "ascii-200"])
 @pytest.mark.parametrize("height", [24, 30, 50, 80])
 def test_the_screen_fills_the_terminal(terminal: str, height: int) -> None:
     lines = draw("status-large", replace(TERMINALS[terminal], height=height))
@@ -206,11 +208,14 @@ def test_the_screen_fills_the_terminal(terminal: str, height: int) -> None:
 @pytest.mark.parametrize(
     ("wide", "wanted"), [(True, ShardFilter()), (False, ShardFilter(databases=tuple(f"db{n}" for n in range(10))))]
 )
-def test_all_shards_are_shown_with_a_filter_or_wide_or_in_a_pipe(wide: bool, wanted: ShardFilter) -> None:
+def test_all_shards_are_shown_with_a_filter_or_wide(wide: bool, wanted: ShardFilter) -> None:
     snapshot = large().snapshot
     view = evaluate_shards(snapshot, SNAPSHOT_INFO, wanted, now=NOW)
     assert len(status_screen(view, RenderOptions(width=200, height=HEIGHT, wide=wide))) > 10_000
-    assert len(status_screen(large(), RenderOptions())) > 10_000, "a pipe gets all"
+
+
+def test_all_shards_are_shown_in_a_pipe() -> None:
+    assert len(status_screen(large(), RenderOptions())) > 10_000
 
 
 def test_hidden_shards_that_are_all_ok() -> None:

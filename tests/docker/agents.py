@@ -18,7 +18,7 @@ SECONDS = 120.0
 """Long enough for an election in etcd and for starting programs on a busy machine. After several failures, an agent
 waits up to 30 s before its next attempt to connect, and the first of these attempts can come too early."""
 POLL_INTERVAL_SECONDS = 0.1
-REQUEST_INTERVAL_SECONDS = 0.02
+REQUEST_INTERVAL_SECONDS = 0.1
 """Seconds between two requests of a client, so that the containers also get CPU time."""
 
 DATABASE = "metrics"

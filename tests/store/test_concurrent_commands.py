@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 
     from etcdmeta.model.snapshot import Snapshot
 
+pytestmark = pytest.mark.xdist_group("races")  # these tests share results that take long to compute
+
 Request = tuple[Command, ...]
 """One command, or several in a batch."""
 
