@@ -162,7 +162,7 @@ def test_history_names_who_removed_the_last_owner_after_compaction(
     assert "the disk is gone" in summary
     result = etcd_cli("shard", "explain", str(shard.id), "-o", "json")
     gap = result.items[0]["gap"]
-    assert f"by tester@here: {summary} (for all changes: etcdmeta history --shard {shard.id})" in gap
+    assert f"by tester@here: {summary} (for all changes: `etcdmeta history --shard {shard.id}`)" in gap
     assert summary in " ".join(etcd_cli("shard", "explain", str(shard.id)).out.split())
     assert summary in etcd_cli("history", "--shard", str(shard.id)).out
 
