@@ -225,7 +225,7 @@ class MoveCondition(StrEnum):
     - ``blocked``: it cannot continue, for example because a node is down or the copy failed.
     - ``drifted``: somebody else changed the owners, so the move will not be completed.
     - ``gone``: its shard was deleted.
-    - ``left``: the plan was aborted or undone, and the move was not completed.
+    - ``left``: the plan was aborted or undone, and the move was not completed; or the plan gave the move up.
     """
 
     BLOCKED = "blocked"
@@ -294,6 +294,8 @@ def _evaluate_move(
         return MoveCondition.DONE, ""
     if shard is None:
         return MoveCondition.GONE, f"shard {move.shard_id} was deleted"
+    if not move.from_node and not move.to_node:
+        return MoveCondition.LEFT, "its target stopped taking shards, and the shard can stay as it is"
     if plan.has_ended and plan.state != PlanState.DONE:
         return MoveCondition.LEFT, ""
     if plan.has_ended or state is MoveState.VOID:

@@ -190,7 +190,10 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
         return ()
     policy_wants = f"the policy wants {status.wanted}"
     if not status.owners:
-        return (f"It has no owners, but {policy_wants}. There is no copy of its data in this cluster.",)
+        return (
+            f"It has no owners, but {policy_wants}. There is no copy of its data in this cluster.",
+            "New points for it have no place until a repair gives it an empty owner.",
+        )
     owners = pluralize(len(status.owners), "owner")
     serving = f"{status.ready} of its {owners} {'serve' if status.ready > 1 else 'serves'} it; {policy_wants}."
     used = {owner.condition for owner in status.owners}
@@ -270,7 +273,9 @@ def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> 
 def _describe_planned_move(planned: PlannedMove) -> str:
     """``Plan 3 (repair, running) adds n2 as an owner; n2 is copying.``"""
     plan, move = planned.plan, planned.move
-    if not move.from_node:
+    if not move.from_node and not move.to_node:
+        action = "does not move it any more"
+    elif not move.from_node:
         action = f"adds n{move.to_node} as an owner"
     elif not move.to_node:
         action = f"removes it from n{move.from_node}"

@@ -59,6 +59,11 @@ class CreateShardGroup(Command):
             return unchanged(
                 f"shard group {existing} of {_policy_name(policy)} already contains {format_time(self.at)}",
                 {"group_id": existing},
+                [
+                    f"shard {shard.id} has no owners, so its points have no place: `etcdmeta shard repair {shard.id}`"
+                    for shard in snapshot.group(existing).shards
+                    if not shard.owners
+                ],
             )
         builder = TransactionBuilder()
         if not self.policy:

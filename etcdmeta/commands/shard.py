@@ -164,15 +164,8 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
             value=str(source_owner.status),
             rule=rule,
         )
-    snapshot = edit.context.snapshot
-    require_node_unchanged(edit.builder, snapshot, source)
-    target_node = require_node_unchanged(edit.builder, snapshot, target)
-    if not target_node.takes_shards:
-        raise NodeUnavailable(
-            f"node {target} is {target_node.state} and gets no new shards",
-            value=str(target_node.state),
-            rule=rule,
-        )
+    require_node_unchanged(edit.builder, edit.context.snapshot, source)
+    _require_takes_shards(edit, target, rule)
     attempt, now, group = shard.last_attempt + 1, edit.context.now, edit.group
     update = {"status": OwnerStatus.COPYING, "source": source, "attempt": attempt, "since": now, "reason": ""}
     owner = (existing or ShardOwner(node_id=target)).model_copy(update=update)
@@ -187,6 +180,15 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
     )
     edit.builder.create(progress)
     return edit.build(f"node {target} copies shard {shard.id} from node {source}, attempt {attempt}", owner)
+
+
+def _require_takes_shards(edit: ShardEdit, node_id: int, rule: str) -> None:
+    """Compares the node of a new owner (I6). Raises `NodeNotFound`, `NodeUnavailable`."""
+    node = require_node_unchanged(edit.builder, edit.context.snapshot, node_id)
+    if not node.takes_shards:
+        raise NodeUnavailable(
+            f"node {node_id} is {node.state} and gets no new shards", value=str(node.state), rule=rule
+        )
 
 
 def finish_copy(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
@@ -378,6 +380,40 @@ class RemoveOwner(Command):
                 rule=rule,
                 remedy="to remove it nevertheless: --force --reason TEXT --allow-last",
             )
+
+
+class AssignOwner(Command):
+    """Makes a node the active owner of a shard that has no owners, so that new points have a place again.
+
+    Nothing is copied. The shard is empty, unless the node still has its files. Further owners copy it from this one.
+
+    Compares: ``mod(group)``, ``mod(node/N)``.
+    Writes: ``group``.
+    Result: ``shard_id``, ``node_id``, ``attempt``.
+    Errors: `ShardNotFound`, `NodeNotFound`, `OwnerExists`, `NodeUnavailable`, `TransitionRefused` (the group is
+    deleted).
+    Source: InfluxDB, which gives such shards new owners when a data node is deleted.
+    """
+
+    NAME: ClassVar[str] = "assign owner"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    shard_id: int
+    node_id: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        edit = ShardEdit(context, self.shard_id)
+        if edit.shard.owners:
+            raise OwnerExists(
+                f"shard {self.shard_id} already has an owner",
+                value=edit.shard.owners[0].node_id,
+                rule=check_owner_transition(None, OwnerStatus.ACTIVE),
+                remedy=f"`etcdmeta shard explain {self.shard_id}` shows what it needs",
+            )
+        _require_takes_shards(edit, self.node_id, "only a joined node takes shards")
+        owner = ShardOwner(node_id=self.node_id, since=context.now)
+        edit.put_owner(owner)
+        return edit.build(f"shard {self.shard_id} had no owners; node {self.node_id} owns it without a copy", owner)
 
 
 def describe_removal(edit: ShardEdit, owner: ShardOwner) -> str:

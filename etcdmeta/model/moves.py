@@ -7,7 +7,8 @@ continue a plan. A move has an old owner (`Move.from_node`) and a new owner (`Mo
 
 A move without an old owner is done after the copy. A move without a new owner starts with leaving. A failed copy is
 retried, if possible from another source. A move is ``void`` if nothing is left to do because the shard, both owners or
-the new node were removed.
+the new node were removed. If the new node stops taking shards, its copy is cancelled, and the move gets another target
+if a node is free (`needs_new_target`).
 
 The liveness of the nodes only decides whether a move waits. The safety of a step does not depend on it: the commands
 check the owners' statuses, and compare them in their transaction.
@@ -15,7 +16,7 @@ check the owners' statuses, and compare them in their transaction.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -138,6 +139,27 @@ def is_settled(snapshot: Snapshot, plan: MovePlan, move: Move) -> bool:
     )
 
 
+def needs_new_target(snapshot: Snapshot, move: Move) -> bool:
+    """Whether the move is still to begin, but its target is draining, being removed or removed."""
+    target = snapshot.find_node(move.to_node)
+    found = None if target is None or target.takes_shards else find_live_shard(snapshot, move.shard_id)
+    if found is None or found[1].owner(move.to_node) is not None:
+        return False
+    return not move.from_node or found[1].owner(move.from_node) is not None
+
+
+def nodes_in_active_moves(snapshot: Snapshot) -> defaultdict[int, set[int]]:
+    """The old and new owners in all moves of active plans, by shard id.
+
+    Settled moves count, too: their state is derived from these owners, so a change could make them begin again.
+    """
+    nodes: defaultdict[int, set[int]] = defaultdict(set)
+    for plan in snapshot.plans():
+        for move in snapshot.plan_moves(plan.id) if plan.is_active else ():
+            nodes[move.shard_id] |= {move.from_node, move.to_node}
+    return nodes
+
+
 def choose_source(snapshot: Snapshot, move: Move, load: CopyLoad) -> int | None:
     """The best node to copy the shard from. None if no node that is up serves the shard.
 
@@ -200,13 +222,13 @@ def _assess_running(
     snapshot: Snapshot, group: ShardGroup, shard: Shard, move: Move, state: MoveState
 ) -> MoveAssessment:
     """The next step of a move while its plan is running."""
+    if state in {MoveState.COPYING, MoveState.FAILED}:
+        target = snapshot.find_node(move.to_node)
+        if target is None or not target.takes_shards:
+            return MoveAssessment(state, MoveStep.CANCEL_COPY)  # the shard would have to leave that node again
     if state is MoveState.COPYING:
-        # If the node is being removed, its agent may already be gone, so the plan cancels the copy.
-        can_continue = _can_become_owner(snapshot, move.to_node)
-        return MoveAssessment(state, None if can_continue else MoveStep.CANCEL_COPY)
+        return MoveAssessment(state)
     if move.to_node and state in {MoveState.WAITING, MoveState.FAILED}:
-        if state is MoveState.FAILED and not _can_become_owner(snapshot, move.to_node):
-            return MoveAssessment(state, MoveStep.CANCEL_COPY)
         reason = _copy_blocked_reason(snapshot, shard, move)
         return MoveAssessment(state, None, reason) if reason else MoveAssessment(state, MoveStep.BEGIN_COPY)
     old_owner = shard.owner(move.from_node)

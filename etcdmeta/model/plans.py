@@ -1,6 +1,6 @@
 """Plans: stored sets of shard moves, for example to rebalance the nodes or to empty one.
 
-A plan is stored in etcd, so that any process can continue it. Its moves are stored in pages below it and never change.
+A plan is stored in etcd, so that any process can continue it. Its moves are stored in pages below it.
 How far a move is, is not stored: `etcdmeta.model.moves` derives it from the owners of the shard.
 """
 

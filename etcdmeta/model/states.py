@@ -139,7 +139,8 @@ def _describe(status: OwnerStatus) -> OwnerStatusInfo:
 
 _NEW_OWNER: Final[Mapping[str | None, str]] = MappingProxyType(
     {
-        OwnerStatus.ACTIVE: "a new owner is active only if its shard group is being created or imported",
+        OwnerStatus.ACTIVE: "a new owner is active only if its shard group is being created or imported, or if "
+        "the shard has no owners",
         OwnerStatus.COPYING: "a shard is copied from an active or leaving owner to a node that accepts shards",
     }
 )

@@ -9,13 +9,23 @@ Each function ``plan_…`` takes a snapshot and returns a `PlanDraft` with the m
 """
 
 from etcdmeta.placement.layout import Balance, LeftOutShard, PlanDraft, measure_balance
-from etcdmeta.placement.planners import plan_decommission, plan_repair, plan_replacement, plan_replication, plan_undo
+from etcdmeta.placement.planners import (
+    choose_first_owners,
+    choose_new_targets,
+    plan_decommission,
+    plan_repair,
+    plan_replacement,
+    plan_replication,
+    plan_undo,
+)
 from etcdmeta.placement.rebalance import plan_rebalance
 
 __all__ = [
     "Balance",
     "LeftOutShard",
     "PlanDraft",
+    "choose_first_owners",
+    "choose_new_targets",
     "measure_balance",
     "plan_decommission",
     "plan_rebalance",

@@ -167,17 +167,17 @@ class ClusterLayout:
             self._replicas[placement.policy] = record.replicas
         return self._replicas[placement.policy]
 
-    def choose_target(self, placement: ShardPlacement, removed: int = 0) -> int | None:
+    def choose_target(self, placement: ShardPlacement, removed: int = 0, excluded: Collection[int] = ()) -> int | None:
         """Chooses the node for another copy of a shard. ``removed``: the node that the copy replaces, or 0.
 
         Prefers the zone with the fewest owners of the shard, then a node that owns no other shard of the group, then
-        the least loaded node. Returns None if no node is free.
+        the least loaded node. Returns None if no node is free, apart from the ``excluded`` ones.
         """
         owners_per_zone = self.owners_per_zone(placement, removed)
         best: tuple[int, bool, int, int] | None = None
         for zone, targets in self._targets_by_zone.items():
             for load, node in targets:
-                if not self.can_get_copy(placement, node):
+                if node in excluded or not self.can_get_copy(placement, node):
                     continue
                 rank = owners_per_zone[zone], self.owns_shard_in_group(placement, node), load, node
                 best = rank if best is None else min(best, rank)

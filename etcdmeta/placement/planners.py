@@ -11,7 +11,7 @@ from itertools import zip_longest
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import ZONE_LABEL
-from etcdmeta.model.moves import MoveState, move_state, node_states_after_undo
+from etcdmeta.model.moves import MoveState, move_state, needs_new_target, node_states_after_undo, nodes_in_active_moves
 from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, SERVING_STATUSES, NodeState, OwnerStatus, StoredOwnerStatus
@@ -57,9 +57,28 @@ def plan_replacement(snapshot: Snapshot, old: int, new: int, *, zone_label: str 
 def _move_everything_off(layout: ClusterLayout, subjects: tuple[int, ...], replacement: int) -> None:
     for placement in layout.placements.values():
         nodes = [node for node in subjects if node in placement.owners]
-        if nodes and layout.can_plan_moves(placement):
+        if nodes and not replacement and _leaves_other_nodes(layout, placement, nodes):
+            for node in nodes:
+                # The other plan may be aborted, so this one does not count on its copies: it replaces each owner.
+                if target := layout.choose_target(placement, node):
+                    layout.add_move(placement, node, target)
+                else:
+                    layout.leave_out(placement, f"no other node can take over from node {node}")
+        elif nodes and layout.can_plan_moves(placement):
             stuck = [node for node in nodes if not _move_off(layout, placement, node, subjects, replacement)]
             _handle_stuck_owners(layout, placement, stuck, subjects)
+
+
+def _leaves_other_nodes(layout: ClusterLayout, placement: ShardPlacement, nodes: Collection[int]) -> bool:
+    """Whether active plans only move the shard off other drained nodes, so that it can leave these at the same time."""
+    changes = layout.active_plans.changes.get(placement.shard_id)
+    if not changes or placement.unknown_statuses or not layout.has_source(placement):
+        return False
+    plan = layout.snapshot.plan(layout.active_plans.busy_shards[placement.shard_id])
+    return plan.kind == PlanKind.DECOMMISSION and all(
+        all(change) and change.removed not in layout.target_nodes and set(change).isdisjoint(nodes)
+        for change in changes
+    )
 
 
 def _move_off(
@@ -115,7 +134,48 @@ def _added_nodes(placement: ShardPlacement) -> list[int]:
     return [node for node in placement.planned_nodes if node not in placement.owners]
 
 
+def choose_new_targets(snapshot: Snapshot, plan_id: int) -> dict[int, int]:
+    """Chooses other targets for the moves of a plan whose targets take no shards any more, by number of the move.
+
+    The target is 0 if the move has lost its purpose: the shard has enough owners without it, or its old owner may stay
+    and is in a better zone than any free node. Moves for which no node is free are left out.
+    """
+    moves = [(n, move) for n, move in enumerate(snapshot.plan_moves(plan_id)) if needs_new_target(snapshot, move)]
+    if not moves:
+        return {}
+    layout, in_moves, targets = ClusterLayout(snapshot), nodes_in_active_moves(snapshot), {}
+    for _, move in moves:
+        layout.change_owners(layout.placements[move.shard_id], move.to_node, move.from_node)
+    for number, move in moves:
+        placement, old = layout.placements[move.shard_id], move.from_node
+        target = layout.choose_target(placement, old, {*placement.owners, *in_moves[move.shard_id]})
+        zones = layout.owners_per_zone(placement, old)
+        is_surplus = not old and len(placement.planned_nodes) >= layout.wanted_owners(placement)
+        is_worse = target and old in layout.target_nodes and zones[layout.zone_of(target)] > zones[layout.zone_of(old)]
+        if is_surplus or is_worse:
+            targets[number] = 0
+        elif target:
+            targets[number] = target
+            layout.change_owners(placement, old, target)
+    return targets
+
+
 # --- Replication and repair
+
+
+def choose_first_owners(snapshot: Snapshot, shards: Collection[int] | None = None) -> dict[int, int]:
+    """Chooses a node for each shard that has no owners, by shard id. ``shards``: only these.
+
+    The result is empty if no live node takes shards.
+    """
+    layout, owners = ClusterLayout(snapshot), {}
+    for shard_id, placement in layout.placements.items():
+        if placement.owners or (shards is not None and shard_id not in shards):
+            continue
+        if target := layout.choose_target(placement):
+            owners[shard_id] = target
+            layout.change_owners(placement, 0, target)
+    return owners
 
 
 def plan_replication(

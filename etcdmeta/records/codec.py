@@ -262,6 +262,14 @@ def encode_moves(moves: Sequence[Move]) -> bytes:
     return page.SerializeToString()
 
 
+def replace_moves(stored: bytes, moves: dict[int, Move]) -> bytes:
+    """A stored page in which some moves, given by index, have other nodes. Unknown fields are kept."""
+    page = parse_message(pb.Moves, stored)
+    for index, move in moves.items():
+        page.moves[index].from_node, page.moves[index].to_node = move.from_node, move.to_node
+    return page.SerializeToString()
+
+
 def encode_id_counter(highest: int) -> bytes:
     return pb.IdCounter(highest=highest).SerializeToString()
 

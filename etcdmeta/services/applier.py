@@ -19,7 +19,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from etcdmeta.commands.base import MAX_REASON_BYTES, Command
-from etcdmeta.commands.plan import AdvanceMove, FinishPlan, NotePlan
+from etcdmeta.commands.plan import MAX_PAGES_PER_STEP, AdvanceMove, FinishPlan, NotePlan
+from etcdmeta.commands.retarget import RetargetMoves
 from etcdmeta.errors import (
     CommandTooLarge,
     ConflictPersists,
@@ -31,8 +32,9 @@ from etcdmeta.errors import (
     Refused,
     StoreClosed,
 )
-from etcdmeta.model.plans import MovePlan, PlanState
+from etcdmeta.model.plans import MOVES_PER_PAGE, MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.placement import choose_new_targets
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.services.base import require_leader
 from etcdmeta.services.scheduler import PlanScheduler, RetryPolicy, ScheduledStep, count_copies
@@ -185,7 +187,7 @@ class PlanApplier:
                 self._schedulers[plan_id] = PlanScheduler.from_snapshot(snapshot, plan, now, self._retries, in_progress)
                 self._next_finish_try.pop(plan_id, None)
             else:
-                scheduler.plan = plan
+                scheduler.plan_changed(snapshot, plan, now)
 
     # --- Committing steps
 
@@ -199,6 +201,8 @@ class PlanApplier:
             ]
             for first in range(0, len(steps), MAX_STEPS_PER_TRANSACTION):
                 self._send(pool, *steps[first : first + MAX_STEPS_PER_TRANSACTION])
+            if scheduler.must_check_targets:
+                self._retarget_moves(scheduler, now)
             abandoned = scheduler.take_abandoned_moves()
             if abandoned:
                 self._notes[plan_id] = _describe_abandoned(scheduler, abandoned[-1], self._retries.max_copy_attempts)
@@ -206,6 +210,21 @@ class PlanApplier:
             if scheduler.is_finished and self._next_finish_try.get(plan_id, (0.0, 0))[0] <= now:
                 scheduler.finishing = True
                 self._send(pool, _SentCommand(plan_id, None, FinishPlan(plan_id=plan_id)))
+
+    def _retarget_moves(self, scheduler: PlanScheduler, now: float) -> None:
+        """Commit new targets for moves that need them. What is left, or has failed, follows in the next round."""
+        snapshot = self._store.latest()  # it contains the new targets of other plans
+        plan = snapshot.find_plan(scheduler.plan.id)
+        if plan is None or not plan.state == scheduler.plan.state == PlanState.RUNNING:
+            scheduler.must_check_targets = False
+            return
+        scheduler.plan_changed(snapshot, plan, now)
+        targets = choose_new_targets(snapshot, plan.id)
+        scheduler.must_check_targets = bool(targets)
+        if targets:
+            end = (min(targets) // MOVES_PER_PAGE + MAX_PAGES_PER_STEP) * MOVES_PER_PAGE
+            command = RetargetMoves(plan_id=plan.id, targets=tuple(pair for pair in targets.items() if pair[0] < end))
+            self._process_result(snapshot, _SentCommand(plan.id, None, command), self._commit(command), now)
 
     def _send_note(self, pool: ThreadPoolExecutor, plan: MovePlan, text: str) -> None:
         """Store why the plan cannot continue."""

@@ -26,6 +26,7 @@ from etcdmeta.model.moves import (
     assess_move,
     available_sources,
     choose_source,
+    needs_new_target,
 )
 from etcdmeta.model.plans import Move, MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -76,7 +77,8 @@ class PlanScheduler:
     """The remaining work of one plan. Not thread-safe.
 
     Moves are identified by their number in the plan. ``in_progress`` has the steps that are being committed, and
-    ``finishing`` is True while the end of the plan is. Times are in seconds of a monotonic clock.
+    ``finishing`` is True while the end of the plan is. ``must_check_targets`` is True if moves may need new targets;
+    the caller resets it. Times are in seconds of a monotonic clock.
     """
 
     plan: MovePlan
@@ -84,6 +86,7 @@ class PlanScheduler:
     retries: RetryPolicy = field(default_factory=RetryPolicy)
     in_progress: dict[int, ScheduledStep] = field(default_factory=dict)
     finishing: bool = False
+    must_check_targets: bool = False
     _queue_of_move: dict[int, _MoveQueue] = field(default_factory=dict)
     _moves_by_group: dict[int, list[int]] = field(default_factory=dict)
     # The queues may contain moves that are no longer in them according to ``_queue_of_move``. These are skipped.
@@ -118,7 +121,7 @@ class PlanScheduler:
     @property
     def is_finished(self) -> bool:
         """Whether all moves are settled, so that the plan can end."""
-        return not (self._queue_of_move or self.in_progress or self.finishing)
+        return not (self._queue_of_move or self.in_progress or self.finishing or self.must_check_targets)
 
     @property
     def next_retry_at(self) -> float | None:
@@ -170,9 +173,9 @@ class PlanScheduler:
         queue = self._waiting_for_target[target]
         while queue:
             number = queue.popleft()
-            if self._queue_of_move.get(number) is not _MoveQueue.WAITING_FOR_TARGET:
-                continue
             move = self.moves[number]
+            if self._queue_of_move.get(number) is not _MoveQueue.WAITING_FOR_TARGET or move.to_node != target:
+                continue
             best = choose_source(snapshot, move, load)
             if best is None or assess_move(snapshot, self.plan, move).next_step is not MoveStep.BEGIN_COPY:
                 self._assess(snapshot, number, now)
@@ -219,6 +222,14 @@ class PlanScheduler:
             self._failed_tries[number] += 1
             self._retry_later(number, now + self.retries.delay_after(self._failed_tries[number]))
 
+    def plan_changed(self, snapshot: Snapshot, plan: MovePlan, now: float) -> None:
+        """The plan may have another note, or moves with new targets. Its state is the same."""
+        before, self.moves, self.plan = self.moves, snapshot.plan_moves(plan.id), plan
+        for number, move in enumerate(self.moves):
+            if move != before[number] and number not in self.in_progress:
+                del self._copies_started[number]
+                self._assess(snapshot, number, now)
+
     def groups_changed(self, snapshot: Snapshot, group_ids: Iterable[int], now: float) -> None:
         """These shard groups were changed or deleted."""
         for group_id in group_ids:
@@ -230,6 +241,7 @@ class PlanScheduler:
 
     def nodes_changed(self, snapshot: Snapshot, now: float) -> None:
         """A node or a retention policy was changed, or a node went up or down. Blocked moves may continue now."""
+        self.must_check_targets = True
         for number in [number for number, queue in self._queue_of_move.items() if queue is _MoveQueue.BLOCKED]:
             self._assess(snapshot, number, now)
 
@@ -237,6 +249,8 @@ class PlanScheduler:
         """Put the move into the right queue."""
         move = self.moves[number]
         state, next_step, _ = assess_move(snapshot, self.plan, move)
+        if next_step is None and needs_new_target(snapshot, move):
+            self.must_check_targets = True
         if state in SETTLED_MOVE_STATES or (next_step is None and self.plan.state == PlanState.ABORTING):
             self._queue_of_move.pop(number, None)
             return

@@ -44,15 +44,24 @@ from etcdmeta.commands.plan import (
 )
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
-from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy, RemoveOwner, SetOwnerStatus
+from etcdmeta.commands.shard import (
+    AssignOwner,
+    BeginCopy,
+    CancelCopy,
+    FailOwner,
+    FinishCopy,
+    RemoveOwner,
+    SetOwnerStatus,
+)
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword
-from etcdmeta.errors import InvalidDuration, InvalidInput, NodeOwnsShards, OwnerNotFound, ShardNotFound
+from etcdmeta.errors import InvalidDuration, InvalidInput, NodeOwnsShards, OwnerExists, OwnerNotFound, ShardNotFound
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Shard, ShardGroup, Subscription, User
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan, PlanLimits
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import NodeState, Privilege, StoredOwnerStatus, SubscriptionMode
+from etcdmeta.placement import choose_first_owners
 from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.records.codec import encode_moves
 from etcdmeta.store.operations import Outcome
@@ -317,8 +326,8 @@ class CommandMethods(ABC):
         """Remove a node for good. Its id is never used again.
 
         The node must not own any shards. With ``force`` and a ``reason`` it is removed from its shards first, one
-        transaction for each. ``allow_last``: also from shards that no other node can serve. Raises `NodeNotFound`,
-        `NodeOwnsShards`, `ServiceWouldEnd`.
+        transaction for each. ``allow_last``: also from shards that no other node can serve. Their data is lost,
+        and they get new, empty owners, as in InfluxDB. Raises `NodeNotFound`, `NodeOwnsShards`, `ServiceWouldEnd`.
         """
         snapshot = self.snapshot()
         node_id = snapshot.node(node).id
@@ -332,6 +341,10 @@ class CommandMethods(ABC):
                 self.execute(
                     RemoveOwner(shard_id=shard_id, node_id=node_id, force=True, reason=reason, allow_last=allow_last)
                 )
+        new_owners = choose_first_owners(self.snapshot(), set(owned)) if owned else {}
+        for shard_id, owner in new_owners.items():
+            with suppress(OwnerExists, ShardNotFound):  # another client has repaired or dropped it in the meantime
+                self.execute(AssignOwner(shard_id=shard_id, node_id=owner))
         self.execute(FinishNodeRemoval(node_id=node_id))
         return self.snapshot().node(node_id)
 

@@ -42,7 +42,16 @@ from etcdmeta.commands.plan import (
 )
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
-from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy, RemoveOwner, SetOwnerStatus
+from etcdmeta.commands.retarget import RetargetMoves
+from etcdmeta.commands.shard import (
+    AssignOwner,
+    BeginCopy,
+    CancelCopy,
+    FailOwner,
+    FinishCopy,
+    RemoveOwner,
+    SetOwnerStatus,
+)
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword
 from etcdmeta.consensus.local import LocalCluster
@@ -121,6 +130,7 @@ def create_base() -> Base:
     snapshot = list_snapshot(cluster)
     shard, other = snapshot.group(1).shards
     lost, degraded = snapshot.group(2).shards
+    ownerless, moved = snapshot.group(4).shards
     source, leaving = shard.owners[0].node_id, other.owners[1].node_id
     target = next(n for n in (1, 2, 3, 4) if shard.owner(n) is None)
     another = next(n for n in (1, 2, 3, 4) if shard.owner(n) is None and n != target)
@@ -165,11 +175,21 @@ def create_base() -> Base:
             create_plan(subjects=(IMPORTED,), remove_subjects=True),
             create_plan(subjects=(5,), remove_subjects=True),
             StartPlan(plan_id=7),
+            # Plan 8 moves a shard to a node that is draining. The other shard of that group has no owners.
+            create_plan(Move(moved.id, moved.owners[0].node_id, 8)),
+            StartPlan(plan_id=8),
+            *(
+                RemoveOwner(shard_id=ownerless.id, node_id=owner.node_id, force=True, reason="gone", allow_last=True)
+                for owner in ownerless.owners
+            ),
         ),
     )
     requests = (
         *((command,) for command in _commands(shard.id, other.id, source, target, another, leaving)),
         *((command,) for command in _commands_on_failed_copies(lost.id, degraded.id, degraded.owners[1].node_id)),
+        *((AssignOwner(shard_id=ownerless.id, node_id=node_id),) for node_id in (IDLE_NODE, IMPORTED)),
+        *((RetargetMoves(plan_id=8, targets=((0, node_id),)),) for node_id in (0, IMPORTED)),
+        (UndrainNode(node_id=8), AdvanceMove(plan_id=8, number=0)),
         *BATCHES,
     )
     return Base(cluster, list_snapshot(cluster), requests)

@@ -1,0 +1,87 @@
+"""`RetargetMoves`: lets a plan continue after nodes that it moves shards to have stopped taking shards."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection
+from typing import ClassVar
+
+from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
+from etcdmeta.commands.group import require_nodes_unchanged
+from etcdmeta.errors import InvalidInput, MoveBlocked, PlanConflict
+from etcdmeta.model.moves import needs_new_target, nodes_in_active_moves
+from etcdmeta.model.plans import MOVES_PER_PAGE, Move, PlanState
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records import keys
+from etcdmeta.records.codec import replace_moves
+
+
+class RetargetMoves(Command):
+    """Gives other targets to moves whose target is draining, being removed or removed.
+
+    ``targets``: pairs of a move's number and its new target; `etcdmeta.placement.choose_new_targets` chooses them. The
+    target 0 makes the move void. Moves that do not need a new target stay as they are.
+
+    The groups are not compared. The old target cannot become an owner while its node is unchanged. If the new one
+    becomes an owner meanwhile, the move continues from there, as after any change by hand.
+
+    Compares: ``mod(plan/I)``, that no plan changed, ``mod(node/N)`` of the old and new targets.
+    Writes: ``plan/I``, so that no step is committed that was prepared for an old target; ``plan/I/moves/…``.
+    Result: ``plan_id``, ``moves`` (the number changed).
+    Errors: `PlanNotFound`, `NodeNotFound`, `PlanConflict` (the plan is not running), `InvalidInput` (there is no such
+    move), `MoveBlocked` (a new target is not free).
+    """
+
+    NAME: ClassVar[str] = "retarget moves"
+
+    plan_id: int
+    targets: tuple[tuple[int, int], ...]
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        snapshot = context.snapshot
+        plan = snapshot.plan(self.plan_id)
+        if plan.state != PlanState.RUNNING:
+            raise PlanConflict(
+                f"cannot change the moves of plan {plan.id}: the plan is {plan.state}",
+                value=str(plan.state),
+                rule="moves get new targets only while their plan is running",
+            )
+        in_moves, after = nodes_in_active_moves(snapshot), Counter(plan.after)
+        pages: defaultdict[int, dict[int, Move]] = defaultdict(dict)
+        nodes: set[int] = set()
+        for number, target in dict(self.targets).items():
+            move = snapshot.find_move(plan.id, number)
+            if move is None:
+                raise InvalidInput(f"plan {plan.id} has no move {number}", value=number)
+            if not needs_new_target(snapshot, move):
+                continue
+            if target:
+                _check_free(snapshot, move.shard_id, target, in_moves[move.shard_id])
+            in_moves[move.shard_id].add(target)
+            nodes |= {move.to_node, target}
+            after[move.to_node] -= 1
+            after[target or move.from_node] += 1
+            page, index = divmod(number, MOVES_PER_PAGE)
+            pages[page][index] = move._replace(to_node=target) if target else Move(move.shard_id)
+        count = sum(map(len, pages.values()))
+        result = {"plan_id": plan.id, "moves": count}
+        if not count:
+            return unchanged(f"these moves of plan {plan.id} need no new targets", result)
+        builder = TransactionBuilder().require_unchanged_range(*keys.PLANS_RANGE, snapshot.revision)
+        require_nodes_unchanged(builder, snapshot, nodes - {0})
+        builder.update(keys.plan(plan.id), plan, after={node: max(0, owners) for node, owners in after.items() if node})
+        for page, moves in pages.items():
+            stored = snapshot.tables.plan_moves[plan.id, page][0]
+            builder.put(keys.plan_moves(plan.id, page), replace_moves(stored, moves))
+        summary = f"plan {plan.id}: changed {count} move{'s' * (count != 1)} whose target takes no shards any more"
+        return builder.build(summary, result)
+
+
+def _check_free(snapshot: Snapshot, shard_id: int, node_id: int, in_moves: Collection[int]) -> None:
+    if not snapshot.node(node_id).takes_shards or snapshot.shard(shard_id).owner(node_id) or node_id in in_moves:
+        raise MoveBlocked(
+            f"shard {shard_id} cannot move to node {node_id}",
+            value=node_id,
+            rule="a new target takes shards, does not own the shard, and is not part of another move of it",
+            remedy="choose another node",
+        )
