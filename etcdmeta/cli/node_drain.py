@@ -5,6 +5,7 @@ The shards are moved by a plan (see `etcdmeta.cli.plan_run`). If the same comman
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -16,6 +17,7 @@ from etcdmeta.cli.app import DRY_RUN, YES, Force, Reason, subcommand
 from etcdmeta.cli.execute import execute
 from etcdmeta.cli.exit_codes import PartlyDone
 from etcdmeta.cli.node import app, list_nodes
+from etcdmeta.cli.plan_review import describe_shard_data, describe_short_downtimes
 from etcdmeta.cli.plan_run import (
     ImmediatePlanOptions,
     PlanOptions,
@@ -60,6 +62,7 @@ def drain(
     """Move all shards from some nodes to others.
 
     The nodes stay in the cluster, but take no new shards until `node undrain`. All shards stay available meanwhile.
+    Asks for confirmation.
     """
     snapshot = read_current_snapshot(session)
     node_ids = tuple(dict.fromkeys(snapshot.node(id_or_host).id for id_or_host in nodes))
@@ -273,6 +276,8 @@ def remove(
         return resume_plan(session, plan, options)
     if owned and not force:
         return _drain_and_remove(session, snapshot, record, options)
+    if owned:
+        _warn_of_forced_removal(session, snapshot, record, allow_last=allow_last)
     if session.dry_run:
         _print_removal_steps(session, record, owned=owned)
         return 0
@@ -288,6 +293,20 @@ def remove(
         raise PartlyDone(f"node {record.id} is {state} and takes no new shards", error) from error
     _print_removed_node(session, record, "is removed")
     return 0
+
+
+def _warn_of_forced_removal(session: CliSession, snapshot: Snapshot, node: Node, *, allow_last: bool) -> None:
+    """Say which data is lost, and whether the node may be back soon."""
+    for warning in describe_short_downtimes(snapshot, {node.id}, time.time_ns()):
+        session.note(warning, level="warning")
+    lost = [
+        shard.id
+        for _, shard, owner in snapshot.shards_of(node.id)
+        if (allow_last or not owner.serves) and all(other.node_id == node.id for other in shard.serving_owners())
+    ]
+    if lost:
+        text = f"no other node has the data of {describe_shard_data(snapshot, lost)}: it is lost with node {node.id}"
+        session.note(text, level="warning")
 
 
 def _drain_and_remove(session: CliSession, snapshot: Snapshot, node: Node, options: PlanOptions) -> int:

@@ -19,6 +19,7 @@ from etcdmeta.cli.execute import execute
 from etcdmeta.cli.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.output import Listing, SnapshotInfo
 from etcdmeta.cli.parse import parse_id, parse_policy
+from etcdmeta.cli.plan_review import confirm_plan, find_plan_obstacles, removal_question
 from etcdmeta.cli.plan_run import (
     Detach,
     PauseOnInterrupt,
@@ -27,7 +28,6 @@ from etcdmeta.cli.plan_run import (
     abort_question,
     process_draft,
     read_current_snapshot,
-    removal_question,
     run_plan,
 )
 from etcdmeta.cli.plan_screen import move_lines, plan_lines
@@ -99,8 +99,11 @@ def show(
         output.print_listing(make_move_listing([move for plan in plans for move in plan.move_list or ()]), info)
     else:
         options = output.render_options()
+        obstacles = [text for record in records for text in find_plan_obstacles(snapshot, record)]
         screens = (plan_lines(plan, options, show_all=show_all) for plan in plans)
-        print_screens(session, screens, make_plan_listing(plans), info)
+        print_screens(session, screens, make_plan_listing(plans, warnings=obstacles), info)
+        for obstacle in obstacles if output.is_table else ():
+            session.note(obstacle, level="warning")
 
 
 # --- ``plan rebalance``, ``plan decommission`` and ``plan replication``
@@ -184,7 +187,7 @@ def apply(
 ) -> int:
     """Start or continue a plan, and wait until it is done.
 
-    A plan that is running already is only watched. A plan that removes nodes at its end asks for confirmation. If a
+    A plan that is running already is only watched. Asks for confirmation before a plan starts. If a
     plan moves all shards off a node, and the node got new shards after the plan was created, another plan moves those.
     """
     snapshot, _ = session.read_snapshot()
@@ -192,7 +195,10 @@ def apply(
     if session.dry_run:
         execute(session, command, show=_plan_listing(plan))
         return 0
-    if record.state in {PlanState.PROPOSED, PlanState.PAUSED} and (question := removal_question(snapshot, record)):
+    if record.state == PlanState.PROPOSED:
+        session.store().plan(command)  # raises errors before the user is asked
+        confirm_plan(session, snapshot, record)
+    elif record.state == PlanState.PAUSED and (question := removal_question(snapshot, record)):
         session.store().plan(command)  # raises errors before the user is asked
         confirm(session, question)
     return run_plan(session, plan, PlanOptions(detach=detach, pause_on_interrupt=pause_on_interrupt))

@@ -22,6 +22,7 @@ import typer
 from etcdmeta.cli import exit_codes
 from etcdmeta.cli.app import Reason
 from etcdmeta.cli.execute import format_dry_run, make_item
+from etcdmeta.cli.plan_review import confirm_plan, describe_stalled_copy, find_plan_obstacles
 from etcdmeta.cli.plan_screen import plan_lines, resume_command
 from etcdmeta.cli.plan_view import (
     MoveCondition,
@@ -33,7 +34,7 @@ from etcdmeta.cli.plan_view import (
     evaluate_moves,
     make_plan_listing,
 )
-from etcdmeta.cli.session import CliSession, confirm
+from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.text import list_some, pluralize
 from etcdmeta.errors import EtcdMetaError, InvalidInput, Refused, WaitTimedOut
 from etcdmeta.model.entities import ZONE_LABEL
@@ -125,12 +126,11 @@ def read_current_snapshot(session: CliSession) -> Snapshot:
 def process_draft(session: CliSession, draft: PlanDraft, options: PlanOptions, *, question: str = "") -> int:
     """Show a draft, store it as a plan, and run it if the options say so; returns the exit code.
 
-    Before it starts a plan, it asks for confirmation, if there is a ``question`` or if the plan removes nodes. A plan
-    that cannot start is aborted, so that it is not left behind.
+    Before it starts a plan, it asks for confirmation; see `confirm_plan`. A plan that cannot start is aborted,
+    so that it is not left behind.
     """
-    question = question or removal_question(session.store().latest(), draft)
-    if options.starts and question:
-        confirm(session, question)
+    if options.starts:
+        confirm_plan(session, session.store().latest(), draft, question)
     plan_id = _store_draft(session, draft, options)
     if plan_id is None or not options.starts:
         return 0
@@ -175,17 +175,6 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
         summary = {"dryRun": dry_run.to_dict()} if dry_run else {}
         output.print_listing(make_plan_listing([item], summary, notices), session.read_snapshot()[1])
     return None if plan is None else plan.id
-
-
-def removal_question(snapshot: Snapshot, plan: PlanDraft | MovePlan) -> str:
-    """Return a sentence about the nodes that the plan removes for good, for `confirm`; "" if it removes none."""
-    removes = plan.remove_subjects or plan.kind == PlanKind.REPLACE
-    if not removes or not plan.subjects:
-        return ""
-    moves = plan.moves if isinstance(plan.moves, int) else len(plan.moves)
-    nodes = [snapshot.find_node(node_id) for node_id in plan.subjects]
-    named = ", ".join(f"node {node.id} ({node.host})" for node in nodes if node is not None)
-    return f"this removes {named} for good, after {pluralize(moves, 'move')} to other nodes"
 
 
 def abort_question(snapshot: Snapshot, plan: MovePlan) -> str:
@@ -245,10 +234,21 @@ def run_plan(session: CliSession, plan_id: int, options: PlanOptions, *, abortin
         ]
     _print_result(session, plans, count_moves=is_watched)
     if options.detach:
+        _warn_unattended(session, plans[0])
         return 0
     _warn_remaining_shards(session, plans[0])
     expected = PlanState.ABORTED if aborting else PlanState.DONE
     return 0 if all(plan.state == expected for plan in plans) else exit_codes.PARTLY_DONE
+
+
+def _warn_unattended(session: CliSession, plan: MovePlan) -> None:
+    """Warn if a plan that this process does not wait for will not continue by itself."""
+    snapshot = session.store().latest()
+    if plan.state in RUNNING_STATES and not snapshot.tables.liveness:
+        text = f"no agent runs, so nothing carries out plan {plan.id}: start one, or run `{resume_command(plan)}`"
+        session.note(text, level="warning")
+    for obstacle in find_plan_obstacles(snapshot, plan):
+        session.note(obstacle, level="warning")
 
 
 def resume_plan(session: CliSession, plan: MovePlan, options: PlanOptions) -> int:
@@ -279,7 +279,8 @@ def _print_result(session: CliSession, plans: Sequence[MovePlan], *, count_moves
             f"plan {plan.id} ({plan.kind}) is {plan.state}{note}; {', '.join(facts)} (generation {snapshot.generation})"
         )
         if plan.state in RUNNING_STATES:
-            session.note(f"an agent carries it out; `{resume_command(plan)}` shows the progress")
+            if snapshot.tables.liveness:
+                session.note(f"an agent carries it out; `{resume_command(plan)}` shows the progress")
         elif not plan.has_ended:
             session.note(f"to continue it: `{resume_command(plan)}`")
 
@@ -460,6 +461,7 @@ class PlanReporter:
         self._session = session
         self._first: PlanProgress | None = None
         self._last: PlanProgress | None = None
+        self._warned: set[str] = set()
         self._printed: dict[str, str] = {}
         self._started_at = self._changed_at = time.monotonic()
         self._next_count_at = 0.0
@@ -483,10 +485,19 @@ class PlanReporter:
         elif self._printed.get("progress") != (tenth := str(10 * progress.settled_count // max(1, plan.moves))):
             self._printed["progress"] = tenth
             self._session.note(text)
+        self._warn_of_obstacles(snapshot, progress)
         idle = started - self._changed_at >= SECONDS_BEFORE_REASONS
         if idle and not progress.counts[MoveState.COPYING] and plan.state in RUNNING_STATES:
             self._print_if_new("obstacles", self._describe_obstacles(snapshot, progress))
         self._next_count_at = time.monotonic() + _PAUSE_PER_COUNTING_TIME * (time.monotonic() - started)
+
+    def _warn_of_obstacles(self, snapshot: Snapshot, progress: PlanProgress) -> None:
+        copying = (progress.moves[number] for number in progress.moves_in_state(MoveState.COPYING))
+        obstacles = find_plan_obstacles(snapshot, progress.plan)
+        for text in obstacles or describe_stalled_copy(snapshot, copying, time.time_ns()):
+            if text not in self._warned:
+                self._warned.add(text)
+                self._session.note(text, level="warning")
 
     def _print_if_new(self, topic: str, text: str) -> None:
         """Print the text, unless it was the last one about this topic."""

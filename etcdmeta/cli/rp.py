@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 from typing import Annotated
 
@@ -14,10 +15,12 @@ from etcdmeta.cli.output import Listing
 from etcdmeta.cli.parse import parse_full_policy
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column
-from etcdmeta.cli.text import pluralize
+from etcdmeta.cli.text import format_period, pluralize
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.durations import Duration
 from etcdmeta.model.names import format_policy
+from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView
 
 
@@ -91,7 +94,7 @@ def create(
     execute(session, command, show=lambda snap: make_listing([snap.policy(database, name)]))
 
 
-@subcommand(app, "alter", DRY_RUN)
+@subcommand(app, "alter", YES, DRY_RUN)
 def alter(
     session: CliSession,
     policy: Policy,
@@ -105,7 +108,10 @@ def alter(
     ] = None,
     default: Default = False,
 ) -> None:
-    """Change a retention policy. Existing shard groups do not change."""
+    """Change a retention policy. Existing shard groups do not change.
+
+    Asks for confirmation if a shorter duration lets shard groups expire.
+    """
     database, name = parse_full_policy(policy)
     if (new_name, duration, replicas, shard_duration, default) == (None, None, None, None, False):
         raise InvalidInput(
@@ -120,7 +126,27 @@ def alter(
         group_duration=shard_duration,
         default=default,
     )
-    execute(session, command, show=lambda snap: make_listing([snap.policy(database, new_name or name)]))
+    question = _describe_expiry(session.read_snapshot()[0].policy(database, name), command.duration)
+    if question and session.dry_run:
+        session.note(f"without --dry-run {question}")
+    execute(
+        session, command, show=lambda snap: make_listing([snap.policy(database, new_name or name)]), question=question
+    )
+
+
+def _describe_expiry(policy: PolicyView, duration: Duration | None) -> str:
+    """Return a sentence for `confirm` if the new duration lets more shard groups expire; otherwise ""."""
+    if duration is None:
+        return ""
+    now = time.time_ns()
+    kept = (group for group in policy.groups() if not is_expired(group.end, policy.duration, now))
+    groups = [group for group in kept if is_expired(group.end, duration, now)]
+    if not groups:
+        return ""
+    return (
+        f"with a duration of {duration.influxql()}, retention deletes {pluralize(len(groups), 'shard group')} of "
+        f"{format_policy(policy.database.name, policy.name)} ({format_period(groups[0].start, groups[-1].end)})"
+    )
 
 
 @subcommand(app, "drop", YES, DRY_RUN)

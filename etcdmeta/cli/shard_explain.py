@@ -253,6 +253,7 @@ def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> 
         found.append(f"n{owner.node_id} is {owner.availability}: the copy cannot continue until it is back.")
     elif owner.availability is NodeAvailability.UNREPORTED and not (owner.progress and owner.progress.bytes_done):
         found.append(f"n{owner.node_id} never reported: perhaps no process that could copy is running there.")
+        found.append("Start the agent and the database on that machine.")
     source = next((other for other in status.owners if other.node_id == owner.record.source), None)
     if source is None or not source.serves:
         problem = (

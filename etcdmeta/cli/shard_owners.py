@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Annotated
 
 import typer
@@ -11,6 +12,7 @@ from etcdmeta.cli import exit_codes
 from etcdmeta.cli.app import DRY_RUN, YES, Force, Reason, subcommand
 from etcdmeta.cli.execute import execute
 from etcdmeta.cli.output import Listing
+from etcdmeta.cli.plan_review import describe_missing_agents, describe_shard_data
 from etcdmeta.cli.plan_run import (
     ImmediatePlanOptions,
     describe_left_out,
@@ -18,7 +20,7 @@ from etcdmeta.cli.plan_run import (
     read_current_snapshot,
     resume_plan,
 )
-from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.shard import app
 from etcdmeta.cli.shard_json import ShardStatusItem, make_status_listing
 from etcdmeta.cli.shard_status import (
@@ -29,14 +31,14 @@ from etcdmeta.cli.shard_status import (
     parse_shard_id,
 )
 from etcdmeta.cli.text import describe_copy, pluralize
-from etcdmeta.commands.shard import BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
-from etcdmeta.errors import CopyCancelled, MoveBlocked, Refused
+from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
+from etcdmeta.errors import CopyCancelled, MoveBlocked, NodeUnavailable, Refused
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
-from etcdmeta.placement import plan_repair
+from etcdmeta.placement import choose_first_owners, plan_repair
 
 ShardArgument = Annotated[int, typer.Argument(metavar="SHARD", parser=parse_shard_id, help="Id of the shard.")]
 OwnerArgument = Annotated[str, typer.Argument(metavar="NODE", help="The owner's node, by id or host.")]
@@ -77,6 +79,7 @@ def copy(
     snapshot, _ = session.read_snapshot()
     source_id, target_id = snapshot.node(source).id, snapshot.node(target).id
     command = BeginCopy(shard_id=shard, source=source_id, target=target_id)
+    _check_copy(session, snapshot, command)
     waits = wait and not session.dry_run
     if not waits or session.output.is_table:
         _change_owners(session, command)
@@ -84,6 +87,21 @@ def copy(
         session.store().execute(command, timeout=session.remaining_seconds())
     if waits:
         _wait_for_copy(session, shard, target_id)
+
+
+def _check_copy(session: CliSession, snapshot: Snapshot, command: BeginCopy) -> None:
+    """Raise `NodeUnavailable` if source or target is down. Warn if the target has no agent."""
+    session.store().plan(command)  # its errors come first
+    for node in map(snapshot.node, (command.target, command.source)):
+        if snapshot.is_live(node.id) is False:
+            raise NodeUnavailable(
+                f"cannot copy shard {command.shard_id}: node {node.id} ({node.host}) is down",
+                value=node.id,
+                rule="a copy needs a source and a target that are up",
+                remedy="start its agent, or choose another node: `etcdmeta node list`",
+            )
+    for warning in describe_missing_agents(snapshot, {command.target}):
+        session.note(warning, level="warning")
 
 
 def _wait_for_copy(session: CliSession, shard_id: int, node_id: int) -> None:
@@ -168,6 +186,9 @@ def cancel(
 
 # --- ``shard repair``
 
+_OWNERS_PER_TRANSACTION = 25
+"""Each compares its group, its node and its ledger entry; a transaction may have 100 compares (I5)."""
+
 
 @subcommand(
     app,
@@ -176,27 +197,44 @@ def cancel(
     DRY_RUN,
     epilog="The work is done by a plan; plan show, plan pause, plan abort and plan undo accept it. A failed copy is "
     "repeated on the same node. An owner whose node is down or removed is replaced on another node. A shard that no "
-    "owner serves cannot be copied: start one of its nodes.\n\nExit code: 0 repaired, or nothing to repair; 4 no "
+    "owner serves cannot be copied: start one of its nodes. A shard without owners gets a new, empty one."
+    "\n\nExit code: 0 repaired, or nothing to repair; 4 no "
     "shard can be repaired; 8 some shards could not be repaired, or the plan was paused or aborted.",
 )
-def repair(session: CliSession, options: ImmediatePlanOptions, ids: OptionalShardIds = None) -> int:
-    """Make new copies for shards that have too few working ones."""
+def repair(
+    session: CliSession,
+    options: ImmediatePlanOptions,
+    ids: OptionalShardIds = None,
+    owner: Annotated[
+        str | None, typer.Option(metavar="NODE", help="For shards without owners: the node that has their files.")
+    ] = None,
+) -> int:
+    """Make new copies for shards that have too few working ones.
+
+    Asks for confirmation.
+    """
     snapshot = read_current_snapshot(session)
     for shard_id in ids or ():
         snapshot.shard(shard_id)  # raises `ShardNotFound`
+    shards = set(ids) if ids else None
+    assigned = _assign_owners(session, snapshot, shards, owner)
+    snapshot = session.store().latest()
     with session.show_progress("planning"):
-        draft = plan_repair(snapshot, shards=set(ids) if ids else None, zone_label=options.zone_label)
+        draft = plan_repair(snapshot, shards=shards, zone_label=options.zone_label)
+    if session.dry_run:
+        draft = replace(draft, left_out=tuple(left for left in draft.left_out if left.shard_id not in assigned))
     plan = None if draft.moves else _find_active_repair(snapshot, (left.shard_id for left in draft.left_out))
     if plan is not None:
         return resume_plan(session, plan, options)
     code = 0
     if session.output.is_table and not draft.moves:
-        session.output.print_message("no shard can be repaired" if draft.left_out else "nothing to repair")
+        if not assigned:
+            session.output.print_message("no shard can be repaired" if draft.left_out else "nothing to repair")
     else:
         code = process_draft(session, draft, options)
     if not draft.left_out:
         return code
-    if not draft.moves and not session.dry_run:
+    if not draft.moves and not assigned and not session.dry_run:
         first = draft.left_out[0].shard_id
         (status,) = make_status_view(session, ShardFilter(shards=[first]), snapshot).statuses
         way_out = "add a node or lower --replicas; see " if status.ready and status.missing_nodes else ""
@@ -208,6 +246,34 @@ def repair(session: CliSession, options: ImmediatePlanOptions, ids: OptionalShar
         )
     session.note(describe_left_out(draft.left_out), level="warning")
     return code if session.dry_run else code or exit_codes.PARTLY_DONE
+
+
+def _assign_owners(session: CliSession, snapshot: Snapshot, shards: set[int] | None, owner: str | None) -> set[int]:
+    """Give each shard without owners a new one, after asking for confirmation. Returns the ids of these shards."""
+    nodes = choose_first_owners(snapshot, shards)
+    if owner is not None:
+        nodes = dict.fromkeys(nodes, snapshot.node(owner).id)
+    if not nodes:
+        if owner is not None:
+            session.note(f"--owner {owner} has no effect: no shard gets a first owner", level="warning")
+        return set()
+    store, count, data = session.store(), pluralize(len(nodes), "shard"), describe_shard_data(snapshot, nodes)
+    commands = [AssignOwner(shard_id=shard_id, node_id=node_id) for shard_id, node_id in nodes.items()]
+    store.plan(commands[0])  # raises errors before the user is asked
+    if owner is None:
+        session.note(f"no node owns {data}: this data is lost, unless --owner names a node with the files", "warning")
+        question = f"this gives {count} a new, empty owner"
+    else:
+        question = f"this makes node {commands[0].node_id} the owner of {data}; data that it does not have is lost"
+    if session.dry_run:
+        session.note(f"without --dry-run {question}")
+        return set(nodes)
+    confirm(session, question)
+    with session.show_progress("assigning owners"):
+        for first in range(0, len(commands), _OWNERS_PER_TRANSACTION):
+            store.execute_all(commands[first : first + _OWNERS_PER_TRANSACTION], timeout=session.remaining_seconds())
+    session.output.print_message(f"{count} got a new owner (generation {store.latest().generation})")
+    return set(nodes)
 
 
 def _find_active_repair(snapshot: Snapshot, shard_ids: Iterable[int]) -> MovePlan | None:
@@ -270,6 +336,9 @@ def set_status(
             f"node {record.id} ({record.host}) will no longer serve shard {shard}; "
             f"{pluralize(len(serving) - 1, 'other owner')} will"
         )
+    if status == OwnerStatus.COPYING and snapshot.is_live(record.id) is False:
+        for warning in describe_missing_agents(snapshot, {record.id}):
+            session.note(warning, level="warning")
     _change_owners(session, command, question)
 
 

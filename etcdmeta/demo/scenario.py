@@ -85,7 +85,7 @@ def _add_fourth_node(
         transcript.explain("A fourth node joins. A plan lists the shards that it takes over. An agent applies it.")
         fourth.start(transcript, f"--label zone=d --join {first.address}")
         transcript.run("etcdmeta plan rebalance --reason 'a fourth node'")
-        transcript.run("etcdmeta plan apply 1 --detach")
+        transcript.run("etcdmeta plan apply 1 --detach --yes")
         node_id = store.snapshot().node(fourth.host).id
         store.wait_for(lambda snapshot: _has_received_bytes(snapshot, node_id), timeout=WAIT_TIMEOUT_SECONDS)
         _crash_node(nodes, transcript, store, node_id)

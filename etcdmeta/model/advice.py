@@ -15,7 +15,7 @@ from typing import NamedTuple
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import Health, NodeAvailability, OwnerDetails, ShardStatus, format_seconds
-from etcdmeta.model.moves import PlannedMove, find_active_moves
+from etcdmeta.model.moves import PlannedMove, find_active_moves, find_silent_targets, needs_new_target
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -56,6 +56,8 @@ def advise_on_shards(
     down = Counter(node for status in unhealthy for node in _down_nodes(status))
     needed = Counter(node for status in unhealthy if not status.ready for node in _down_nodes(status))
     advice = advise_on_down_nodes(snapshot, sorted(down, key=lambda n: (-needed[n], -down[n], n)), now, max_nodes)
+    if not down and not filtered:
+        advice += islice(_show_stuck_plans(snapshot), 1)
     for status, owner in islice(
         ((s, o) for s in statuses if s.ready and not s.is_deleted for o in s.owners if o.stalled), 1
     ):
@@ -76,6 +78,14 @@ def advise_on_shards(
     if advice and paused and not filtered:
         advice.append(Advice(f"etcdmeta plan apply {paused[0]}", "it is paused"))
     return advice
+
+
+def _show_stuck_plans(snapshot: Snapshot) -> Iterator[Advice]:
+    """The shards of such a plan are usually healthy, so nothing else points to it."""
+    for plan in snapshot.plans():
+        moves = snapshot.plan_moves(plan.id) if plan.state == PlanState.RUNNING else ()
+        if moves and (find_silent_targets(snapshot, moves) or any(needs_new_target(snapshot, m) for m in moves)):
+            yield Advice(f"etcdmeta plan show {plan.id}", "it cannot continue")
 
 
 def _create_first_shard(snapshot: Snapshot) -> Advice:
@@ -131,6 +141,8 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         advice.append(Advice(f"etcdmeta shard wait {shard} --for {goal}"))
     if advice or status.health is Health.OK:
         return advice
+    if not status.owners:
+        return [Advice(remark="No live node takes shards: start or add one, and look here again.")]
     if not status.ready:
         return [Advice(f"etcdmeta shard timeline {shard}", "shows which nodes had the data")]
     if any(owner.condition == "unknown" for owner in status.owners):
@@ -163,6 +175,8 @@ def _add_node_or_lower_replicas(status: ShardStatus) -> list[Advice]:
 
 def _is_repairable(status: ShardStatus, targets: set[int]) -> bool:
     """Whether `shard repair` can replace, add or remove an owner. ``targets``: the nodes that can get copies."""
+    if not status.owners:
+        return bool(targets)
     if not status.ready or status.health is Health.OK:
         return False
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]

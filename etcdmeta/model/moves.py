@@ -148,6 +148,20 @@ def needs_new_target(snapshot: Snapshot, move: Move) -> bool:
     return not move.from_node or found[1].owner(move.from_node) is not None
 
 
+def find_silent_targets(snapshot: Snapshot, moves: Sequence[Move]) -> set[int]:
+    """The nodes that must still copy for these moves, but are down, or have no agent and have copied nothing."""
+    silent = {node.id for node in snapshot.nodes() if node.takes_shards and not snapshot.is_live(node.id)}
+    waiting, working = set(), set()
+    for move in (move for move in moves if move.to_node in silent):
+        state, progress = move_state(snapshot, move), snapshot.progress(move.shard_id, move.to_node)
+        if state in {MoveState.WAITING, MoveState.COPYING, MoveState.FAILED}:
+            waiting.add(move.to_node)
+        has_copied = state is MoveState.DONE or (progress is not None and progress.bytes_done)
+        if has_copied and snapshot.is_live(move.to_node) is None:
+            working.add(move.to_node)
+    return waiting - working
+
+
 def nodes_in_active_moves(snapshot: Snapshot) -> defaultdict[int, set[int]]:
     """The old and new owners in all moves of active plans, by shard id.
 

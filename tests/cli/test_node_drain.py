@@ -22,7 +22,7 @@ def cluster(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Iterator[
 def test_all_shards_move_to_other_nodes(cluster: SmallCluster) -> None:
     moved = cluster.owned(1)
     with simulated_copies(cluster):
-        result = cluster.cli("node", "drain", "db-1:1", "--reason", "new disks")
+        result = cluster.cli("node", "drain", "--yes", "db-1:1", "--reason", "new disks")
     assert result.code == 0, result.err
     (plan,) = cluster.plans()
     assert (plan.kind, plan.state, plan.reason, plan.subjects) == ("decommission", "done", "new disks", (1,))
@@ -35,7 +35,7 @@ def test_all_shards_move_to_other_nodes(cluster: SmallCluster) -> None:
 
 def test_several_nodes_are_drained_by_one_plan(cluster: SmallCluster) -> None:
     with simulated_copies(cluster):
-        result = cluster.cli("node", "drain", "1", "n2", "1", "-o", "json")
+        result = cluster.cli("node", "drain", "--yes", "1", "n2", "1", "-o", "json")
     assert result.code == 0, result.err
     assert (result.json["kind"], result.items[0]["state"], result.items[0]["subjects"]) == (
         "MovePlanList",
@@ -56,7 +56,7 @@ def test_a_node_without_shards_needs_no_plan(cluster: SmallCluster) -> None:
 
 
 def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: SmallCluster) -> None:
-    result = cluster.cli("node", "drain", "1", "--detach")
+    result = cluster.cli("node", "drain", "--yes", "1", "--detach")
     assert result.code == 0
     (plan,) = cluster.plans()
     assert (plan.state, cluster.state(1)) == ("running", "draining")
@@ -91,7 +91,7 @@ def test_shards_created_before_the_plan_starts_are_moved_too(
     monkeypatch.setattr(MetaStore, "start_plan", create_first)
     with simulated_copies(cluster):
         result = cluster.cli(
-            "node", "drain", "1", "2", "3"
+            "node", "drain", "--yes", "1", "2", "3"
         )  # three of six nodes, so that the new group gets owners on them
     assert result.code == 0, result.err
     assert late or cluster.owned(1) == set()
@@ -127,7 +127,7 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
     for node_id in cluster.owners(lost):
         cluster.store.fail_owner(lost, node_id, "power", force=True)
     with simulated_copies(cluster):
-        result = cluster.cli("node", "drain", "1")
+        result = cluster.cli("node", "drain", "--yes", "1")
     assert result.code == 8
     assert f"shard {lost}: no live node has a complete copy" in result.out
     assert f"node 1 still owns 1 shard: {lost}; to see why: `etcdmeta shard explain {lost}`" in result.err
@@ -135,14 +135,14 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
 
 
 def test_ctrl_c_pauses_the_plan_if_this_process_executes_it(cluster: SmallCluster) -> None:
-    with Process("node", "drain", "1", env=cluster.environ, terminal=(100, 40)) as drains:
+    with Process("node", "drain", "--yes", "1", env=cluster.environ, terminal=(100, 40)) as drains:
         cluster.store.wait_for(lambda snapshot: len(snapshot.tables.progress) > 0, timeout=30)
         assert drains.end() == 130
     (plan,) = cluster.plans()
     assert (plan.state, plan.note) == ("paused", "interrupted")
     assert cluster.state(1) == "draining"
     with simulated_copies(cluster):
-        result = cluster.cli("node", "drain", "1")
+        result = cluster.cli("node", "drain", "--yes", "1")
     assert result.code == 0, result.err
     assert cluster.owned(1) == set()
     cluster.check_owners()
@@ -176,7 +176,7 @@ def test_a_plan_that_cannot_start_is_not_left_behind(cluster: SmallCluster, monk
         return start(store, plan_id, **more)  # type: ignore[arg-type]
 
     monkeypatch.setattr(MetaStore, "start_plan", start_second)
-    result = cluster.cli("node", "drain", "1")
+    result = cluster.cli("node", "drain", "--yes", "1")
     assert (result.code, "plan 2 (replication) is running and moves shard" in result.err) == (4, True)
     assert [(plan.state, plan.note) for plan in cluster.plans()] == [
         ("aborted", "it could not start"),

@@ -79,7 +79,7 @@ def test_a_new_plan_takes_active_plans_into_account_and_names_proposed_ones(clus
     assert again.lines[0] == "draft of a plan (rebalance), not stored: 6 moves"
     named = "plan 1 (rebalance, 6 moves) is proposed as well, and this plan does not take it into account"
     assert named in again.err
-    assert cluster.run("apply", "1", "--detach").code == 0
+    assert cluster.run("apply", "1", "--yes", "--detach").code == 0
     again = cluster.run("rebalance")
     assert again.lines[0] == "nothing to move"
     active = "plan 1 (rebalance, 6 moves) is active; this plan assumes that it will be completed"
@@ -100,7 +100,7 @@ def test_a_plan_is_created_shown_and_executed(cluster: PlanCluster) -> None:
     assert item["moveList"] is None
     assert cluster.run("verify", "1").code == 10, "the moves are not done yet"
     with finishing_copies(cluster.store):
-        result = cluster.run("apply", "1")
+        result = cluster.run("apply", "1", "--yes")
     assert (result.code, result.out.startswith("plan 1 (rebalance) is done; 6 moves, 6 done")) == (0, True), result
     assert "this process carries out plan 1" in result.err
     assert cluster.counts() == dict.fromkeys(range(1, 5), 3)
@@ -118,7 +118,7 @@ def test_a_plan_is_created_shown_and_executed(cluster: PlanCluster) -> None:
 def test_progress_is_one_line_on_a_terminal(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with finishing_copies(cluster.store):
-        result = cluster.run("apply", "1", terminal=True)
+        result = cluster.run("apply", "1", "--yes", terminal=True)
     assert result.code == 0
     drawn = result.err.split("\r\x1b[K")
     assert any(line.startswith("plan 1: 6 of 6 moves done") for line in drawn)
@@ -137,7 +137,7 @@ def test_nothing_to_move(cluster: PlanCluster) -> None:
 
 def test_apply_option(cluster: PlanCluster) -> None:
     with finishing_copies(cluster.store):
-        result = cluster.run("rebalance", "--apply", "-o", "json")
+        result = cluster.run("rebalance", "--apply", "--yes", "-o", "json")
     (item,) = result.items
     assert (result.code, item["id"], item["state"], len(item["moveList"])) == (0, "1", "done", 6)
 
@@ -163,38 +163,39 @@ def test_a_dry_run_writes_nothing(cluster: PlanCluster) -> None:
 
 
 def test_detach_option(cluster: PlanCluster) -> None:
-    result = cluster.run("rebalance", "--detach")
+    result = cluster.run("rebalance", "--detach", "--yes")
     assert (result.code, "plan 1 (rebalance) is running" in result.out) == (0, True)
-    assert "an agent carries it out; `etcdmeta plan apply 1` shows the progress" in result.err
+    assert "nothing carries out plan 1: start one, or run `etcdmeta plan apply 1`" in result.err
     assert cluster.plan_state() == PlanState.RUNNING
     assert cluster.run("pause", "1", "--reason", "not now").code == 0
     assert cluster.store.read_consistent().plan(1).note == "not now"
-    assert cluster.run("apply", "1", "--detach").code == 0
+    assert cluster.run("apply", "1", "--yes", "--detach").code == 0
     assert cluster.plan_state() == PlanState.RUNNING
 
 
 def test_apply_ends_when_the_plan_is_paused(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
-    with in_background(cluster, "apply", "1") as results:
+    with in_background(cluster, "apply", "1", "--yes") as results:
         cluster.store.wait_for(lambda snapshot: snapshot.tables.progress, SECONDS)
         assert cluster.run("pause", "1", "--reason", "lunch").code == 0
     assert results[0].code == 8
     assert "plan 1 (rebalance) is paused: lunch" in results[0].out
     assert "to continue it: `etcdmeta plan apply 1`" in results[0].err
     with finishing_copies(cluster.store):
-        assert cluster.run("apply", "1").code == 0
+        assert cluster.run("apply", "1", "--yes").code == 0
 
 
 def test_timeout(cluster: PlanCluster) -> None:
-    result = cluster.run("rebalance", "--apply", "--timeout", "1s")
+    result = cluster.run("rebalance", "--apply", "--yes", "--timeout", "1s")
     assert result.code == 124
     assert "plan 1 is still running" in result.err
+    assert result.err.count("no agent runs on n3 (db-3:8088), n4 (db-4:8088): nothing is copied") == 1
     assert cluster.plan_state() == PlanState.RUNNING
 
 
 def test_abort(cluster: PlanCluster) -> None:
     before = cluster.layout()
-    with in_background(cluster, "rebalance", "--apply") as results:
+    with in_background(cluster, "rebalance", "--apply", "--yes") as results:
         cluster.store.wait_for(lambda snapshot: snapshot.tables.progress, SECONDS)
         asked = cluster.run("abort", "1")
         assert (asked.code, "add --yes" in asked.err) == (2, True)
@@ -217,8 +218,8 @@ def test_abort(cluster: PlanCluster) -> None:
 def test_undo(cluster: PlanCluster) -> None:
     before = cluster.layout()
     with finishing_copies(cluster.store):
-        assert cluster.run("rebalance", "--apply").code == 0
-        assert cluster.run("undo", "1", "--apply").code == 0
+        assert cluster.run("rebalance", "--apply", "--yes").code == 0
+        assert cluster.run("undo", "1", "--apply", "--yes").code == 0
     assert cluster.layout() == before
     assert [cluster.plan_state(1), cluster.plan_state(2)] == [PlanState.UNDONE, PlanState.DONE]
     again = cluster.run("undo", "1")
@@ -242,7 +243,9 @@ def test_decommission_and_remove_a_node(cluster: PlanCluster) -> None:
 def test_replication_after_a_change_of_the_policy(cluster: PlanCluster) -> None:
     assert cluster.cli("rp", "alter", "metrics.autogen", "--replicas", "3").code == 0
     with finishing_copies(cluster.store):
-        assert cluster.run("replication", "metrics", "--apply", "--per-node", "5", "--per-source", "5").code == 0
+        assert (
+            cluster.run("replication", "metrics", "--apply", "--yes", "--per-node", "5", "--per-source", "5").code == 0
+        )
     assert {len(found) for found in cluster.layout()} == {3}
 
 
@@ -259,7 +262,7 @@ def test_the_reasons_of_a_delay_are_printed(cluster: PlanCluster, monkeypatch: p
             printed.set()
 
     monkeypatch.setattr(CliSession, "note", note)
-    with in_background(cluster, "apply", "1"):
+    with in_background(cluster, "apply", "1", "--yes"):
         assert printed.wait(SECONDS), notes
         assert "Next: etcdmeta shard explain" in cluster.run("show", "1").out
         cluster.store.pause_plan(1)
@@ -272,7 +275,7 @@ def test_the_reasons_of_a_delay_are_printed(cluster: PlanCluster, monkeypatch: p
 
 
 def test_a_failed_copy_is_reported(cluster: PlanCluster) -> None:
-    with in_background(cluster, "rebalance", "--apply", "--at-once", "1") as results:
+    with in_background(cluster, "rebalance", "--apply", "--yes", "--at-once", "1") as results:
         shard, node = cluster.store.wait_for(lambda s: next(iter(s.tables.progress.keys()), None), SECONDS)
         cluster.store.fail_owner(shard, node, "disk full", attempt=1)
         with finishing_copies(cluster.store):
@@ -283,7 +286,7 @@ def test_a_failed_copy_is_reported(cluster: PlanCluster) -> None:
 
 def test_verify_finds_drift(cluster: PlanCluster) -> None:
     with finishing_copies(cluster.store):
-        assert cluster.run("rebalance", "--apply").code == 0
+        assert cluster.run("rebalance", "--apply", "--yes").code == 0
     move = cluster.store.read_consistent().plan_moves(1)[0]
     cluster.store.remove_owner(move.shard_id, move.to_node, force=True, reason="sold")
     result = cluster.run("verify", "1", "-o", "json")
@@ -302,8 +305,8 @@ def find_owner(cluster: PlanCluster, shard_id: int) -> int:
 def test_two_plans_cannot_move_the_same_shard(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     assert cluster.run("rebalance").code == 0
-    assert cluster.run("apply", "1", "--detach").code == 0
-    refused = cluster.run("apply", "2")
+    assert cluster.run("apply", "1", "--yes", "--detach").code == 0
+    refused = cluster.run("apply", "2", "--yes")
     assert (refused.code, "plan 1 (rebalance) is running and moves shard" in refused.err) == (4, True)
     assert [item["id"] for item in cluster.run("list", "--active", "-o", "json").items] == ["1", "2"]
 
@@ -312,7 +315,7 @@ def test_at_generation(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     proposed = cluster.store.read_consistent().generation
     with finishing_copies(cluster.store):
-        assert cluster.run("apply", "1").code == 0
+        assert cluster.run("apply", "1", "--yes").code == 0
     then = cluster.run("show", "1", "--at-generation", str(proposed), "-o", "json")
     assert (then.items[0]["state"], then.items[0]["moveStates"]) == ("proposed", {"waiting": 6})
     assert cluster.run("list", "--at-generation", str(proposed), "-o", "json").items[0]["state"] == "proposed"
@@ -354,3 +357,42 @@ def test_errors(cluster: PlanCluster) -> None:
 def test_without_a_cluster(etcd_cli: Cli) -> None:
     for arguments in (("list",), ("rebalance",), ("show", "1"), ("apply", "1")):
         assert etcd_cli("plan", *arguments).code == 3
+
+
+def test_whatever_moves_or_deletes_data_shows_extent_and_cause_and_asks(cluster: PlanCluster) -> None:
+    assert cluster.run("rebalance").code == 0
+    assert cluster.cli("rp", "alter", "metrics.autogen", "--replicas", "3").code == 0
+    uneven = "makes 6 copies of shards on n3, n4 and deletes 6 copies on n1, n2; cause: the shards are not spread"
+    drained = "makes 6 copies of shards on n3 and deletes 6 copies on n1; cause: all shards must leave n1"
+    before = cluster.store.read_consistent().generation
+    for command, question in {
+        "plan apply 1": uneven,
+        "plan rebalance --detach": uneven,
+        "plan decommission 1 --apply": drained,
+        "node drain 1": drained,
+        "node remove 1": drained,
+        "node replace 1 3": drained,
+        "plan replication --apply": "makes 6 copies of shards on n3, n4; cause: shards have more or fewer copies",
+        "shard repair": "cause: fewer owners than the policy wants (6); no agent runs on n3 (db-3:8088), n4",
+        "rp alter metrics.autogen --duration 1d": "retention deletes 6 shard groups of metrics.autogen (1970-01-01",
+    }.items():
+        asked = cluster.cli(*command.split(), "--timeout", "30s")
+        assert (asked.code, question in asked.err) == (2, True), asked.err
+    assert cluster.store.read_consistent().generation == before
+
+
+def test_new_precreated_repaired_and_drained_shards_are_spread_over_zones(etcd_cli: Cli, etcd_store: MetaStore) -> None:
+    for number, zone in enumerate("aabbcc", 1):
+        etcd_store.add_node(f"db-{number}:8088", labels={"zone": zone})
+    etcd_store.create_database("metrics", replicas=2)
+    for command in ("group create metrics --at now", "group precreate --ahead 8d"):
+        assert etcd_cli(*command.split()).code == 0
+    assert etcd_cli("plan", "rebalance").lines[0] == "nothing to move"
+    with finishing_copies(etcd_store):
+        for command in ("node remove 1 --force --reason lost", "shard repair", "node drain 3"):
+            assert etcd_cli(*command.split(), "--yes").code == 0
+            snapshot = etcd_store.read_consistent()
+            shards = [shard for group in snapshot.groups() for shard in group.shards]
+            assert len(shards) >= 6
+            for shard in shards:
+                assert len({snapshot.node(owner.node_id).zone() for owner in shard.owners}) == len(shard.owners)

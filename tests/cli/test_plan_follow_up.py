@@ -51,7 +51,7 @@ def test_apply_creates_the_follow_up_plan_if_the_plan_was_started_by_the_library
     assert new
     cluster.store.start_plan(1)
     with simulated_copies(cluster):
-        result = cluster.cli("plan", "apply", "1", "-o", "json")
+        result = cluster.cli("plan", "apply", "1", "--yes", "-o", "json")
         assert result.code == 0, result.err
         assert f"plan 2 moves {len(new)} shard" in result.err
     assert [plan.state for plan in cluster.plans()] == ["done", "done"]
@@ -63,11 +63,11 @@ def test_a_second_apply_creates_no_second_follow_up_plan(cluster: SmallCluster) 
     assert cluster.cli("plan", "decommission", "1").code == 0
     create_more_shards(cluster)
     for _ in range(2):
-        assert cluster.cli("plan", "apply", "1", "--detach").code == 0
+        assert cluster.cli("plan", "apply", "1", "--yes", "--detach").code == 0
     assert [plan.id for plan in cluster.plans()] == [1, 2]
     with simulated_copies(cluster):
-        assert cluster.cli("plan", "apply", "1").code == 0
-        assert cluster.cli("plan", "apply", "2").code == 0
+        assert cluster.cli("plan", "apply", "1", "--yes").code == 0
+        assert cluster.cli("plan", "apply", "2", "--yes").code == 0
     assert cluster.owned(1) == set()
     assert cluster.state(1) == "draining"
     cluster.check_owners()
@@ -78,7 +78,7 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
     for node_id in cluster.owners(lost):
         cluster.store.fail_owner(lost, node_id, "power", force=True)
     with simulated_copies(cluster):
-        result = cluster.cli("plan", "decommission", "1", "--apply")
+        result = cluster.cli("plan", "decommission", "1", "--apply", "--yes")
     assert result.code == 0, result.err
     assert f"node 1 still owns 1 shard: {lost}; to see why: `etcdmeta shard explain {lost}`" in result.err
     with simulated_copies(cluster):
@@ -91,5 +91,5 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
     for command in suggested:
         assert cluster.cli(*command.split(), *(["--yes"] if "remove" in command else [])).code == 0
     with simulated_copies(cluster):
-        assert cluster.cli("plan", "apply", "2").code == 0
+        assert cluster.cli("plan", "apply", "2", "--yes").code == 0
     assert cluster.state(1) == "removed"

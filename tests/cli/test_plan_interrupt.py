@@ -80,7 +80,7 @@ class Errors:
 
 def test_ctrl_c_pauses_the_plan_if_this_process_executes_it(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
-    with Process("plan", "apply", "1", env=cluster.environ) as process:
+    with Process("plan", "apply", "1", "--yes", env=cluster.environ) as process:
         errors = Errors(process.process)
         errors.read_until("this process carries out plan 1; Ctrl-C pauses it")
         cluster.store.wait_for(lambda snapshot: snapshot.tables.progress, SECONDS)
@@ -97,7 +97,7 @@ def test_ctrl_c_pauses_the_plan_if_this_process_executes_it(cluster: PlanCluster
 def test_after_ctrl_c_the_plan_continues_on_the_agent(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with running_agent(cluster.store):
-        with Process("plan", "apply", "1", env=cluster.environ) as process:
+        with Process("plan", "apply", "1", "--yes", env=cluster.environ) as process:
             errors = Errors(process.process)
             errors.read_until("plan 1: ")
             assert process.end() == 130
@@ -111,7 +111,7 @@ def test_pause_on_interrupt_option(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with (
         running_agent(cluster.store),
-        Process("plan", "apply", "1", "--pause-on-interrupt", env=cluster.environ) as process,
+        Process("plan", "apply", "1", "--yes", "--pause-on-interrupt", env=cluster.environ) as process,
     ):
         errors = Errors(process.process)
         errors.read_until("plan 1: ")
@@ -122,7 +122,7 @@ def test_pause_on_interrupt_option(cluster: PlanCluster) -> None:
 
 def test_ctrl_c_while_a_plan_is_aborting(cluster: PlanCluster) -> None:
     """The next leader completes the abort."""
-    assert cluster.run("rebalance", "--detach").code == 0
+    assert cluster.run("rebalance", "--detach", "--yes").code == 0
     with leading(cluster.store):  # so that the abort is not completed
         with Process("plan", "abort", "1", "--yes", env=cluster.environ) as process:
             errors = Errors(process.process)
@@ -136,7 +136,7 @@ def test_ctrl_c_while_a_plan_is_aborting(cluster: PlanCluster) -> None:
 def test_apply_only_watches_if_an_agent_is_the_leader(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with running_agent(cluster.store), finishing_copies(cluster.store):
-        result = cluster.run("apply", "1")
+        result = cluster.run("apply", "1", "--yes")
     assert (result.code, "this process carries out" in result.err) == (0, False)
 
 
@@ -145,7 +145,7 @@ def test_apply_takes_over_when_the_agent_stops(cluster: PlanCluster) -> None:
     cluster.store.read_consistent()  # so that its snapshot has the plan
     with (
         leading(cluster.store) as lock,
-        in_background(cluster, "apply", "1") as results,
+        in_background(cluster, "apply", "1", "--yes") as results,
         finishing_copies(cluster.store),
     ):
         cluster.store.wait_for(lambda snapshot: snapshot.plan(1).state == PlanState.RUNNING, SECONDS)
@@ -169,7 +169,7 @@ def test_lost_leadership_is_acquired_again(cluster: PlanCluster, monkeypatch: py
     monkeypatch.setattr(PlanApplier, "run", lost_once)
     assert cluster.run("rebalance").code == 0
     with finishing_copies(cluster.store):
-        assert cluster.run("apply", "1").code == 0
+        assert cluster.run("apply", "1", "--yes").code == 0
     assert len(runs) == 2
 
 
@@ -177,9 +177,9 @@ def test_other_running_plans_are_named_at_the_end(cluster: PlanCluster) -> None:
     first, second = cluster.shards[:2]
     for move in (Move(first, 1, 3), Move(second, 1, 4)):
         cluster.store.propose(make_draft(move))
-    assert cluster.run("apply", "2", "--detach").code == 0
+    assert cluster.run("apply", "2", "--yes", "--detach").code == 0
     with finishing_copies(cluster.store, lambda shard, _: shard == first):
-        result = cluster.run("apply", "1")
+        result = cluster.run("apply", "1", "--yes")
     assert result.code == 0
     assert "plan 2 is still running; an agent continues, or `etcdmeta plan apply 2`" in result.err
     assert cluster.store.read_consistent().shard(second).owner(4) is not None, "the leader executes all plans"
@@ -190,7 +190,7 @@ def test_an_unexpected_error_ends_the_command(cluster: PlanCluster, monkeypatch:
         raise ZeroDivisionError("a defect")
 
     monkeypatch.setattr(PlanApplier, "run", broken)
-    result = cluster.run("rebalance", "--apply")
+    result = cluster.run("rebalance", "--apply", "--yes")
     assert (result.code, "unexpected error: ZeroDivisionError: a defect" in result.err) == (1, True)
 
 
@@ -199,7 +199,7 @@ def test_apply_only_watches_if_connected_through_agents(cluster: PlanCluster) ->
     cluster.store.read_consistent()  # so that its snapshot has the plan
     with serve_agent(cluster.store) as agent:
         through = {"ETCDMETA_ENDPOINTS": f"agent://{agent.address.removeprefix('agent://')}"}
-        with in_background(cluster, "apply", "1", env=through) as results:
+        with in_background(cluster, "apply", "1", "--yes", env=through) as results:
             cluster.store.wait_for(lambda snapshot: snapshot.plan(1).state == PlanState.RUNNING, SECONDS)
             with running_agent(cluster.store), finishing_copies(cluster.store):
                 cluster.store.wait_for(lambda snapshot: snapshot.plan(1).state == PlanState.DONE, SECONDS)

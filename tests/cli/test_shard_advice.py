@@ -52,7 +52,7 @@ TABLE = {
     "gone, enough others": (build_cluster(owner(1), owner(2), owner(3), gone=2), (REPAIR,)),
     "leaving, and a node is down": (build_cluster(owner(1), owner(2, "leaving"), owner(3), down=2), START_2),
     "all failed, nodes live": (build_cluster(owner(1, "failed"), owner(2, "failed")), ("shard timeline 1",)),
-    "no owners": (build_cluster(), ("shard timeline 1",)),
+    "no owners": (build_cluster(), (REPAIR,)),
     "copying": (build_cluster(owner(1), copying(1)), (WAIT,)),
     "copying, no progress": (build_cluster(owner(1), copying(1, NOW - DAY)), COPY_AGAIN),
     "copying, already ok": (build_cluster(owner(1), owner(3), copying(1)), ("shard wait 1 --for active",)),

@@ -8,7 +8,7 @@ import pytest
 
 from etcdmeta.embedded import Cluster
 from tests.cli.conftest import Cli
-from tests.cli.small_cluster import SmallCluster, simulated_copies, small_cluster
+from tests.cli.small_cluster import HOUR, SmallCluster, simulated_copies, small_cluster
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def test_nothing_to_repair(cluster: SmallCluster) -> None:
     before = cluster.revision()
     result = cluster.cli("shard", "repair")
     assert (result.code, result.lines[0]) == (0, "nothing to repair")
-    items = cluster.cli("shard", "repair", "1", "-o", "json").items
+    items = cluster.cli("shard", "repair", "--yes", "1", "-o", "json").items
     assert (len(items), items[0]["moves"], items[0]["id"]) == (1, 0, None)
     assert (cluster.revision(), cluster.plans()) == (before, [])
 
@@ -39,14 +39,14 @@ def test_a_failed_copy_is_repeated_on_the_same_node(cluster: SmallCluster) -> No
     node_id = fail_owners(cluster, one)
     fail_owners(cluster, other)
     with simulated_copies(cluster):
-        result = cluster.cli("shard", "repair", str(one), "--reason", "new disk")
+        result = cluster.cli("shard", "repair", "--yes", str(one), "--reason", "new disk")
     assert result.code == 0, result.err
     (plan,) = cluster.plans()
     assert (plan.kind, plan.state, plan.reason, plan.moves) == ("repair", "done", "new disk", 1)
     assert cluster.owners(one)[node_id] == "active"
     assert "failed" in cluster.owners(other).values(), "only the given shard is repaired"
     with simulated_copies(cluster):
-        result = cluster.cli("shard", "repair", "-o", "json")
+        result = cluster.cli("shard", "repair", "--yes", "-o", "json")
     assert (result.code, result.json["kind"], result.items[0]["state"]) == (0, "MovePlanList", "done")
     cluster.check_owners()
 
@@ -58,7 +58,7 @@ def test_missing_owners_are_replaced(cluster: SmallCluster) -> None:
     explained = cluster.cli("shard", "explain", str(shard), "-o", "json").items[0]["next"]
     assert explained[0] == f"etcdmeta shard repair {shard}"
     with simulated_copies(cluster):
-        result = cluster.cli(*explained[0].split()[1:])
+        result = cluster.cli(*explained[0].split()[1:], "--yes")
     assert result.code == 0, "the suggested command works"
     cluster.check_owners()
 
@@ -78,7 +78,7 @@ def test_a_dry_run_changes_nothing(cluster: SmallCluster) -> None:
 def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: SmallCluster) -> None:
     shard = cluster.shards[0]
     fail_owners(cluster, shard)
-    result = cluster.cli("shard", "repair", str(shard), "--detach")
+    result = cluster.cli("shard", "repair", "--yes", str(shard), "--detach")
     assert (result.code, cluster.plans()[0].state) == (0, "running")
     with simulated_copies(cluster):
         again = cluster.cli("shard", "repair", str(shard))
@@ -91,7 +91,7 @@ def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: 
 def test_refused_if_no_owner_serves_the_shard(cluster: SmallCluster) -> None:
     shard = cluster.shards[0]
     fail_owners(cluster, shard, all_owners=True)
-    result = cluster.cli("shard", "repair", str(shard))
+    result = cluster.cli("shard", "repair", "--yes", str(shard))
     assert result.code == 4
     assert f"shard {shard}: no live node has a complete copy" in result.err
     assert f"etcdmeta shard explain {shard}" in result.err
@@ -106,7 +106,7 @@ def test_repairable_shards_are_repaired_and_others_reported(cluster: SmallCluste
     fail_owners(cluster, lost, all_owners=True)
     fail_owners(cluster, hurt)
     with simulated_copies(cluster):
-        result = cluster.cli("shard", "repair")
+        result = cluster.cli("shard", "repair", "--yes")
     assert (result.code, f"shard {lost}: no live node" in result.err) == (8, True)
     assert set(cluster.owners(hurt).values()) == {"active"}
     assert cluster.plans()[0].state == "done"
@@ -115,9 +115,9 @@ def test_repairable_shards_are_repaired_and_others_reported(cluster: SmallCluste
 def test_refused_while_another_plan_moves_the_shard(cluster: SmallCluster) -> None:
     shard = cluster.shards[0]
     node_id = min(cluster.owners(shard))
-    assert cluster.cli("node", "drain", str(node_id), "--detach").code == 0
+    assert cluster.cli("node", "drain", "--yes", str(node_id), "--detach").code == 0
     cluster.store.fail_owner(shard, node_id, "disk full")
-    result = cluster.cli("shard", "repair", str(shard))
+    result = cluster.cli("shard", "repair", "--yes", str(shard))
     assert (result.code, "already part of plan 1" in result.err) == (4, True)
     assert len(cluster.plans()) == 1
 
@@ -126,3 +126,17 @@ def test_errors(cluster: SmallCluster) -> None:
     assert cluster.cli("shard", "repair", "99").code == 3
     assert cluster.cli("shard", "repair", "x").code == 2
     assert cluster.cli("shard", "repair", "--apply", "--detach").code == 2
+
+
+def test_shards_without_owners_can_go_to_the_node_that_has_their_files(cluster: SmallCluster) -> None:
+    groups = [cluster.store.create_shard_group("metrics", "autogen", hour * HOUR) for hour in range(10, 24)]
+    shards = [shard for group in groups for shard in group.shards[1:]]  # more than one transaction takes
+    for shard in shards:
+        for owner in shard.owners:
+            cluster.store.remove_owner(shard.id, owner.node_id, force=True, reason="test", allow_last=True)
+    before = cluster.revision()
+    assert "this gives 28 shards a new, empty owner" in cluster.cli("shard", "repair", "--dry-run").err
+    assert (cluster.cli("shard", "repair", "--owner", "5").code, cluster.revision()) == (2, before)
+    result = cluster.cli("shard", "repair", "--owner", "5", "--yes", "--detach", "-o", "json")
+    assert (result.code, result.items[0]["moves"]) == (0, 28), "a plan makes the second copies"
+    assert all(cluster.owners(shard.id) == {5: "active"} for shard in shards)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.states import NodeState
-from etcdmeta.placement import plan_decommission, plan_rebalance, plan_repair, plan_replication
+from etcdmeta.placement import choose_new_targets, plan_decommission, plan_rebalance, plan_repair, plan_replication
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_moves, encode_record
 from tests.placement.brute_force import Owners, SmallCluster, small_clusters
@@ -121,3 +121,20 @@ def test_proposed_plan_is_named_but_ignored() -> None:
     for state in (PlanState.DRAFTING, PlanState.ABORTED, PlanState.DONE):
         draft = plan_rebalance(with_plan(cluster, first.moves, state))
         assert (draft.active_plans, draft.proposed_plans) == ((), ())
+
+
+@pytest.mark.parametrize(
+    ("owners", "zones", "move", "expected"),
+    [
+        pytest.param((1, 2), "abcbd", Move(1, 1, 3), {0: 5}, id="the best zone"),
+        pytest.param((1, 2), "abc", Move(1, 1, 3), {}, id="no node is free"),
+        pytest.param((1, 2), "abcb", Move(1, 1, 3), {0: 0}, id="the old owner has a better zone"),
+        pytest.param((1,), "aacd", Move(1, 0, 3), {0: 4}, id="an owner is missing"),
+        pytest.param((1, 2), "abcd", Move(1, 0, 3), {0: 0}, id="the added copy has moved on"),
+        pytest.param((2, 4), "abcde", Move(1, 1, 3), {}, id="the moved copy has moved on"),
+        pytest.param((1, 2, 3), "abcd", Move(1, 1, 3), {}, id="already copied"),
+    ],
+)
+def test_new_target_if_node_3_drains(owners: tuple[int, ...], zones: str, move: Move, expected: dict[int, int]) -> None:
+    states = tuple(NodeState.DRAINING if node == 3 else NodeState.JOINED for node in range(1, len(zones) + 1))
+    assert choose_new_targets(with_plan(SmallCluster([active_on(*owners)], zones, states), [move]), 1) == expected

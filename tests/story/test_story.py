@@ -241,7 +241,7 @@ def run_story(store: MetaStore, etcdmeta: CommandRunner, nodes: NodeProcesses, r
     moves = store.read_consistent().plan_moves(1)
     completed = [move for move in moves if move.from_node != 2][:2]
     nodes.hold_copies([move for move in moves if move not in completed])
-    etcdmeta("plan apply 1 --detach")
+    etcdmeta("plan apply 1 --detach --yes")
     store.wait_for(lambda snapshot: all(move_state(snapshot, move) is MoveState.DONE for move in completed), TIMEOUT)
     store.wait_for(are_copies_half_done, TIMEOUT)
     etcdmeta("shard status --copying")
@@ -258,11 +258,11 @@ def run_story(store: MetaStore, etcdmeta: CommandRunner, nodes: NodeProcesses, r
     assert store.read_consistent().node(2).state == NodeState.REMOVED
 
     # Rebalance again, because the first plan was aborted.
-    etcdmeta("plan rebalance --apply")
+    etcdmeta("plan rebalance --apply --yes")
     check_balance(store.read_consistent(), {1, 3, 4, 5, 6})
 
     # Drain node 3 and remove it.
-    etcdmeta("node drain db-3:8088 --reason 'old machine'")
+    etcdmeta("node drain db-3:8088 --reason 'old machine' --yes")
     assert count_shards(store.read_consistent())[3] == 0
     etcdmeta("node remove db-3:8088 --yes")
     nodes.kill(3)
@@ -270,11 +270,11 @@ def run_story(store: MetaStore, etcdmeta: CommandRunner, nodes: NodeProcesses, r
     # From now on, the policy requires three copies of each shard.
     etcdmeta("rp alter metrics.autogen --replicas 3")
     etcdmeta("shard status", code=10)
-    etcdmeta("plan replication metrics.autogen --apply")
+    etcdmeta("plan replication metrics.autogen --apply --yes")
     snapshot = store.read_consistent()
     assert all(len(snapshot.shard(shard_id).owners) == 3 for shard_id in shards)
     assert all(count_serving(snapshot, shard_id) == 3 for shard_id in shards)
-    etcdmeta("plan rebalance --apply")
+    etcdmeta("plan rebalance --apply --yes")
     snapshot = store.read_consistent()
     check_balance(snapshot, {1, 4, 5, 6})
     for plan in snapshot.plans():

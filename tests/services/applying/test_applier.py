@@ -404,7 +404,7 @@ def test_refused_step_does_not_delay_others_in_its_transaction(local: World) -> 
             lambda s: all(owner_statuses(s, shard) == {2: "active", new: "active"} for shard in others), TIMEOUT
         )
     assert recorder.batch_sizes[0] == 4
-    assert owner_statuses(store.snapshot(), shards[2]) == {1: "active", 2: "active"}
+    assert draining not in owner_statuses(store.snapshot(), shards[2])
 
 
 def test_steps_are_divided_if_the_transaction_is_too_large(local: World) -> None:

@@ -1,0 +1,103 @@
+"""The rows of the table of troubles that concern plans and copies; see `tests.cli.test_troubles`."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+import pytest
+
+from etcdmeta.cli.plan_review import describe_short_downtimes, describe_stalled_copy
+from etcdmeta.errors import NodeNotFound, NodeRemoved
+from etcdmeta.model.durations import DAY, HOUR
+from tests.cli.test_troubles import TIMEOUT, Site, site
+
+__all__ = ["site"]
+
+
+def owners(site: Site, shard_id: int = 1) -> set[int]:
+    return {owner.node_id for owner in site.store.read_consistent().shard(shard_id).owners}
+
+
+def test_shard_without_owners(site: Site) -> None:
+    (node,) = site.create(nodes=2, replicas=1)
+    site.store.remove_owner(1, node, force=True, reason="a mistake", allow_last=True)
+    status = site.check_row("A shard has lost its last owner", node=node)
+    assert "`etcdmeta shard repair 1`" in site.run("etcdmeta group create metrics --at now").err
+    repaired = site.follow(site.follow(status, "shard explain"), "shard repair")
+    assert "no node owns shard 1 (metrics.autogen, " in repaired.err
+    site.check_healthy()
+
+
+def test_forced_removal_names_the_lost_data_and_assigns_empty_owners(site: Site) -> None:
+    (node,) = site.create(nodes=2, replicas=1)
+    site.stop(node)
+    removed = site.run(f"etcdmeta node remove {node} --force --allow-last --reason mistake")
+    assert "no other node has the data of shard 1 (metrics.autogen, " in removed.err
+    site.check_healthy()
+
+
+@pytest.mark.parametrize("verb", ["drain", "remove"])
+def test_overlapping_drains_use_the_free_nodes(site: Site, verb: str) -> None:
+    """Both owners of a shard leave, and so does the first target."""
+    site.create(nodes=2)
+    for number in (3, 4, 5):
+        site.start(number)
+    screens = [site.run(f"etcdmeta node {verb} {node} --detach") for node in (1, 2, 3)]
+    assert [screen.code for screen in screens] == [0, 0, 0]
+    assert site.store.read_consistent().plan_moves(1)[0].to_node == 3
+    for screen in screens[:2]:
+        site.follow(screen, "plan apply")
+    assert owners(site) == {4, 5}
+    site.check_healthy()
+    for number in (1, 2, 3):
+        with suppress(NodeRemoved, NodeNotFound):  # after `node remove`
+            site.stop(number)
+
+
+def test_overlapping_drains_without_a_free_node(site: Site) -> None:
+    site.create(nodes=1, replicas=1, services=("plans",))
+    site.start(2)
+    site.transfer.hanging.add((1, 1))
+    started = site.run("etcdmeta node drain 1 --detach")
+    site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
+    site.run("etcdmeta node drain 2 --detach")
+    site.store.wait_for(lambda snapshot: not snapshot.shard(1).owner(2), TIMEOUT)
+    status = site.check_row("Two drains overlap, and no node is free", node=1)
+    assert "add a node" in site.follow(status, "plan show").err
+    site.start(3)
+    site.follow(started, "plan apply")
+    assert owners(site) == {3}
+    site.check_healthy()
+
+
+@pytest.mark.parametrize("give_up", [False, True])
+def test_nobody_can_copy(site: Site, give_up: bool) -> None:
+    site.create(nodes=1, replicas=1, services=("plans",))
+    site.store.add_node("db-2:8088")
+    started = site.run("etcdmeta node drain 1 --detach --yes")
+    assert "no agent runs on n2 (db-2:8088): nothing is copied" in started.err
+    site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
+    snapshot = site.store.snapshot()
+    assert "n2 reports no progress" in describe_stalled_copy(snapshot, snapshot.plan_moves(1), time.time_ns() + HOUR)[0]
+    shown = site.follow(site.check_row("Nobody can copy", node=2), "plan show")
+    if give_up:
+        site.follow(shown, "plan abort")
+    else:
+        site.start(2)
+        site.follow(shown, "plan apply")
+    assert owners(site) == {1 if give_up else 2}
+    site.check_healthy()
+
+
+def test_node_that_has_just_gone_down(site: Site) -> None:
+    source, node = site.create(nodes=2, services=("downtime",))
+    site.start(3)
+    site.stop(node)
+    site.store.wait_for(lambda snapshot: snapshot.node(node).down_since, TIMEOUT)
+    question = site.run("etcdmeta shard repair").err.partition("Continue?")[0]
+    assert f"node {node} (db-{node}:8088) has been down for only " in question
+    assert f"cause: n{node} is down (1)" in question
+    assert describe_short_downtimes(site.store.snapshot(), {node}, time.time_ns() + DAY) == []
+    refused = site.run(f"etcdmeta shard copy 1 --from {source} --to {node}")
+    assert (refused.code, "is down" in refused.err, owners(site)) == (4, True, {source, 3})
