@@ -14,6 +14,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainSeriali
 from pydantic.alias_generators import to_camel
 
 from etcdmeta.model.durations import Duration
+from etcdmeta.model.entities import DEFER_BUILD
 from etcdmeta.model.times import format_time
 
 Id = Annotated[
@@ -55,6 +56,7 @@ class Item(BaseModel):
         frozen=True,
         arbitrary_types_allowed=True,
         from_attributes=True,
+        defer_build=DEFER_BUILD,
     )
 
     def __init_subclass__(cls, *, kind: str = "", plural: str = "", **options: Any) -> None:

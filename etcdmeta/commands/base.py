@@ -18,7 +18,7 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from etcdmeta.errors import CommandTooLarge, EtcdMetaError, InvalidInput, RecordUnreadable
-from etcdmeta.model.entities import Record
+from etcdmeta.model.entities import DEFER_BUILD, Record
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import encode_entity, encode_record
 from etcdmeta.records.keys import RecordKind, parse_key
@@ -117,7 +117,12 @@ class Command(BaseModel):
 
     # hide_input_in_errors: pydantic's own errors would show the values of secret fields.
     model_config = ConfigDict(
-        frozen=True, extra="forbid", arbitrary_types_allowed=True, hide_input_in_errors=True, ser_json_bytes="base64"
+        frozen=True,
+        extra="forbid",
+        arbitrary_types_allowed=True,
+        hide_input_in_errors=True,
+        ser_json_bytes="base64",
+        defer_build=DEFER_BUILD,
     )
 
     NAME: ClassVar[str]

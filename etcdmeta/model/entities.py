@@ -14,7 +14,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Annotated, Protocol, TypeVar
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer
+from pydantic import VERSION, AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer
 
 from etcdmeta.model.durations import MINUTE, Duration
 from etcdmeta.model.states import (
@@ -41,11 +41,17 @@ FrozenMapping = Annotated[
 KNOWN_FIRST = Field(union_mode="left_to_right")
 """For fields of an enum type or text: the text of a known value becomes that value, any other text stays."""
 
+DEFER_BUILD = tuple(map(int, VERSION.split(".")[:2])) >= (2, 14)
+"""Whether pydantic builds a model's validator at its first use, not at import. Most processes use only a few models.
+Before pydantic 2.14, this is not safe if two threads use a model for the first time at once."""
+
 
 class FrozenModel(BaseModel):
     """An immutable pydantic model that rejects unknown fields."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", arbitrary_types_allowed=True, ser_json_bytes="base64")
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", arbitrary_types_allowed=True, ser_json_bytes="base64", defer_build=DEFER_BUILD
+    )
 
 
 class Record(FrozenModel):
