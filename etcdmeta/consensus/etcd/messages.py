@@ -21,7 +21,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from importlib import metadata, util
+from importlib import machinery, metadata, util
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -50,7 +50,7 @@ _ADDED_FIELDS = (
 )
 """Fields of etcd 3.4 and later that etcd3's schema lacks (message, field, number, type), from etcd's rpc.proto."""
 _REPEATED = {"errors"}
-_SCHEMA_LITERAL = re.compile(r"serialized_pb=_b\(('(?:[^'\\\n]|\\.)*')\)")
+_SCHEMA_LITERAL = re.compile(r"serialized_pb=_b\(('(?:[^'\\\n]++|\\.)*+')\)")
 """The string literal with a module's schema. Parsing the whole module would take a tenth of a second at every start."""
 
 
@@ -125,12 +125,18 @@ def _import_etcd3() -> Any:
     assert spec is not None  # for mypy: checked above
     assert spec.origin is not None
     pool = descriptor_pool.DescriptorPool()
-    for name, schema in _read_schemas(Path(spec.origin).parent / "etcdrpc"):
+    folder = Path(spec.origin).parent
+    for name, schema in _read_schemas(folder / "etcdrpc"):
         _add_missing_fields(schema)
         sys.modules[f"etcd3.etcdrpc.{name}"] = _build_module(name, schema, pool)
 
-    import etcd3.etcdrpc as rpc  # noqa: PLC0415  (cannot be imported earlier)
-
+    # An import statement would first import the package etcd3, and with it the client that is not used: 15 ms.
+    spec = machinery.PathFinder.find_spec("etcd3.etcdrpc", [str(folder)])
+    assert spec is not None  # the schemas were just read from it
+    assert spec.loader is not None
+    rpc = sys.modules[spec.name] = util.module_from_spec(spec)
+    vars(rpc)["rpc_pb2"] = sys.modules["etcd3.etcdrpc.rpc_pb2"]  # or the stubs would import etcd3 to find it
+    spec.loader.exec_module(rpc)
     return rpc
 
 
