@@ -37,7 +37,6 @@ from etcdmeta.cli.tree import COMMANDS, OUTPUT_FORMATS, TopLevelCommand, transla
 from etcdmeta.errors import NotFound
 
 PROGRAM = "etcdmeta"
-COMPLETE_VARIABLE = "_ETCDMETA_COMPLETE"
 
 _GLOBAL_OPTIONS_HINT = (
     "Global options (-o json, --endpoints, --cluster, …) can be given before or after the command; "
@@ -162,6 +161,10 @@ class RootGroup(_SuggestingGroup):
                 return _load_command(entry)
         return None
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        group = _load_subcommand(args[0], args[1]) if len(args) > 1 else None
+        return super().resolve_command(ctx, args) if group is None else (args[0], group, args[1:])
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002  typer's signature
         with formatter.section("Commands"):
             formatter.write_dl([(command.name, command.help) for command in COMMANDS])
@@ -172,6 +175,17 @@ def _load_command(entry: TopLevelCommand) -> Any:
     command = typer.main.get_command(entry.load())
     command.name = entry.name
     return command
+
+
+@cache
+def _load_subcommand(group: str, name: str) -> TyperGroup | None:
+    """Return the group with only this subcommand, or None if there is none. Loading the others takes up to 40 ms."""
+    entry = next((entry for entry in COMMANDS if entry.name == group), None)
+    if entry is None:
+        return None
+    app = copy(entry.load(until=name))
+    app.registered_commands = [command for command in app.registered_commands if command.name == name]
+    return typer.main.get_group(app) if app.registered_callback and app.registered_commands else None
 
 
 class _GlobalOptionsMixin:

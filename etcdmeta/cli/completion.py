@@ -7,8 +7,9 @@ from typing import Annotated
 import typer
 from typer.completion import get_completion_script  # type: ignore[attr-defined]
 
-from etcdmeta.cli.app import COMPLETE_VARIABLE, PROGRAM, single_command, subcommand
+from etcdmeta.cli.app import PROGRAM, single_command, subcommand
 from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.tree import COMPLETE_VARIABLE
 from etcdmeta.errors import InvalidInput
 
 app = single_command()

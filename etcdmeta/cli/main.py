@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import re
 import sys
 from collections.abc import Sequence
 from contextlib import closing
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import typer
-from typer.exceptions import TyperException
-
-from etcdmeta.cli.app import COMPLETE_VARIABLE, PROGRAM, make_root_command
 from etcdmeta.cli.exit_codes import INTERRUPTED, USAGE, report_error, report_usage_error
 from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession, Declined
+from etcdmeta.cli.tree import COMPLETE_VARIABLE
 from etcdmeta.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from typer.exceptions import TyperException
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -26,14 +27,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     If the reader of stdout closes it early, as ``| head`` does, the exit code of the command stays valid.
     """
     # By default, Python looks for reference cycles after every 700 new objects. With 10,000 shards, that takes as long
-    # as everything else, and almost no object here is part of a cycle.
-    gc.set_threshold(50_000)
+    # as everything else, and almost no object here is part of a cycle. The imports alone create 100,000.
+    gc.set_threshold(150_000)
+    atexit.register(gc.freeze)  # otherwise Python looks for cycles several times while it exits: 0.1 s
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's own messages on stderr repeat our errors
     session = CliSession()
     code = 0
     try:
         if COMPLETE_VARIABLE in os.environ:  # set by the shell's completion script, with the words typed so far
             from typer.completion import completion_init  # type: ignore[attr-defined]
+
+            from etcdmeta.cli.app import PROGRAM, make_root_command
 
             completion_init()
             _rejoin_bash_words()
@@ -50,20 +54,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def run(session: CliSession, arguments: list[str]) -> int:
     """Run one command line with the streams and the environment of ``session``, and return its exit code."""
-    command = make_root_command()
     try:
-        with closing(session), command.make_context(PROGRAM, arguments, obj=session) as ctx:
-            return command.invoke(ctx) or 0
-    except typer.Exit as exit_:
-        return exit_.exit_code
+        if arguments == ["version"] and session.settings.get("output") == "table":
+            from etcdmeta.cli.installed import print_versions
+
+            print_versions(session)  # there is nothing to parse, and typer would triple the time
+            return 0
+        return _parse_and_run(session, arguments)
     except BrokenPipeError:
         raise
-    except TyperException as error:
-        return _report_usage_error(session, error)
     except Declined:
         session.stderr.write("nothing was changed\n")
         return INTERRUPTED
-    except (KeyboardInterrupt, typer.Abort, EOFError) as interrupt:
+    except (KeyboardInterrupt, EOFError) as interrupt:
         if session.stderr.isatty():  # reset colours and show the cursor, in case a screen was being drawn
             session.stderr.write("\x1b[0m\x1b[?25h\n")
         # A command that was interrupted while it was committed has a note that names its operation.
@@ -72,6 +75,24 @@ def run(session: CliSession, arguments: list[str]) -> int:
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001  every error has its exit code
         return report_error(session, error)
+
+
+def _parse_and_run(session: CliSession, arguments: list[str]) -> int:
+    import typer
+    from typer.exceptions import TyperException
+
+    from etcdmeta.cli.app import PROGRAM, make_root_command
+
+    command = make_root_command()
+    try:
+        with closing(session), command.make_context(PROGRAM, arguments, obj=session) as ctx:
+            return command.invoke(ctx) or 0
+    except typer.Exit as exit_:
+        return exit_.exit_code
+    except TyperException as error:
+        return _report_usage_error(session, error)
+    except typer.Abort as abort:
+        raise KeyboardInterrupt from abort
 
 
 def _discard_buffered_output(session: CliSession) -> None:

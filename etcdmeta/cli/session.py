@@ -71,12 +71,17 @@ class CliSession:
         return Output(
             self.stdout,
             format=self.settings.get("output") or "table",
-            colour=self.stdout.isatty() and not self.environ.get("NO_COLOR"),
+            colour=self.colour,
             ascii_only=bool(self.flags.get("ascii")) or (self.stdout is sys.stdout and _is_c_locale(self.environ)),
             quiet=self.quiet,
             note=self.note,
             flags=self.flags,
         )
+
+    @property
+    def colour(self) -> bool:
+        """Whether stdout shows colours."""
+        return self.stdout.isatty() and not self.environ.get("NO_COLOR")
 
     @property
     def quiet(self) -> bool:

@@ -13,6 +13,7 @@ from itertools import product
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+COMPLETE_VARIABLE = "_ETCDMETA_COMPLETE"
 OUTPUT_FORMATS = ("table", "wide", "json", "jsonl", "yaml", "csv", "tsv", "name")
 LOG_FORMATS = ("text", "json")
 
@@ -28,10 +29,14 @@ class TopLevelCommand(NamedTuple):
     help: str
     modules: tuple[str, ...] = ()
 
-    def load(self) -> Any:
-        """Import the modules, and return the typer application."""
-        first, *_ = [import_module(f"etcdmeta.cli.{module}") for module in self.modules or (self.name,)]
-        return first.app
+    def load(self, until: str = "") -> Any:
+        """Import the modules, and return the typer application. Stops as soon as it has the subcommand ``until``."""
+        first, *others = self.modules or (self.name,)
+        app = import_module(f"etcdmeta.cli.{first}").app
+        for module in others:
+            if not any(command.name == until for command in app.registered_commands):
+                import_module(f"etcdmeta.cli.{module}")
+        return app
 
 
 COMMANDS: tuple[TopLevelCommand, ...] = (

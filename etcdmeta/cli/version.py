@@ -1,19 +1,20 @@
-"""``etcdmeta version``: the versions that a bug report should name."""
+"""``etcdmeta version``: the versions that a bug report should name.
+
+Without options, `etcdmeta.cli.main.run` prints the table and does not import this module.
+"""
 
 from __future__ import annotations
 
-import platform
-from importlib.metadata import PackageNotFoundError, version
 from typing import Annotated
 
 import typer
 
 from etcdmeta.cli.app import single_command, subcommand
+from etcdmeta.cli.installed import find_versions
 from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column
-from etcdmeta.embedded import find_binaries
 from etcdmeta.errors import EtcdMetaError
 
 
@@ -26,8 +27,6 @@ class VersionItem(Item, kind="VersionList", plural="components"):
 
 app = single_command()
 
-_REPORTED_PACKAGES = ("etcdmeta", "grpcio", "protobuf", "etcd3", "pydantic", "typer")
-
 
 @subcommand(app, "version")
 def version_(
@@ -35,9 +34,7 @@ def version_(
     etcd: Annotated[bool, typer.Option("--etcd", help="Also ask the etcd endpoints for their versions.")] = False,
 ) -> None:
     """Print the versions of etcdmeta, Python, the libraries and the embedded etcd."""
-    items = [VersionItem(component=name, version=_package_version(name)) for name in _REPORTED_PACKAGES]
-    items.insert(1, VersionItem(component="python", version=platform.python_version()))
-    items.append(VersionItem(component="embedded etcd", version=_embedded_etcd_version()))
+    items = [VersionItem(component=name, version=version) for name, version in find_versions().items()]
     if etcd:
         for endpoint, answer in session.store().members(timeout=session.remaining_seconds()).items():
             problem = answer if isinstance(answer, EtcdMetaError) else "etcd tells it only to the user root"
@@ -48,17 +45,3 @@ def version_(
         Column("VERSION", lambda item: item.version),
     )
     session.output.print_listing(Listing(VersionItem, items, columns))
-
-
-def _package_version(package: str) -> str:
-    try:
-        return version(package)
-    except PackageNotFoundError:
-        return "not installed"
-
-
-def _embedded_etcd_version() -> str:
-    try:
-        return find_binaries().version_text
-    except EtcdMetaError:
-        return "not installed"

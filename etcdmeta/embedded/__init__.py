@@ -7,10 +7,20 @@
         etcd.kill(etcd.leader())  # SIGKILL; the other two members elect a new leader
 """
 
-from etcdmeta.embedded.binaries import Binaries, EtcdNotInstalled, find_binaries
-from etcdmeta.embedded.cluster import Cluster
-from etcdmeta.embedded.member import DataDirectoryMismatch, EtcdctlFailed, MemberDidNotStart, MemberProcess, TlsFiles
-from etcdmeta.embedded.ports import PortsTaken
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from etcdmeta.embedded.binaries import Binaries, EtcdNotInstalled, find_binaries
+    from etcdmeta.embedded.cluster import Cluster
+    from etcdmeta.embedded.member import (
+        DataDirectoryMismatch,
+        EtcdctlFailed,
+        MemberDidNotStart,
+        MemberProcess,
+        TlsFiles,
+    )
+    from etcdmeta.embedded.ports import PortsTaken
 
 __all__ = [
     "Binaries",
@@ -24,3 +34,22 @@ __all__ = [
     "TlsFiles",
     "find_binaries",
 ]
+
+# Imported when they are first used, because `etcdmeta version` needs only the first module.
+_MODULES = {
+    "binaries": ("Binaries", "EtcdNotInstalled", "find_binaries"),
+    "cluster": ("Cluster",),
+    "member": ("DataDirectoryMismatch", "EtcdctlFailed", "MemberDidNotStart", "MemberProcess", "TlsFiles"),
+    "ports": ("PortsTaken",),
+}
+
+
+def __getattr__(name: str) -> Any:
+    for module, names in _MODULES.items():
+        if name in names:
+            return getattr(import_module(f"{__name__}.{module}"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return [*__all__]

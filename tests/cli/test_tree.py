@@ -173,7 +173,7 @@ def test_exit_code_is_kept_if_stdout_is_closed(lines: int) -> None:
             ctx.obj.stdout.write("x" * {lines})
             raise typer.Exit(11)
         app.RootGroup.invoke = invoke
-        sys.exit(main.main(["version"]))"""
+        sys.exit(main.main(["shard", "status"]))"""
     buffered = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     with subprocess.Popen(
         [sys.executable, "-c", script], stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=buffered

@@ -1,0 +1,50 @@
+"""Commands start fast, because they import only what they use. `tests/benchmarks/startup.py` measures the time."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Mapping
+
+import pydantic
+import pytest
+
+from etcdmeta.embedded import Cluster
+from tests.cli.conftest import Cli
+
+
+def run_python(script: str, *arguments: str, env: Mapping[str, str]) -> str:
+    command = [sys.executable, "-c", script, *arguments]
+    return subprocess.run(command, env=env, stdout=subprocess.PIPE, text=True, timeout=60, check=True).stdout
+
+
+def imported_by(*arguments: str, env: Mapping[str, str]) -> set[str]:
+    script = "import sys; from etcdmeta.cli.main import main; assert main() == 0; print(*sys.modules)"
+    return set(run_python(script, *arguments, env=env).splitlines()[-1].split())
+
+
+def test_version_imports_no_library(environ: dict[str, str]) -> None:
+    assert not imported_by("version", env=environ) & {"typer", "pydantic", "grpc", "google.protobuf", "rich", "ssl"}
+
+
+def test_shard_status_imports_only_what_it_uses(
+    etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, environ: dict[str, str]
+) -> None:
+    etcd_cli("cluster", "init")
+    unused = {"etcd3.client", "rich", "yaml", "aiohttp", "prometheus_client", "grpc_status"}
+    unused |= {f"etcdmeta.{name}" for name in ("agent", "services", "embedded", "influxdb", "rpc", "cli.shard_owners")}
+    flags = ("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix)
+    assert imported_by("shard", "status", *flags, env=environ) & unused == set()
+
+
+def test_application_can_still_import_the_client_of_etcd3(environ: dict[str, str]) -> None:
+    script = "from etcdmeta.consensus.etcd.messages import rpc; import etcd3; print(etcd3.etcdrpc is rpc)"
+    assert run_python(script, env=environ) == "True\n"
+
+
+@pytest.mark.parametrize(("output", "terminal"), [("table", False), ("table", True), ("csv", False)])
+def test_version_is_the_same_with_and_without_options(cli: Cli, output: str, terminal: bool) -> None:
+    result = cli("version", env={"ETCDMETA_OUTPUT": output}, terminal=terminal)
+    assert result == cli("version", "-o", output, terminal=terminal)
+    assert re.search(rf"^pydantic[ ,]+{re.escape(pydantic.VERSION)}$", result.out, re.MULTILINE)
