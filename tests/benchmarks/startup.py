@@ -1,33 +1,37 @@
-"""The duration of `etcdmeta --help`. The baseline is a Python process that only imports typer."""
+"""The duration of whole commands. Each baseline is a Python process that only imports the libraries that it needs."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
-from tests.benchmarks.measure import Pair, Result, Scale, alternate, ratio, seconds
+from etcdmeta.embedded import Cluster
+from tests.benchmarks.dataset import make_cluster
+from tests.benchmarks.measure import Result, Scale, alternate, ratio, seconds
+
+_GROUPS = 12
+_LIBRARIES = "import typer, pydantic.main, pydantic.fields, grpc, google.protobuf.descriptor_pool"
 
 
 def run(scale: Scale) -> Iterator[Result]:
-    program = Path(sys.executable).with_name("etcdmeta")
-    times = max(1, scale.operations // 80)
-
-    def ours() -> float:
-        return seconds(lambda: _run([str(program), "--help"]))
-
-    def baseline() -> float:
-        return seconds(lambda: _run([sys.executable, "-c", "import typer"]))
-
-    alternate(baseline, ours, 1)
-    pairs = []
-    for _ in range(scale.rounds):
-        pair = alternate(baseline, ours, times)
-        pairs.append(Pair(1e3 * pair.ours, 1e3 * pair.baseline))
-    what = "`etcdmeta --help` ÷ `python -c 'import typer'`"
-    yield ratio(9, what, "no etcd", pairs, unit="ms", goal=1.5)
+    yield _compare(scale, "--help", "import typer", "no etcd", goal=1.5)
+    yield _compare(scale, "version", "pass", "no etcd", goal=5.5)
+    with Cluster(members=1, unsafe_no_fsync=True) as cluster:
+        make_cluster(list(cluster.endpoints), "startup", _GROUPS)
+        flags = ("--endpoints", cluster.endpoints[0], "--cluster", "startup")
+        yield _compare(scale, "shard status", _LIBRARIES, f"1 member, {_GROUPS} shards", *flags, goal=1.5)
 
 
-def _run(command: list[str]) -> None:
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=60)
+def _compare(scale: Scale, command: str, script: str, setting: str, *flags: str, goal: float) -> Result:
+    ours = partial(_milliseconds, str(Path(sys.executable).with_name("etcdmeta")), *command.split(), *flags)
+    baseline = partial(_milliseconds, sys.executable, "-c", script)
+    pairs = [alternate(baseline, ours, max(1, scale.operations // 80)) for _ in range(scale.rounds)]
+    return ratio(9, f"`etcdmeta {command}` ÷ `python -c '{script}'`", setting, pairs, unit="ms", goal=goal)
+
+
+def _milliseconds(*command: str) -> float:
+    # With a timeout and without a pipe, subprocess polls for the end of the process in steps of up to 50 ms.
+    return 1e3 * seconds(lambda: subprocess.run(command, check=True, stdout=subprocess.PIPE, timeout=60))
