@@ -8,6 +8,8 @@ from etcdmeta.commands.shard import BeginCopy
 from etcdmeta.model.durations import DAY
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Delete, Put
+from etcdmeta.services.copy_progress import ProgressReporter
+from etcdmeta.services.copy_requests import find_requested_copy
 from etcdmeta.services.downtime import DowntimeService
 from etcdmeta.services.ledger import LedgerService
 from etcdmeta.services.precreation import PrecreationService
@@ -101,3 +103,19 @@ def test_stuck_copy(local: World, new_context: PassContexts, caplog: pytest.LogC
     assert not context.notes[0].is_outdated()
     store.cancel_copy(1, 2)
     assert context.notes[0].is_outdated()
+
+
+def test_a_copy_that_repeats_its_report_is_stuck(local: World) -> None:
+    store, clock = local.open(clock=WrongClock()), WrongClock()
+    create_groups(store, 1, keep="1d")
+    store.add_node("n2:1")
+    store.begin_copy(1, 1, 2)
+    reporter = ProgressReporter(store, find_requested_copy(store.snapshot(), 2, 1), 2, clock, lambda: 0.0)
+
+    def is_stuck_after(done: int, total: int) -> bool:
+        clock.by += HOUR
+        reporter.write(done, total)
+        store.wait_for(lambda snapshot: snapshot.progress(1, 2).bytes_total == total, TIMEOUT)
+        return any(find_stuck_copies(store.snapshot(), clock.now()))
+
+    assert [is_stuck_after(1, 10), is_stuck_after(1, 11), is_stuck_after(2, 12)] == [False, True, False]
