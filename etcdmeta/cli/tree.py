@@ -65,7 +65,7 @@ COMMANDS: tuple[TopLevelCommand, ...] = (
     TopLevelCommand("sub", "Subscriptions."),
     TopLevelCommand("user", "Database users, their passwords and privileges."),
     TopLevelCommand("etcd", "Run an etcd for trying things out. Not for production."),
-    TopLevelCommand("help", "Read the manual: operating, agents, configuration, embedding …"),
+    TopLevelCommand("help", "Read the manual: operating, production, agents, embedding …"),
     TopLevelCommand("config", "Show the settings and where each one comes from; test them."),
     TopLevelCommand("version", "Print the versions of etcdmeta, Python and etcd."),
     TopLevelCommand("completion", "Print a completion script for your shell."),

@@ -187,8 +187,10 @@ def test_a_missing_or_unreachable_systemd_is_not_an_error(caplog: pytest.LogCapt
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 def test_the_systemd_unit_is_valid(tmp_path: Path) -> None:
+    unit = tmp_path / "etcdmeta-agent.service"  # systemd also checks that the program is installed
+    unit.write_text((SCRIPTS / unit.name).read_text().replace("/opt/etcdmeta/current/bin/etcdmeta", "/bin/true"))
     done = subprocess.run(
-        ["systemd-analyze", "verify", SCRIPTS / "etcdmeta-agent.service"],
+        ["systemd-analyze", "verify", unit],
         capture_output=True,
         text=True,
         check=False,
