@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 import signal
+import sys
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.app import single_command, subcommand
+from etcdmeta.cli.app import PROGRAM, single_command, subcommand
 from etcdmeta.cli.session import CliSession
 from etcdmeta.demo.processes import demo_nodes
 from etcdmeta.demo.scenario import NODE_ADDRESSES, client_environment, run_demo
 from etcdmeta.embedded import Cluster
 
 app = single_command()
+
+_NEXT_COMMANDS = {
+    "demo --keep": "keep this cluster, to try commands",
+    "help embedding": "use the library in your database",
+    "help production": "set up a real cluster",
+}
+_NEXT_COMMANDS_WITH_CLUSTER = {
+    "shard map": "which node owns which shard",
+    "shard explain 1": "the story of one shard",
+    "node drain n4": "move all shards off a node",
+}
 
 
 @subcommand(
@@ -28,11 +43,13 @@ def demo(
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the members and delete the data, as on Ctrl-C
     session.note("starting three members of etcd in a temporary directory …")
     with Cluster(3) as cluster, demo_nodes(NODE_ADDRESSES) as agents:
-        run_demo(cluster, agents, session.stdout)
+        run_demo(cluster, agents, sys.stdout)  # unlike session.stdout, it ends the demo if the reader leaves
         if not keep:
+            _print_next_commands(session, _NEXT_COMMANDS)
             return
         for name, value in client_environment(cluster).items():
             session.output.print_lines([f"export {name}={shlex.quote(value)}"])
+        _print_next_commands(session, _NEXT_COMMANDS_WITH_CLUSTER)
         session.stdout.flush()
         session.note(
             "the cluster is still running: paste the export lines into another shell to use it. "
@@ -40,3 +57,20 @@ def demo(
         )
         while True:
             signal.pause()
+
+
+def _print_next_commands(session: CliSession, remarks: Mapping[str, str]) -> None:
+    program, width = _find_program(), max(map(len, remarks))
+    lines = [f"  {program} {command:{width}}  # {remark}" for command, remark in remarks.items()]
+    # Without the connection flags that `Output` adds: the demo does not use them.
+    session.stdout.writelines(line + "\n" for line in ("", "Try next:", *lines))
+
+
+def _find_program() -> str:
+    """Return what to type to run this program. After ``scripts/demo`` it is not on PATH."""
+    program = Path(sys.argv[0])
+    if program.name != PROGRAM:
+        return shlex.join([sys.executable, "-m", PROGRAM])
+    if (found := shutil.which(PROGRAM)) and program.samefile(found):
+        return PROGRAM
+    return shlex.quote(f"./{program.relative_to(Path.cwd())}" if program.is_relative_to(Path.cwd()) else sys.argv[0])

@@ -6,9 +6,11 @@ import json
 import os
 import queue
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
+import textwrap
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -29,33 +31,41 @@ class Transcript:
     """Prints explanations, commands and their output. ``environment`` has the variables for the commands."""
 
     def __init__(self, environment: Mapping[str, str], out: IO[str]) -> None:
-        self._environment = {**os.environ, **environment, "NO_COLOR": "1"}
+        self._environment = {**os.environ, **environment, "PAGER": "cat"}
         self._out = out
 
     def explain(self, text: str) -> None:
         """Print what happens next."""
-        self.show(f"\n# {text}")
+        self.show("")
+        self.show(f"# {text}", indent="# ")
 
-    def show(self, text: str) -> None:
-        print(text, file=self._out, flush=True)
+    def show(self, line: str, *, indent: str = "  ", continuation: str = "") -> None:
+        """Print a line. On a terminal it is wrapped, with ``continuation`` before each break and ``indent`` after."""
+        if self._out.isatty():
+            width = shutil.get_terminal_size().columns - len(continuation)
+            rows = textwrap.wrap(line, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+            line = f"{continuation}\n".join(rows)
+        print(line, file=self._out, flush=True)
+
+    def show_command(self, line: str) -> None:
+        """Print a command as if it was typed."""
+        self.show(f"$ {line}", indent="    ", continuation=" \\")
 
     def run(self, line: str, *, expect: tuple[int, ...] = (0,)) -> None:
-        """Print and run an etcdmeta command, and print its output.
+        """Print and run an etcdmeta command. It writes to the output itself, so its screens fit the terminal.
 
         Raises `Defect` if the exit code is not one of those in ``expect``.
         """
-        self.show(f"$ {line}")
+        self.show_command(line)
         done = subprocess.run(
             _etcdmeta(shlex.split(line)[1:]),
             env=self._environment,
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
+            stdout=self._out,
             stderr=subprocess.STDOUT,
-            text=True,
             timeout=COMMAND_TIMEOUT_SECONDS,
             check=False,
         )
-        self.show(done.stdout.rstrip())
         if done.returncode not in expect:
             raise Defect(f"{line!r} ended with exit code {done.returncode}")
 
@@ -165,7 +175,7 @@ class DemoNode:
     def start(self, transcript: Transcript, options: str) -> None:
         """Start both processes and wait until they are ready. Raises `Defect`."""
         line = f"agent run --data-dir {self.name} --host {self.host} --listen {self.address} --ttl {NODE_TTL} {options}"
-        transcript.show(f"$ etcdmeta {line} &")
+        transcript.show_command(f"etcdmeta {line} &")
         # The user's own endpoints and configuration file must not have an effect.
         hidden = ("ETCDMETA_ENDPOINTS", "ETCDCTL_ENDPOINTS")
         environment = {name: value for name, value in os.environ.items() if name not in hidden}

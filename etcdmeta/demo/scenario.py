@@ -56,7 +56,8 @@ def run_demo(cluster: Cluster, nodes: list[DemoNode], out: IO[str]) -> None:
 
     transcript.explain("The history shows who changed what: here, everything about shard 1 and the plan.")
     transcript.run("etcdmeta history --shard 1 --plan 1 --limit 20")
-    transcript.show(f"\ndone in {time.monotonic() - started_at:.0f} s")
+    transcript.show("")
+    transcript.show(f"done in {time.monotonic() - started_at:.0f} s")
 
 
 def _join_three_nodes(cluster: Cluster, nodes: list[DemoNode], transcript: Transcript) -> None:

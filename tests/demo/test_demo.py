@@ -214,6 +214,12 @@ def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
         timeout=TIMEOUT,
     )
     assert (done.returncode, done.stdout[:2]) == (0, "OK"), done.stdout + done.stderr
+    run.wait_for_text("node drain")
+    suggested = re.findall(r"^  (.* etcdmeta .*)  # ", run.text.partition("Try next:")[2], re.MULTILINE)
+    assert len(suggested) == 3
+    for command in suggested:
+        words = shlex.split(command.replace("drain", "drain --dry-run"))
+        subprocess.run(words, env={"HOME": str(run.temporary), **exports}, check=True, timeout=TIMEOUT)
     assert run.process.poll() is None
     run.process.send_signal(signal.SIGINT)
     assert run.wait() == 130, run.text
