@@ -149,8 +149,36 @@ class _SuggestingGroup(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
+class _HelpFormatter(typer.Context.formatter_class):  # type: ignore[name-defined,misc]  # typer does not export it
+    """Keeps options, `commands` and [defaults] on one line, by hiding their hyphens and spaces while typer wraps."""
+
+    _UNBREAKABLE = re.compile(r"`[^`]*`|\[[^]]*\]|-")
+    _MAX_LENGTH = 44  # of the narrowest column; typer would cut a longer word anywhere
+
+    def write_text(self, text: str) -> None:
+        super().write_text(self._protect(text))
+
+    def write_dl(self, rows: Sequence[tuple[str, str]]) -> None:
+        super().write_dl([(term, self._protect(text)) for term, text in rows])
+
+    def getvalue(self) -> str:
+        return str(super().getvalue()).replace("\0", "-").replace("\1", " ")
+
+    def _protect(self, text: str) -> str:
+        def hide(match: re.Match[str]) -> str:
+            return match[0].replace("-", "\0").replace(" ", "\1" if len(match[0]) <= self._MAX_LENGTH else " ")
+
+        return self._UNBREAKABLE.sub(hide, text)
+
+
+class _Context(typer.Context):
+    formatter_class = _HelpFormatter
+
+
 class RootGroup(_SuggestingGroup):
     """The top level: lists `COMMANDS`, and imports only the one that is called."""
+
+    context_class = _Context
 
     def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002  typer's signature
         return [command.name for command in COMMANDS]
@@ -191,6 +219,7 @@ def _load_subcommand(group: str, name: str) -> TyperGroup | None:
 class _GlobalOptionsMixin:
     """Accepts the global options, and mentions them in the help. An own option of the same name takes precedence."""
 
+    context_class: Any = _Context
     epilog: str | None
 
     def get_params(self, ctx: Any) -> list[Any]:

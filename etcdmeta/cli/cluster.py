@@ -116,7 +116,7 @@ def read_only(
     "the whole upgrade.",
 )
 def upgrade(session: CliSession) -> None:
-    """Finish an upgrade of etcdmeta, when all agents run the new version.
+    """Finish an upgrade, when all agents run the new version.
 
     Shows the version of each agent, and fails if one does not support what the new version stores. Asks for
     confirmation.

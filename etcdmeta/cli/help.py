@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from importlib import resources
 from typing import Annotated
@@ -10,12 +11,17 @@ import typer
 
 from etcdmeta.cli.app import PROGRAM, make_root_command, single_command, subcommand
 from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.table import GREEN
 from etcdmeta.cli.terminal import print_via_pager
 
 app = single_command()
 
 MAX_WIDTH = 100
 """Columns. Longer lines of prose are hard to read."""
+
+_CODE_FENCE = re.compile(r"^```.*\n", re.MULTILINE)
+_TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
+_CELL_PADDING = 3
 
 
 @subcommand(app, "help")
@@ -48,7 +54,7 @@ def _read_pages() -> Iterator[tuple[str, str]]:
 
 
 def _render(text: str, session: CliSession) -> list[str]:
-    """The lines of a page, with tables that fit the terminal."""
+    """The lines of a page, fitted to the terminal. Code stays as it is, so that it can be pasted."""
     from rich.console import Console
     from rich.markdown import Markdown
     from rich.theme import Theme
@@ -56,6 +62,25 @@ def _render(text: str, session: CliSession) -> list[str]:
     theme = Theme({"markdown.code": "bold", "markdown.h1": "bold"})
     console = Console(theme=theme, no_color=not session.output.colour, force_terminal=True)
     console.width = min(console.width, MAX_WIDTH)
-    with console.capture() as captured:
-        console.print(Markdown(text, code_theme="ansi_dark"))
-    return captured.get().splitlines()
+    lines: list[str] = []
+    for number, part in enumerate(_CODE_FENCE.split(text)):
+        if number % 2:
+            lines += ["", *(session.output.render_options().paint(line, GREEN) for line in part.splitlines())]
+        elif part.strip():
+            prose = _TABLE.sub(lambda table: _fit_table(table[0], console.width), part)
+            with console.capture() as captured:
+                console.print(Markdown(prose))
+            lines += ["", *(line.rstrip() for line in captured.get().strip("\n").splitlines())]
+    return lines[1:]
+
+
+def _fit_table(table: str, width: int) -> str:
+    """Turn a Markdown table into one paragraph for each row if it is too wide, because rich would cut its words."""
+    titles, _, *rows = [[cell.strip() for cell in re.split(r"(?<!\\)\|", row)[1:-1]] for row in table.splitlines()]
+    if sum(max(map(len, column)) + _CELL_PADDING for column in zip(titles, *rows, strict=True)) < width:
+        return table
+    paragraphs = []
+    for row in rows:
+        first, *rest = [f"{title}: {cell}" if title else cell for title, cell in zip(titles, row, strict=True) if cell]
+        paragraphs.append("\n- ".join([f"**{first}**", *rest]))
+    return "\n\n".join(paragraphs).replace("\\|", "|") + "\n"

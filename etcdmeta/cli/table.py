@@ -33,7 +33,7 @@ HEALTH_COLOURS = {
 Red, magenta and green are readable on dark and on light terminals. Yellow, cyan and blue are readable on only one.
 """
 
-RED, MAGENTA = "31", "35"
+RED, GREEN, MAGENTA = "31", "32", "35"
 
 T = TypeVar("T")
 
