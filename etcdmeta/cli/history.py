@@ -13,6 +13,7 @@ from etcdmeta.cli.app import single_command, subcommand
 from etcdmeta.cli.items import Item, Time
 from etcdmeta.cli.output import Listing, check_streaming_format, print_streamed_item
 from etcdmeta.cli.parse import check_time_range, parse_id, parse_policy, parse_time_argument
+from etcdmeta.cli.pipes import has_reader
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column
 from etcdmeta.cli.text import format_time_to_second
@@ -164,6 +165,8 @@ def history(
         generation = "-" if item.generation is None else item.generation
         line = f"{format_time_to_second(item.time)}  {generation}  {item.actor}  {_describe(item)}"
         print_streamed_item(session.output, item, info, line)
+        if not has_reader(session.stdout):
+            return
 
 
 def make_listing(entries: list[HistoryEntry]) -> Listing[HistoryItem]:

@@ -12,6 +12,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta.cli.exit_codes import INTERRUPTED, USAGE, report_error, report_usage_error
+from etcdmeta.cli.pipes import ignore_broken_pipe
 from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession, Declined
 from etcdmeta.cli.tree import COMPLETE_VARIABLE
@@ -31,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     gc.set_threshold(150_000)
     atexit.register(gc.freeze)  # otherwise Python looks for cycles several times while it exits: 0.1 s
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's own messages on stderr repeat our errors
-    session = CliSession()
+    session = CliSession(stdout=ignore_broken_pipe(sys.stdout), stderr=ignore_broken_pipe(sys.stderr))
     code = 0
     try:
         if COMPLETE_VARIABLE in os.environ:  # set by the shell's completion script, with the words typed so far
@@ -44,7 +45,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             make_root_command().main(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE, obj=session)  # exits
         code = run(session, list(sys.argv[1:] if arguments is None else arguments))
         session.stdout.flush()
-    except BrokenPipeError:
+    except BrokenPipeError:  # from what writes to sys.stdout itself: typer's help, and the demo
         _discard_buffered_output(session)
     except OSError as error:
         code = report_error(session, error)

@@ -18,6 +18,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, TextIO, overload
 
 from etcdmeta.cli.passwords import find_etcd_password
+from etcdmeta.cli.pipes import has_reader
 from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NotInitialised, Unavailable, WaitTimedOut
 
@@ -265,12 +266,15 @@ class CliSession:
                 )
 
     def watch_changes(self, snapshot: Snapshot) -> Iterator[Change | Lagged | None]:
-        """Return each change after ``snapshot``, and None after each second without one. Ends after ``--timeout``."""
-        while left := self.remaining_seconds(math.inf):
+        """Return each change after ``snapshot``, and None after each second without one.
+
+        Ends after ``--timeout``, or when nobody reads stdout any more.
+        """
+        while (left := self.remaining_seconds(math.inf)) and has_reader(self.stdout):
             for change in self.store().changes(since=snapshot, timeout=min(left, _REFRESH_SECONDS)):
                 snapshot = change.snapshot
                 yield change
-                if not self.remaining_seconds(math.inf):
+                if not self.remaining_seconds(math.inf) or not has_reader(self.stdout):
                     return
             yield None
 

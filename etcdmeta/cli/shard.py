@@ -16,6 +16,7 @@ from etcdmeta.cache.changes import Change
 from etcdmeta.cli.app import command_group, subcommand
 from etcdmeta.cli.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.output import Listing, Output, check_streaming_format, print_streamed_item
+from etcdmeta.cli.pipes import has_reader
 from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.shard_explain import (
@@ -106,6 +107,8 @@ def watch_screen(session: CliSession, make_view: Callable[[Snapshot], StatusView
     else:
         last: list[str] = []
         for snapshot in session.watch_snapshots():
+            if view is not None and not has_reader(output.stream):
+                break
             if view is not None and snapshot is view.snapshot and session.store().freshness().problem is None:
                 continue  # only the ages have changed
             view = make_view(snapshot)

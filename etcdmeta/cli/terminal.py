@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import subprocess
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, TextIO
 
 from etcdmeta.cli.output import Listing, SnapshotInfo
@@ -42,15 +43,39 @@ def print_via_pager(session: CliSession, lines: Sequence[str]) -> None:
     output.stream.flush()
     environment = {**session.environ, "LESS": session.environ.get("LESS", "FRX")}
     # $PAGER is a command line, such as `less -S`, so it needs a shell. It comes from the user's own environment.
-    with subprocess.Popen(pager, shell=True, stdin=subprocess.PIPE, env=environment, text=True, encoding="utf-8",
-                          errors="backslashreplace", stdout=output.stream) as process:  # fmt: skip
-        assert process.stdin is not None
-        with suppress(BrokenPipeError):  # the user left the pager before the end
-            process.stdin.write("\n".join(lines) + "\n")
-            process.stdin.close()
-        while process.returncode is None:
-            with suppress(KeyboardInterrupt):  # Ctrl-C is meant for the pager: less stops a search with it
-                process.wait()
+    # Without the trap, Ctrl-C would end that shell, and nobody would wait for the pager.
+    with _defer_signals():
+        done = subprocess.run(
+            f"trap : INT QUIT; {pager}",
+            shell=True,
+            input="".join(line + "\n" for line in lines).encode(errors="backslashreplace"),
+            stdout=output.stream,
+            env=environment,
+            check=False,
+        )
+    if done.returncode in (126, 127):  # the shell has said that it cannot start the pager
+        output.print_lines(lines)
+
+
+@contextmanager
+def _defer_signals() -> Iterator[None]:
+    """Keep this process alive while the pager runs. Otherwise the pager and the user's shell would share the keyboard.
+
+    Signals from the keyboard are meant for the pager: less stops a search with Ctrl-C. SIGTERM takes effect afterwards.
+    """
+    received: set[int] = set()
+    # Not SIG_IGN, which the pager would inherit.
+    handlers = {
+        number: signal.signal(number, lambda caught, _: received.add(caught))
+        for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+    }
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        if signal.SIGTERM in received:
+            signal.raise_signal(signal.SIGTERM)
 
 
 # --- Screens that refresh, as with ``shard status --watch``

@@ -182,7 +182,7 @@ def test_exit_code_is_kept_if_stdout_is_closed(lines: int) -> None:
         assert process.stderr is not None
         process.stdout.close()
         assert process.stderr.read() == b""
-        assert process.wait(30) == (11 if lines == 1 else 0)
+        assert process.wait(30) == 11
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")

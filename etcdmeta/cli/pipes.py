@@ -1,0 +1,41 @@
+"""Output to a pipe whose reader leaves early, as ``head`` does.
+
+The command still runs to its end: a change is not left half done, and the exit code is the same as without the pipe.
+Only commands whose output never ends ask whether there is still a reader.
+"""
+
+from __future__ import annotations
+
+import io
+import select
+from typing import Any, TextIO
+
+
+class _Pipe(io.FileIO):
+    def write(self, data: Any) -> int:
+        try:
+            return super().write(data)
+        except BrokenPipeError:
+            return len(data)
+
+
+def ignore_broken_pipe(stream: TextIO) -> TextIO:
+    """Return a stream to use instead, which discards what is written after the reader has left."""
+    if not isinstance(stream, io.TextIOWrapper) or stream.isatty() or stream.seekable():
+        return stream
+    return io.TextIOWrapper(
+        io.BufferedWriter(_Pipe(stream.fileno(), "w", closefd=False)),
+        encoding=stream.encoding,
+        errors=stream.errors,
+        line_buffering=stream.line_buffering or stream.write_through,
+    )
+
+
+def has_reader(stream: TextIO) -> bool:
+    """False if the stream is a pipe whose reader has left."""
+    poll = select.poll()
+    try:
+        poll.register(stream, select.POLLOUT)
+    except io.UnsupportedOperation:  # a stream in memory
+        return True
+    return not any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))
