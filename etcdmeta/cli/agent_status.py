@@ -15,7 +15,7 @@ from etcdmeta.cli.exit_codes import DEGRADED, UNAVAILABLE
 from etcdmeta.cli.items import NULL_IF_EMPTY, Item, OptionalId, OptionalTime
 from etcdmeta.cli.output import Listing, Output
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession
-from etcdmeta.cli.table import RED, Column
+from etcdmeta.cli.table import MIN_REASON_WIDTH, RED, Column, problem_column
 from etcdmeta.cli.text import format_age, format_time_to_second, list_some, pluralize
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, LimitReached
 from etcdmeta.model.times import format_time
@@ -210,12 +210,12 @@ def make_listing(items: list[AgentItem], cluster_id: int | None = None) -> Listi
             Column("ADDRESS", lambda item: item.address or "?"),
             *cluster,
             Column("STATE", _format_state, style=lambda item: "" if item.state == "live" else RED),
-            Column("GENERATION", lambda item: item.generation, right=True),
+            Column("GENERATION", lambda item: item.generation, right=True, drop_priority=1),
             Column("AGE", lambda item: None if item.age_seconds is None else format_age(item.age_seconds), right=True),
-            Column("SOURCE", _format_source),
-            Column("STREAMS", lambda item: item.streams, right=True),
+            Column("SOURCE", _format_source, drop_priority=2, instead=Column("SOURCE", lambda item: item.source)),
+            Column("STREAMS", lambda item: item.streams, right=True, drop_priority=3),
             Column("VERSION", lambda item: item.version),
-            Column("PROBLEM", _format_agent_problem, style=lambda _: RED),
+            problem_column(_format_agent_problem),
             Column("HOST", lambda item: item.host, wide=True),
             Column("REVISION", lambda item: item.revision, right=True, wide=True),
             Column("REQUESTS", lambda item: item.requests, right=True, wide=True),
@@ -378,10 +378,10 @@ def print_service_table(output: Output, agents: Sequence[AgentItem]) -> None:
         *cluster,
         Column("SERVICE", lambda row: row.name),
         Column("LEADER", lambda row: row.leader or "none", style=lambda row: "" if row.leader else RED),
-        Column("SINCE", lambda row: _format_time(row.since)),
+        Column("SINCE", lambda row: _format_time(row.since), drop_priority=1),
         Column("LAST PASS", _format_last_pass),
-        Column("DID", lambda row: row.report.did if row.report else None),
-        Column("PROBLEM", _format_service_problem, style=lambda _: RED),
+        Column("DID", lambda row: row.report.did if row.report else None, min_width=MIN_REASON_WIDTH),
+        problem_column(_format_service_problem),
         Column("PASSES", lambda row: row.report.passes if row.report else None, wide=True),
         Column("FAILURES", lambda row: row.report.failures if row.report else None, wide=True),
         Column("LAST PROBLEM", _format_last_problem, wide=True),

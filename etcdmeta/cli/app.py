@@ -149,7 +149,7 @@ class _SuggestingGroup(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
-class _HelpFormatter(typer.Context.formatter_class):  # type: ignore[name-defined,misc]  # typer does not export it
+class _HelpFormatter(typer.Context.formatter_class):  # type: ignore[valid-type,misc]  # typer does not export it
     """Keeps options, `commands` and [defaults] on one line, by hiding their hyphens and spaces while typer wraps."""
 
     _UNBREAKABLE = re.compile(r"`[^`]*`|\[[^]]*\]|-")

@@ -8,7 +8,7 @@ from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.passwords import find_etcd_password
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.table import Column
+from etcdmeta.cli.table import Column, problem_column
 from etcdmeta.errors import EtcdMetaError
 
 
@@ -74,7 +74,7 @@ def test(session: CliSession) -> int:
     columns: tuple[Column[EndpointItem], ...] = (
         Column("ENDPOINT", lambda item: item.endpoint),
         Column("ETCD", lambda item: item.version),
-        Column("PROBLEM", lambda item: item.problem or ""),
+        problem_column(lambda item: item.problem or ""),
     )
     session.output.print_listing(Listing(EndpointItem, items, columns))
     problems = [answer for answer in answers.values() if isinstance(answer, EtcdMetaError)]

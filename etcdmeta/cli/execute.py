@@ -141,7 +141,7 @@ def print_dry_run(session: CliSession, items: Sequence[PreparedTransactionItem])
     """Print prepared transactions without sending them."""
     if session.output.is_table:
         for item in items:
-            session.output.print_lines(format_dry_run(item))
+            session.output.print_lines(session.output.fit(format_dry_run(item)))
         session.note("dry run: nothing was written")
         return
     session.output.print_listing(Listing(PreparedTransactionItem, items, name=lambda item: item.command))

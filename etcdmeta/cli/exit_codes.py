@@ -133,7 +133,7 @@ def _print_error(session: CliSession, message: str, facts: dict[str, Any], code:
     else:
         names = ("usage", "rule", "operation", "tried", "remedy")
         details = [f"  {name + ':':<11}{_indented(str(facts[name]))}" for name in names if name in facts]
-        line = "\n".join([f"etcdmeta: {message}", *details])
+        line = session.fit_message("\n".join([f"etcdmeta: {message}", *details]))
     session.stderr.write(line + "\n")
     session.stderr.flush()
 

@@ -248,7 +248,7 @@ def make_listing(snapshot: Snapshot, groups: Iterable[ShardGroup]) -> Listing[Gr
             Column("GROUP", lambda item: item.id, right=True),
             Column("POLICY", lambda item: format_policy(item.database, item.policy)),
             Column("START", lambda item: format_time(item.start)),
-            Column("END", lambda item: format_time(item.end)),
+            Column("END", lambda item: format_time(item.end), drop_priority=1),
             Column("SHARDS", lambda item: len(item.shards), right=True),
             Column("STATE", _format_state),
             Column("EXPIRES", lambda item: item.expires and format_time(item.expires), wide=True),

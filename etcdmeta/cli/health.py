@@ -16,7 +16,7 @@ from etcdmeta.cli.items import Id, Item
 from etcdmeta.cli.next_steps import next_lines
 from etcdmeta.cli.output import Listing, SnapshotInfo
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.table import HEALTH_COLOURS, RED, Column
+from etcdmeta.cli.table import Column, problem_column, verdict_lines
 from etcdmeta.cli.text import format_age, format_size, parse_size, to_ascii
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.advice import Advice, advise_on_down_nodes
@@ -70,10 +70,8 @@ def health(session: CliSession, quota: Quota = "2GiB") -> int:
     verdict, reasons = judge_health(found)
     output, cache = session.output, found.cache
     if output.is_table and not session.quiet:
-        word = str(verdict).upper()
-        painted = output.render_options().paint(word, HEALTH_COLOURS[verdict])
-        header = painted + " " * max(1, 11 - len(word)) + " · ".join(_format_facts(found))
-        lines = [header, *(f"  {reason}" for reason in reasons), ""]
+        header = verdict_lines(verdict, list(_format_facts(found)), output.render_options())
+        lines = [*header, *output.fit(f"  {reason}" for reason in reasons), ""]
         output.print_lines(lines if output.utf8 else map(to_ascii, lines))
     info = None
     if cache.cluster_id is not None and cache.age < math.inf:
@@ -108,9 +106,9 @@ def make_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> L
             Column("VERSION", lambda item: item.version),
             Column("ROLE", _format_role),
             Column("REVISION", lambda item: item.revision, right=True),
-            Column("SIZE", lambda item: format_size(item.db_size) or "-", right=True),
+            Column("SIZE", lambda item: format_size(item.db_size) or "-", right=True, drop_priority=1),
             Column("ALARMS", lambda item: ",".join(item.alarms) or "-"),
-            Column("PROBLEM", lambda item: item.problem or "", style=lambda _: RED),
+            problem_column(lambda item: item.problem or ""),
             Column("USED", lambda item: format_size(item.db_size_in_use) or "?", right=True, wide=True),
             Column("QUOTA", lambda item: format_size(item.quota) or "?", right=True, wide=True),
             Column("MEMBER", lambda item: item.member_id and f"{item.member_id:x}", wide=True),

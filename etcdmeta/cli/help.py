@@ -21,6 +21,7 @@ MAX_WIDTH = 100
 
 _CODE_FENCE = re.compile(r"^```.*\n", re.MULTILINE)
 _TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
+_PAGE_LINK = re.compile(r"\[([^]]+)\]\((\w+)\.md[^)]*\)")
 _CELL_PADDING = 3
 
 
@@ -67,9 +68,10 @@ def _render(text: str, session: CliSession) -> list[str]:
         if number % 2:
             lines += ["", *(session.output.render_options().paint(line, GREEN) for line in part.splitlines())]
         elif part.strip():
-            prose = _TABLE.sub(lambda table: _fit_table(table[0], console.width), part)
+            prose = _PAGE_LINK.sub(rf"\1 (`{PROGRAM} help \2`)", part)
+            prose = _TABLE.sub(lambda table: _fit_table(table[0], console.width), prose)
             with console.capture() as captured:
-                console.print(Markdown(prose))
+                console.print(Markdown(prose, hyperlinks=False))
             lines += ["", *(line.rstrip() for line in captured.get().strip("\n").splitlines())]
     return lines[1:]
 

@@ -23,7 +23,7 @@ from etcdmeta.cli.output import Listing
 from etcdmeta.cli.parse import parse_id
 from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.table import Column, format_fields
-from etcdmeta.cli.text import escape_unprintable, format_time_to_second, list_some, pluralize
+from etcdmeta.cli.text import escape_unprintable, fit_to_terminal, format_time_to_second, list_some, pluralize
 from etcdmeta.commands.imports import PRESERVED_ID_KINDS, count_loaded, count_published
 from etcdmeta.errors import ImportConflict, InvalidInput
 from etcdmeta.influxdb.rules import ProblemList, Rule
@@ -146,7 +146,8 @@ def _import(session: CliSession, name: str, options: ImportOptions, *, every_pro
     # The preview is the result of a dry run.
     if session.output.is_table and (session.dry_run or not session.quiet):
         stream = session.stdout if session.dry_run else session.stderr
-        stream.write(format_preview(preview, source) + format_problems(source.problems, every=every_problem))
+        text = format_preview(preview, source) + format_problems(source.problems, every=every_problem)
+        stream.write(fit_to_terminal(text, stream))
     if session.dry_run:
         _finish_dry_run(session, preview, source, strict=options.strict)
         return

@@ -17,7 +17,7 @@ from typing import Any, Generic, TextIO, TypeVar
 from etcdmeta.cli.items import Item
 from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.table import Column, RenderOptions, render_table
-from etcdmeta.cli.text import escape_unprintable, to_ascii
+from etcdmeta.cli.text import escape_unprintable, fit_to_terminal, to_ascii
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
@@ -175,7 +175,12 @@ class Output:
     def print_message(self, text: str) -> None:
         """Print what a command did. Nothing with ``--quiet``, or in a format for scripts."""
         if self.is_table and not self.quiet:
-            self.print_lines([escape_unprintable(text)])
+            self.print_lines(self.fit([escape_unprintable(text)]))
+
+    def fit(self, lines: Iterable[str]) -> list[str]:
+        """Return the lines as they are printed, wrapped to the terminal. ``-o wide`` wraps nothing."""
+        lines = [add_connection_flags(line, self.flags) for line in lines]
+        return fit_to_terminal("\n".join(lines), self.stream).split("\n") if lines and self.format == "table" else lines
 
     def print_lines(self, lines: Iterable[str]) -> None:
         """Print lines. In formats for people, the commands that they suggest get the connection flags."""
@@ -251,5 +256,5 @@ def print_streamed_item(output: Output, item: Item, info: SnapshotInfo, text: st
         fields = item.to_dict()
         is_alone = output.format == "jsonl"
         line = output.to_json_line(fields if is_alone else make_envelope(item.KIND, [fields], info, {}, ()))
-    output.print_lines([line])
+    output.print_lines(output.fit([line]) if output.is_table else [line])
     output.stream.flush()

@@ -168,7 +168,7 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
         for notice in notices:
             session.note(notice)
         if dry_run is not None:
-            output.print_lines(["", *format_dry_run(dry_run)])
+            output.print_lines(["", *output.fit(format_dry_run(dry_run))])
             session.note("dry run: nothing was written")
         output.stream.flush()
     elif not will_run:  # otherwise the plan is printed when it has run

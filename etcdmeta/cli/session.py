@@ -133,11 +133,17 @@ class CliSession:
         text = add_connection_flags(text, self.flags)
         if self.flags.get("log_format") == "json" or self.settings.get("log-format") == "json":
             text = json.dumps({"level": level, **fields, "message": text})
-        elif level in ("warning", "error"):
-            text = f"{level}: {text}"
+        else:
+            text = self.fit_message(f"{level}: {text}" if level in ("warning", "error") else text)
         self.status_line.draw("")
         self.stderr.write(text + "\n")
         self.stderr.flush()
+
+    def fit_message(self, text: str) -> str:
+        """Wrap a text for stderr, if that is a terminal."""
+        from etcdmeta.cli.text import fit_to_terminal
+
+        return fit_to_terminal(text, self.stderr)
 
     def trace(self, text: str) -> None:
         """Write a message to stderr if ``--verbose`` was given."""
@@ -368,7 +374,7 @@ def confirm(session: CliSession, consequence: str) -> None:
         return
     if not session.can_prompt:
         raise InvalidInput(f"{consequence}; cannot ask for confirmation: not a terminal", remedy="add --yes to confirm")
-    session.stderr.write(f"{add_connection_flags(consequence, session.flags)}.\nContinue? [y/N] ")
+    session.stderr.write(session.fit_message(f"{add_connection_flags(consequence, session.flags)}.\nContinue? [y/N] "))
     session.stderr.flush()
     if session.stdin.readline().strip().lower() not in ("y", "yes"):
         raise Declined

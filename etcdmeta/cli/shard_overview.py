@@ -1,6 +1,6 @@
 """Summarises what is wrong with many shards, where, and which plans and copies run.
 
-`shard status` shows this above its table if the table cannot show every shard: a node that is down becomes one line,
+`shard status` shows this above its table if the table may not fit on one page: a node that is down becomes one line,
 not 400. The same facts, without any cuts, are in the summary of its JSON.
 """
 

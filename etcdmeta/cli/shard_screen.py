@@ -4,7 +4,7 @@ A pipe gets everything. On a terminal:
 
 - If the table is too wide, columns are left out; see `status_table`.
 - If there are more shards than lines, the screen shows the worst ones, and above them an overview of all problems. With
-  a filter or ``-o wide``, it shows all shards.
+  a filter or ``-o wide``, it shows the overview and all shards.
 """
 
 from __future__ import annotations
@@ -18,10 +18,18 @@ from etcdmeta.cli.next_steps import next_lines
 from etcdmeta.cli.shard_json import format_owner_words
 from etcdmeta.cli.shard_overview import LABEL_WIDTH, active_plan_lines, problem_lines, running_copy_lines
 from etcdmeta.cli.shard_status import StatusView
-from etcdmeta.cli.table import COLUMN_GAP, HEALTH_COLOURS, MIN_REASON_WIDTH, Column, RenderOptions, render_table
+from etcdmeta.cli.table import (
+    COLUMN_GAP,
+    HEALTH_COLOURS,
+    MIN_REASON_WIDTH,
+    Column,
+    RenderOptions,
+    join_to_width,
+    render_table,
+    verdict_lines,
+)
 from etcdmeta.cli.text import (
     describe_copy,
-    display_width,
     escape_unprintable,
     format_age,
     format_optional_time,
@@ -38,7 +46,6 @@ from etcdmeta.model.names import format_policy
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
 from etcdmeta.model.times import format_time
 
-_VERDICT_WIDTH = 11
 _SMALL_TERMINAL_LINES = 32
 """On a terminal with fewer lines, the overview is shorter, so that more shards fit."""
 
@@ -63,7 +70,7 @@ def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
     """Return the lines of the screen."""
     advice = [] if options.quiet else _advise(view, options)
     stalled = any(owner.stalled for status in view.statuses for owner in status.owners)  # its shard may well be ok
-    summary = _overview_lines(view, options) if stalled else _plan_lines(view)
+    summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
     above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
     below = [] if options.quiet else _footer(view, advice, options)
     if _is_too_long(view, options, len(above) + 1 + options.count_rows(below)):
@@ -79,6 +86,11 @@ def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
         table = ["No shard matches the filter." if view.filtered else "There are no shards yet."]
     lines = [*above, "", *table, *below] if above else table
     return [to_ascii(line) for line in lines] if options.ascii else lines
+
+
+def _lists_all_shards(view: StatusView, options: RenderOptions) -> bool:
+    """Whether the table has all selected shards, however many they are."""
+    return options.width is None or options.wide or view.filtered
 
 
 def _is_small_terminal(options: RenderOptions) -> bool:
@@ -98,10 +110,10 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
         facts.append("read-only")
     if view.problem:
         facts.append(view.problem)
-    verdict = summary.verdict.upper()
-    first, *rest = _join_to_width(facts, " · ", max(_VERDICT_WIDTH, len(verdict) + 1), options)
-    first = options.paint(verdict, HEALTH_COLOURS[summary.verdict]) + first[len(verdict) :]
-    return [first, *rest, *_join_to_width(_describe_counts(summary), " · ", 0, options)]
+    return [
+        *verdict_lines(summary.verdict, facts, options),
+        *join_to_width(_describe_counts(summary), " · ", 0, options),
+    ]
 
 
 def _describe_nodes(summary: HealthSummary) -> list[str]:
@@ -131,8 +143,8 @@ def _describe_counts(summary: HealthSummary) -> list[str]:
 
 
 def _overview_lines(view: StatusView, options: RenderOptions) -> list[str]:
-    """Return lines about all shards, for a table that cannot show them all."""
-    brief = _is_small_terminal(options)
+    """Return lines about all shards, for a table that may not fit on one page."""
+    brief = _is_small_terminal(options) and not _lists_all_shards(view, options)
     plans = _plan_lines(view, max_plans=1 if brief else 2)
     copies = [] if brief and plans else running_copy_lines(view.statuses, after_plans=bool(plans))
     return [*problem_lines(view.statuses, brief=brief), *plans, *copies]
@@ -153,18 +165,6 @@ def _fit_labelled_lines(lines: Sequence[str], options: RenderOptions) -> list[st
     return fitted
 
 
-def _join_to_width(parts: Sequence[str], separator: str, indent: int, options: RenderOptions) -> list[str]:
-    """Join the parts to as few lines as possible, each indented by ``indent`` cells."""
-    lines = [" " * indent + parts[0]]
-    for part in parts[1:]:
-        joined = lines[-1] + separator + part
-        if options.width is None or display_width(joined) <= options.width:
-            lines[-1] = joined
-        else:
-            lines.append(" " * indent + part)
-    return lines
-
-
 # --- Below the table
 
 
@@ -173,7 +173,7 @@ def _footer(view: StatusView, advice: Sequence[Advice], options: RenderOptions, 
     lines = []
     if options.marks and view.statuses:
         legend = _legend(view, only_used=many and _is_small_terminal(options))
-        lines += _join_to_width(legend, "  ", 0, options)
+        lines += join_to_width(legend, "  ", 0, options)
     lines += next_lines(advice, options)
     return ["", *lines] if lines else []
 
@@ -278,7 +278,7 @@ MIN_ROWS_SMALL_TERMINAL = 1
 
 def _is_too_long(view: StatusView, options: RenderOptions, other_lines: int) -> bool:
     """Whether the table must be shortened. ``other_lines``: number of lines above and below it."""
-    if options.height is None or options.wide or view.filtered:
+    if options.height is None or _lists_all_shards(view, options):
         return False
     return len(view.statuses) + other_lines + 1 > options.height
 

@@ -6,8 +6,10 @@ out here and not by rich, because 10,000 rows must be drawn within a second.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import zip_longest
 from typing import Any, Generic, TypeVar
 
@@ -17,6 +19,7 @@ from etcdmeta.model.health import Health
 
 COLUMN_GAP = "  "
 MIN_NAME_WIDTH = 12
+MIN_TEXT_WIDTH = 20
 MIN_REASON_WIDTH = 24
 """If a column for reasons would be narrower than this, the reasons are printed below their rows."""
 
@@ -34,6 +37,10 @@ Red, magenta and green are readable on dark and on light terminals. Yellow, cyan
 """
 
 RED, GREEN, MAGENTA = "31", "32", "35"
+
+_MAX_INDENT = 9
+_WORD = re.compile(r"(?:`[^`]*`|,(?=[0-9]{3}\b(?!\.))|[^ ,])+,*|,+")
+"""What stays on one line: a word, an item of a list with its comma, a number such as 4,000, a command."""
 
 T = TypeVar("T")
 
@@ -90,6 +97,8 @@ class Column(Generic[T]):
     - ``instead``: the column that replaces this one if it is left out.
     - ``min_width``: before columns are left out, the cells of this one are wrapped to this width.
     - ``can_shorten``: cut the cells if the table is still too wide. For names. Other cells are wrapped.
+
+    Cells are wrapped only at spaces and commas. If that is not enough, wide columns move below the rows, last first.
     """
 
     title: str
@@ -102,6 +111,11 @@ class Column(Generic[T]):
     instead: Column[T] | None = None
     min_width: int = 0
     can_shorten: bool = False
+
+
+def problem_column(text: Callable[[T], str]) -> Column[T]:
+    """Return the column PROBLEM. It is the first to move below the rows."""
+    return Column("PROBLEM", text, style=lambda _: RED, drop_priority=9, min_width=MIN_REASON_WIDTH, below=text)
 
 
 def render_table(columns: Sequence[Column[T]], items: Sequence[T], options: RenderOptions) -> list[str]:
@@ -124,7 +138,7 @@ def render_table(columns: Sequence[Column[T]], items: Sequence[T], options: Rend
         ]
         for column in below:
             if column.cells[number]:
-                indent = " " * (shown[0].width + len(COLUMN_GAP))
+                indent = " " * min(shown[0].width + len(COLUMN_GAP), _MAX_INDENT)
                 parts = _wrap(column.cells[number], (options.width or 0) - len(indent))
                 lines += [indent + column.paint(part, item) for part in parts]
     return lines
@@ -145,11 +159,24 @@ class _FilledColumn(Generic[T]):
     @property
     def min_width(self) -> int:
         """The width that the column needs, unless other columns are left out first."""
-        return min(self.width, self.spec.min_width or self.width)
+        return self.narrowest if self.spec.min_width else self.width
 
-    def shrink(self, cells: int, min_width: int) -> None:
+    @cached_property
+    def narrowest(self) -> int:
+        """The smallest width at which the cells are still readable."""
+        if self.spec.can_shorten:
+            return min(self.width, MIN_NAME_WIDTH)
+        words = {self.spec.title, *(word for cell in set(self.cells) for word in _WORD.findall(cell))}
+        return min(self.width, max(self.spec.min_width or MIN_TEXT_WIDTH, *map(display_width, words)))
+
+    def with_title(self, item: T) -> str:
+        """The cell as a text below its row."""
+        text = self.spec.text(item)
+        return "" if text in (None, "", "-") else f"{self.spec.title.lower()}: {text}"
+
+    def shrink(self, cells: int) -> None:
         """Make the column narrower by this number of cells, if possible."""
-        width = max(min_width, self.width - cells)
+        width = max(self.narrowest, self.width - cells)
         if width < self.width:
             self.width = width
             self.is_wrapped = not self.spec.can_shorten
@@ -192,10 +219,14 @@ def _fit_columns(
         columns[place : place + 1] = [] if spec.instead is None else [_FilledColumn(spec.instead, items, options)]
         if spec.below is not None:
             below.insert(0, _FilledColumn(replace(spec, text=spec.below), items, options))
+    while _total_width(column.narrowest for column in columns) > width and len(columns) > 1:
+        moved = max(reversed(columns[1:]), key=lambda column: column.narrowest > MIN_NAME_WIDTH)
+        columns.remove(moved)
+        below.insert(0, _FilledColumn(replace(moved.spec, text=moved.with_title), items, options))
     for column in sorted(columns, key=lambda c: (not c.spec.min_width, not c.spec.can_shorten, -c.width)):
         excess = _total_width(column.width for column in columns) - width
         if excess > 0:
-            column.shrink(excess, column.spec.min_width or MIN_NAME_WIDTH)
+            column.shrink(excess)
     return below
 
 
@@ -204,8 +235,15 @@ def _total_width(widths: Iterable[int]) -> int:
 
 
 def _wrap(text: str, width: int) -> list[str]:
-    """Wrap a text to lines of ``width`` cells, but not narrower than a name."""
-    return [text] if display_width(text) <= width else wrap_words(text, max(width, MIN_NAME_WIDTH))
+    """Wrap a text to lines of ``width`` cells. A longer word gets a line of its own."""
+    if display_width(text) <= width:
+        return [text]
+    lines, start = [], 0
+    for word in _WORD.finditer(text):
+        if word.start() > start and display_width(text[start : word.end()]) > width:
+            lines.append(text[start : word.start()].rstrip())
+            start = word.start()
+    return [*lines, text[start:]]
 
 
 # --- Lists of fields
@@ -218,3 +256,27 @@ def format_fields(fields: Sequence[tuple[str, str | int]]) -> list[str]:
     """
     width = max((len(name) for name, _ in fields), default=0)
     return [f"{name and name + ':':<{width + 1}}  {escape_unprintable(str(value))}".rstrip() for name, value in fields]
+
+
+# --- Headers
+
+_VERDICT_WIDTH = 11
+
+
+def verdict_lines(verdict: Health, facts: Sequence[str], options: RenderOptions) -> list[str]:
+    """Return the first lines of a screen: the verdict, and the facts beside it."""
+    word = verdict.upper()
+    first, *rest = join_to_width(facts, " · ", max(_VERDICT_WIDTH, len(word) + 1), options)
+    return [options.paint(word, HEALTH_COLOURS[verdict]) + first[len(word) :], *rest]
+
+
+def join_to_width(parts: Sequence[str], separator: str, indent: int, options: RenderOptions) -> list[str]:
+    """Join the parts to as few lines as possible, each indented by ``indent`` cells."""
+    lines = [" " * indent + parts[0]]
+    for part in parts[1:]:
+        joined = lines[-1] + separator + part
+        if options.width is None or display_width(joined) <= options.width:
+            lines[-1] = joined
+        else:
+            lines += wrap_words(part, options.width, " " * indent, " " * indent)
+    return lines

@@ -21,7 +21,7 @@ def print_screens(
     """Print screens with an empty line between them if the format is for people, else the listing."""
     if session.output.is_table:
         lines = [line for screen in screens for line in ("", *screen)]
-        print_via_pager(session, lines[1:])
+        print_via_pager(session, session.output.fit(lines[1:]))
     else:
         session.output.print_listing(listing, info)
 

@@ -7,11 +7,13 @@ here escape what a terminal would interpret, and measure the width that the rest
 from __future__ import annotations
 
 import math
+import os
 import re
 import textwrap
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
+from typing import TextIO
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import SECOND
@@ -84,6 +86,40 @@ def wrap_words(text: str, width: int, first_indent: str = "", indent: str = "") 
         break_on_hyphens=False,
     )
     return [line.replace("\0", " ") for line in lines]
+
+
+_LABEL = re.compile(r" *(?:\S.{0,15}? {2,})?")
+_COMMAND_LINE = re.compile(r" *(?:\S+: +)?etcd(?:meta|ctl) (?![0-9])")
+
+
+def fit_to_terminal(text: str, stream: TextIO) -> str:
+    """Wrap the lines that are too long for the stream, if it is a terminal. A value continues beside its label.
+
+    Commands stay on one line, so that they can be pasted. So do coloured lines: their screen has laid them out.
+    """
+    width = _find_terminal_width(stream)
+    if not width:
+        return text
+    lines = []
+    for line in text.split("\n"):
+        if len(line) <= width or "\x1b" in line or _COMMAND_LINE.match(line):
+            lines.append(line)
+        else:
+            label = _LABEL.findall(line)[0]
+            lines += wrap_words(line[len(label) :], width, label, " " * (len(label) + (0 if label.strip() else 2)))
+    return "\n".join(lines)
+
+
+def _find_terminal_width(stream: TextIO) -> int:
+    """0 if it is not known. `shutil.get_terminal_size` asks only stdout, which may be a pipe while stderr is not."""
+    if not stream.isatty():
+        return 0
+    if (columns := os.environ.get("COLUMNS", "")).isdecimal():
+        return int(columns)
+    try:
+        return os.get_terminal_size(stream.fileno()).columns
+    except OSError:
+        return 0
 
 
 def count_rows(line: str, width: int | None) -> int:

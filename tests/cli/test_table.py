@@ -62,8 +62,13 @@ def test_columns_are_left_out_in_the_order_of_their_priority() -> None:
 
 def test_names_are_shortened_and_other_cells_wrapped() -> None:
     assert render(25)[1] == f" 1  {'a' * 15}…  24"
-    names = (column("ID"), column("NAME"))
-    assert render(20, names)[1:] == [f"1   {'a' * 16}", f"    {'a' * 14}", "12  bbbbbbbbbb"]
+    members = (column("ID"), Column("MEMBERS", lambda _: "etcd-1.example:2379,127.0.0.1:2379 with 4,000 keys"))
+    assert render(26, members)[1:4] == ["1   etcd-1.example:2379,", "    127.0.0.1:2379 with", "    4,000 keys"]
+
+
+def test_a_column_moves_below_the_rows_before_a_word_is_broken() -> None:
+    columns = (column("ID"), column("NAME"), column("WHEN"))
+    assert render(42, columns)[:3] == ["ID  WHEN", "1   2026-11-24", f"    name: {'a' * 30}"]
 
 
 def test_columns_without_any_text_are_left_out() -> None:

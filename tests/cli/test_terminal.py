@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from etcdmeta.cli.printed_commands import has_command
 from etcdmeta.demo.processes import Transcript
 from etcdmeta.embedded import Cluster
 from tests.cli.conftest import Cli
@@ -41,7 +42,7 @@ def test_a_missing_pager_does_not_swallow_the_output() -> None:
 
 @pytest.mark.parametrize(
     ("line", "code"),
-    [("shard status", 11), ("shard status --watch", 11), ("watch", 0), ("history --follow", 0), ("db show none", 3)],
+    [("shard status", 10), ("shard status --watch", 10), ("watch", 0), ("history --follow", 0), ("db show none", 3)],
 )
 def test_exit_code_without_a_reader(
     line: str, code: int, etcd_cli: Cli, environ: dict[str, str], etcd_cluster: Cluster, etcd_prefix: str
@@ -51,7 +52,7 @@ def test_exit_code_without_a_reader(
         "node join --host db-1:8088",
         "db create a",
         "group create a.autogen --at now",
-        "node remove 1 --force --reason lost --yes",
+        "rp alter a.autogen --replicas 2",
     ):
         assert etcd_cli(*step.split()).code == 0
     reader, writer = os.pipe()
@@ -61,6 +62,16 @@ def test_exit_code_without_a_reader(
         env = {**environ, "PYTHONUNBUFFERED": "1"}
         done = subprocess.run(command, stdout=pipe, stderr=pipe, env=env, timeout=DEADLINE, check=False)
     assert done.returncode == code
+
+
+@pytest.mark.parametrize("width", [80, 120, 200])
+@pytest.mark.parametrize("line", ["health --endpoints", "agent status", "config show --endpoints"])
+def test_addresses_stay_whole(line: str, width: int, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", str(width))
+    addresses = [f"member-{number}.eu-west.localhost:1" for number in range(3)]
+    result = cli(*line.split(), ",".join(addresses), "--timeout", "300ms", env={"NO_COLOR": "1"}, terminal=True)
+    assert set(re.findall(r"member-[\w.-]*(?::1)?", result.out)) == set(addresses)
+    assert [row for row in result.lines if len(row) > width and not has_command(row)] == []
 
 
 def test_the_demo_draws_for_its_terminal(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,7 @@ import etcdmeta
 from etcdmeta import MetaStore, embedded, errors, testing
 from etcdmeta.cli import exit_codes
 from etcdmeta.cli.app import PROGRAM, make_root_command
+from etcdmeta.cli.printed_commands import has_command
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.settings import CliSettings
 from etcdmeta.embedded import Cluster
@@ -24,7 +25,18 @@ from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.services import copying
 from etcdmeta.testing import plugin
 from tests.docs import reference
-from tests.docs.pages import PAGES, ROOT, Block, CommandLine, find_blocks, matches, normalize, read_blocks, read_steps
+from tests.docs.pages import (
+    COLUMNS,
+    PAGES,
+    ROOT,
+    Block,
+    CommandLine,
+    find_blocks,
+    matches,
+    normalize,
+    read_blocks,
+    read_steps,
+)
 from tests.docs.reference import NOT_RUN, example_commands, parse
 
 COMMANDS = reference.find_commands()
@@ -93,7 +105,25 @@ def test_each_command_has_an_example_that_runs(command_line: CommandLine) -> Non
             printed = command_line.run(line)
             degraded = re.search("shard status|plan verify", line)
             assert command_line.exit_code in ({0, 10} if degraded else {0}), f"$ {line}\n{printed}"
+            if not re.search("-o wide|etcdmeta (check|completion|help)", line):
+                rows = printed.replace("\x1b[K", "").splitlines()
+                assert [row for row in rows if len(row) > COLUMNS and not has_command(row)] == [], line
     assert {parse(line)[0] for line in example_commands()} == set(COMMANDS)
+
+
+@pytest.mark.parametrize("width", [80, 200])
+def test_help_fits_the_terminal(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", str(width))
+    for path in page("agents").parent.glob("*.md"):
+        rows = CommandLine({"PAGER": "cat"}).run(f"etcdmeta help {path.stem}").splitlines()
+        code = {line for block in read_blocks(path) for line in block.text.splitlines()}
+        assert code <= set(rows), "code can be pasted"
+        assert [row for row in rows if len(row) > width and row not in code] == []
+        assert "".join(rows).count("…") == path.read_text().count("…"), "nothing is cut"
+
+
+def test_help_does_not_break_options() -> None:
+    assert re.findall(r".*(?:[a-z]-|\[default:)$", reference.write_reference(), re.MULTILINE) == []
 
 
 def find_command_lines() -> list[str]:
