@@ -6,6 +6,7 @@ process ends when that is closed.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import os
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from etcdmeta import errors
 from etcdmeta.cache.diff import list_records
+from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.commands.node import AddNode, BeginNodeRemoval, FinishNodeRemoval
@@ -32,7 +34,7 @@ from etcdmeta.store.operations import Operation
 from etcdmeta.testing.stores import serve_agent
 from tests.campaign.commands import HASH, random_command
 from tests.campaign.journal import Journal
-from tests.store.worlds import DAY, QUICK
+from tests.store.worlds import DAY, QUICK, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -136,8 +138,15 @@ class Client:
                     self._submit(who, self._new_operations(commands, external=True, ids=[operations[0].id]), TIMEOUT)
                 else:
                     self._ask(who, operations[0].id)
+        with contextlib.suppress(AssertionError):  # the last command then reports the problem to the checker
+            wait_until(self._has_recovered, "the store follows etcd again", RECOVERY_TIMEOUT)
         last = CreateUser(name=f"end of {who}", password_hash=HASH)
         self._submit(who, self._new_operations([last]), RECOVERY_TIMEOUT, expected="done")
+
+    def _has_recovered(self) -> bool:
+        """After a restore, a store refuses commands until it has listed the records and seen the acceptance."""
+        freshness = self._store.freshness()
+        return freshness.state is FollowerState.LIVE and freshness.problem is None
 
     def _new_operations(
         self, commands: Sequence[Command], *, external: bool = False, ids: Sequence[str] | None = None
