@@ -162,7 +162,10 @@ def comparable(snapshot: Snapshot) -> Any:
             described = sorted((o.node_id, str(o.status), o.source, o.attempt) for o in shard.owners)
             return described if group.id in known else len(described)
 
-        return (group.start, group.end, group.is_deleted, group.truncated_at, tuple(map(owners, group.shards)))
+        shards = tuple(map(owners, group.shards))
+        # The number of shards in a new group follows the number of nodes, which is only a preference (invariant I3).
+        shards = shards if group.id in known else tuple(sorted(set(shards)))
+        return (group.start, group.end, group.is_deleted, group.truncated_at, shards)
 
     databases = {
         database.name: (
