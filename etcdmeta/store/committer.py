@@ -108,7 +108,7 @@ class EtcdCommitter:
             return None
         base = cluster.generation_base if (cluster := self._cache.snapshot().cluster) else 0
         generation = self._thread.resolver.generation_at(entry.revision, base=base, deadline=deadline)
-        return Outcome(operation_id, generation, entry.revision, entry.changed, entry.result, entry.summary)
+        return entry.to_outcome(generation)
 
     def verify_password(self, name: str, password: str, deadline: float) -> bool:
         user = self._cache.read_consistent(deadline).find_user(name)

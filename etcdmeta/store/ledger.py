@@ -23,7 +23,7 @@ from etcdmeta.records.codec import parse_message
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import Compare, Delete, DeleteRange, RawKeyValue, Transaction, Write
-from etcdmeta.store.operations import Operation
+from etcdmeta.store.operations import Operation, Outcome
 
 MAX_ENTRY_BYTES = 8 * 1024
 MAX_ACTOR_LENGTH = 256
@@ -59,6 +59,21 @@ class HistoryEntry:
     owners: tuple[ShardOwner, ...] | None = None
     """For `MetaStore.owner_history`: the shard's owners after the commit, which may contain other operations, too. None
     if etcd has compacted it."""
+    more: bool = False
+    notices: tuple[str, ...] = ()
+
+    def to_outcome(self, generation: int | None) -> Outcome:
+        """The answer for the caller of the operation."""
+        return Outcome(
+            self.operation_id,
+            generation,
+            self.revision,
+            self.changed,
+            self.result,
+            self.summary,
+            self.more,
+            self.notices,
+        )
 
     @property
     def changed(self) -> bool:
@@ -103,6 +118,8 @@ def encode_entry(operation: Operation, transaction: PreparedTransaction) -> byte
         touched=touched,
         touched_count=len(transaction.writes),
         lasting=operation.command.lasting or transaction.lasting,
+        more=transaction.more,
+        notices=to_valid_utf8("\n".join(transaction.notices))[:_MAX_SUMMARY_LENGTH],
     ).SerializeToString()
 
 
@@ -150,6 +167,8 @@ def decode_entry(kv: RawKeyValue) -> HistoryEntry:
         touched=tuple(m.touched),
         touched_count=m.touched_count,
         lasting=m.lasting,
+        more=m.more,
+        notices=tuple(m.notices.splitlines()),
     )
 
 

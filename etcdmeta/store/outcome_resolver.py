@@ -113,10 +113,7 @@ class OutcomeResolver:
         revision = entries[0].revision
         base = snapshot.cluster.generation_base if snapshot.cluster else 0
         generation = self.generation_at(revision, base=base, deadline=time.monotonic() + 1.0)
-        return tuple(
-            Outcome(entry.operation_id, generation, revision, entry.changed, entry.result, entry.summary)
-            for entry in entries
-        )
+        return tuple(entry.to_outcome(generation) for entry in entries)
 
     def read_entries(self, operation_id: str, *, deadline: float) -> list[HistoryEntry]:
         """The ledger entries of an operation's attempts, oldest first, from a linearizable read.

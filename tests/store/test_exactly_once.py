@@ -15,6 +15,7 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
+from etcdmeta.commands.group_maintenance import MAX_GROUPS_PER_STEP
 from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.consensus.base import Ambiguous
@@ -66,6 +67,17 @@ def test_lost_answer_is_found_in_the_ledger(local: World, faulty: tuple[MetaStor
     assert store.snapshot().database("warm").query("q").mod_revision == outcome.revision
     assert not any(entry.void for entry in local.ledger())
     check_ledger(local)
+
+
+def test_workflow_continues_after_a_lost_answer(faulty: tuple[MetaStore, LocalStrategy]) -> None:
+    store, strategy = faulty
+    store.add_node("a:1")
+    store.create_database("hourly", group_duration="1h")
+    for hour in range(MAX_GROUPS_PER_STEP + 1):
+        store.delete_shard_group(store.create_shard_group("hourly", "", hour * HOUR).id)
+    strategy.lose_answer()
+    assert [outcome.more for outcome in store.prune_shard_groups(time.time_ns() + HOUR)] == [True, False]
+    assert not list(store.snapshot().groups(include_deleted=True))
 
 
 def test_lost_request_is_declared_void_and_sent_again(local: World, faulty: tuple[MetaStore, LocalStrategy]) -> None:

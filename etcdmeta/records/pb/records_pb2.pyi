@@ -395,7 +395,7 @@ class IdRun(_message.Message):
     def __init__(self, theirs: _Optional[int] = ..., ours: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class LedgerEntry(_message.Message):
-    __slots__ = ("operation_id", "void", "command", "fingerprint", "summary", "result", "actor", "time", "touched", "touched_count", "lasting")
+    __slots__ = ("operation_id", "void", "command", "fingerprint", "summary", "result", "actor", "time", "touched", "touched_count", "lasting", "more", "notices")
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     VOID_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
@@ -407,6 +407,8 @@ class LedgerEntry(_message.Message):
     TOUCHED_FIELD_NUMBER: _ClassVar[int]
     TOUCHED_COUNT_FIELD_NUMBER: _ClassVar[int]
     LASTING_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    NOTICES_FIELD_NUMBER: _ClassVar[int]
     operation_id: str
     void: bool
     command: str
@@ -418,7 +420,9 @@ class LedgerEntry(_message.Message):
     touched: _containers.RepeatedScalarFieldContainer[str]
     touched_count: int
     lasting: bool
-    def __init__(self, operation_id: _Optional[str] = ..., void: bool = ..., command: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., summary: _Optional[str] = ..., result: _Optional[bytes] = ..., actor: _Optional[str] = ..., time: _Optional[int] = ..., touched: _Optional[_Iterable[str]] = ..., touched_count: _Optional[int] = ..., lasting: bool = ...) -> None: ...
+    more: bool
+    notices: str
+    def __init__(self, operation_id: _Optional[str] = ..., void: bool = ..., command: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., summary: _Optional[str] = ..., result: _Optional[bytes] = ..., actor: _Optional[str] = ..., time: _Optional[int] = ..., touched: _Optional[_Iterable[str]] = ..., touched_count: _Optional[int] = ..., lasting: bool = ..., more: bool = ..., notices: _Optional[str] = ...) -> None: ...
 
 class IdCounter(_message.Message):
     __slots__ = ("highest",)
