@@ -31,7 +31,7 @@ from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.http_server import HttpServer, monitoring_routes
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
-from etcdmeta.agent.metrics import AgentMetrics, MeasuredStore
+from etcdmeta.agent.metrics import AgentMetrics
 from etcdmeta.agent.server import AgentServer
 from etcdmeta.agent.sources import (
     PEERS_ENDPOINT,
@@ -311,7 +311,7 @@ class Agent:
         config = self.config
         strategy = open_strategy(config, self._sources, self._other_agents, lambda: self.address, self._node_identity)
         try:
-            store = MeasuredStore(
+            store = MetaStore(
                 strategy,
                 cluster=config.cluster,
                 timeout=config.timeout,
@@ -324,8 +324,7 @@ class Agent:
             strategy.close()
             raise
         log.info("following %s", self._sources, extra=log_fields(cluster=config.cluster))
-        store.metrics = self._metrics
-        store.tap(self._metrics.count_events)
+        self._metrics.observe(store)
         self._info.store = store
 
     async def _start_server(self) -> None:

@@ -49,7 +49,7 @@ class UnaryMethods:
     # --- commands and the ledger
 
     async def execute(self, call: Call, request: pb.ExecuteRequest) -> pb.ExecuteResponse:
-        """Commits the commands in one transaction. Raises `AgentBehind` and the errors of `MetaStore.submit`."""
+        """Commits the commands in one transaction. Raises `AgentBehind` and the errors of `StoreInternals.submit`."""
         claimed = request.actor
         if len(claimed) > _MAX_ACTOR_LENGTH or not claimed.isprintable():
             raise InvalidInput(
@@ -73,7 +73,7 @@ class UnaryMethods:
             for operation in request.operations
         ]
         await self._wait_until_covered(call, request.position, [operation.command for operation in operations])
-        outcomes = await call.run_in_thread(self._store.submit, operations, timeout=call.remaining_seconds())
+        outcomes = await call.run_in_thread(self._store.internal.submit, operations, timeout=call.remaining_seconds())
         snapshot = self._watch_cache.log.snapshot  # has the outcomes: the store publishes it before submit returns
         assert snapshot is not None
         return pb.ExecuteResponse(

@@ -149,7 +149,7 @@ class Heartbeat:
 
     def start(self) -> None:
         """Starts the thread and returns at once; see `wait_live`. May be called once. Raises `StoreClosed`."""
-        self._unsubscribe = self._store.tap(self._on_publication)
+        self._unsubscribe = self._store.internal.tap(self._on_publication)
         self._thread.start()
 
     def wait_live(self, timeout: float) -> bool:

@@ -100,7 +100,7 @@ def _submit(store: MetaStore, command: Command, actor: str, operation_id: str, d
     operation = Operation(
         operation_id or new_operation_id(), command, actor, time.time_ns(), external=bool(operation_id)
     )
-    return store.submit((operation,), timeout=seconds_until(deadline))[0]
+    return store.internal.submit((operation,), timeout=seconds_until(deadline))[0]
 
 
 def check_secret(node: Node, secret: bytes) -> Node:

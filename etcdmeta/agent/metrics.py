@@ -11,6 +11,7 @@ import platform
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
 
@@ -22,7 +23,7 @@ from etcdmeta import errors
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.rpc.pb import agent_pb2 as pb
-from etcdmeta.store import MetaStore, Outcome
+from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.operations import Operation
 
@@ -63,25 +64,6 @@ def outcome_label(error: BaseException | None) -> str:
     return next((label for kind, label in _OUTCOME_LABELS if isinstance(error, kind)), "error")
 
 
-class MeasuredStore(MetaStore):
-    """A store that records the duration of its commands, including those that other processes send to the agent."""
-
-    metrics: AgentMetrics | None = None
-
-    def submit(self, operations: Sequence[Operation], *, timeout: float | None = None) -> tuple[Outcome, ...]:
-        started_at, failure = time.monotonic(), None
-        try:
-            return super().submit(operations, timeout=timeout)
-        except BaseException as error:
-            failure = error
-            raise
-        finally:
-            if self.metrics is not None:
-                seconds, outcome = time.monotonic() - started_at, outcome_label(failure)
-                for operation in operations:  # committed in one transaction, so the duration is the same
-                    self.metrics.commands.labels(operation.command.NAME, outcome).observe(seconds)
-
-
 class AgentMetrics(Collector):
     """All metrics of one agent, in a registry of their own. The agent's state is read at each scrape."""
 
@@ -99,8 +81,25 @@ class AgentMetrics(Collector):
         self.registry.register(self)
         ProcessCollector(registry=self.registry)
 
-    def count_events(self, publication: Publication) -> None:
-        """Counts the events of a new snapshot; a callback for `MetaStore.tap`."""
+    def observe(self, store: MetaStore) -> None:
+        """Measures the store's events and commands, including those that other processes send to the agent."""
+        store.internal.tap(self._count_events)
+        store.internal.around_commit = self._measure_commit
+
+    @contextmanager
+    def _measure_commit(self, operations: Sequence[Operation]) -> Iterator[None]:
+        started_at, failure = time.monotonic(), None
+        try:
+            yield
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            seconds, outcome = time.monotonic() - started_at, outcome_label(failure)
+            for operation in operations:  # committed in one transaction, so the duration is the same
+                self.commands.labels(operation.command.NAME, outcome).observe(seconds)
+
+    def _count_events(self, publication: Publication) -> None:
         self._events += len(publication.events)
 
     def collect(self) -> Iterator[Metric]:

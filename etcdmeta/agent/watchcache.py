@@ -75,7 +75,7 @@ class WatchCache:
             with suppress(RuntimeError):  # the loop has ended
                 loop.call_soon_threadsafe(self._on_publication, publication)
 
-        self._unsubscribe = self._store.tap(publish)
+        self._unsubscribe = self._store.internal.tap(publish)
         self._on_heartbeat()
 
     def close(self) -> None:

@@ -89,7 +89,7 @@ def accept_restore(
     consequence = f"this gives up all changes made after generation {snapshot.generation}"
     confirm(session, f"{consequence}; {id_margin} ids of each kind are skipped")
     timeout = session.remaining_seconds()
-    command = session.store().acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
+    command = session.store().internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
     execute(session, command, show=partial(make_listing, session))
 
 

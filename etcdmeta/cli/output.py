@@ -110,6 +110,8 @@ class Output:
     quiet: bool
     note: Callable[[str, str], None]
     flags: Mapping[str, Any] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+    """What was written to stderr as a warning so far. JSON and YAML repeat it, for programs."""
 
     def __post_init__(self) -> None:
         self.is_terminal = self.stream.isatty()
@@ -142,7 +144,8 @@ class Output:
             self._print_separated(listing)
         else:
             items = (item.to_dict() for item in listing.items)
-            warnings = [add_connection_flags(warning, self.flags) for warning in listing.warnings]
+            distinct = dict.fromkeys([*self.warnings, *listing.warnings])
+            warnings = [add_connection_flags(warning, self.flags) for warning in distinct]
             self._print_document(make_envelope(listing.model.KIND, items, info, listing.summary, warnings))
 
     def print_table(self, columns: Sequence[Column[T]], items: Sequence[T]) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.errors import InvalidInput, InvalidName
 from etcdmeta.model.names import quote_name
-from etcdmeta.model.times import format_time, parse_time
+from etcdmeta.model.times import format_time, parse_time, to_time
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import PolicyView, Snapshot
@@ -79,7 +79,8 @@ def parse_id(text: str, what: str) -> int:
 
 def parse_time_argument(text: str) -> int:
     """Parse a time, which may be relative to now, into nanoseconds since 1970. Raises `InvalidTime`."""
-    return parse_time(text, now=time.time_ns())
+    parsed = parse_time(text, now=time.time_ns())
+    return to_time(parsed) if text.isdigit() else parsed
 
 
 def check_time_range(since: int | None, until: int | None) -> None:

@@ -44,6 +44,7 @@ from etcdmeta.model.plans import MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_replacement
 from etcdmeta.placement.layout import LeftOutShard, PlanDraft
+from etcdmeta.store.command_methods import proposal_command
 
 MAX_NAMED_SHARDS = 5
 """Maximum number of shards that a message names with their reasons."""
@@ -147,7 +148,7 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
     store, output, plan, dry_run = session.store(), session.output, None, None
     is_empty = not (draft.moves or draft.subjects or draft.undoes)
     if session.dry_run and not is_empty:
-        command = store.proposal(draft, reason=options.reason, limits=options.limits)
+        command = proposal_command(draft, store.actor, reason=options.reason, limits=options.limits)
         dry_run = make_item(command, store.plan(command, timeout=session.remaining_seconds()))
     elif not is_empty:
         with session.show_progress(f"storing {pluralize(len(draft.moves), 'move')}"):

@@ -92,7 +92,9 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool) -> None:
     if unlimited_policies:
         backup = backup.with_policies(unlimited_policies)
     header, count = backup.header, len(backup.records)
-    unfinished = find_unfinished_restore(store.strategy, store.keyspace, store.deadline(session.remaining_seconds()))
+    unfinished = find_unfinished_restore(
+        store.strategy, store.keyspace, store.internal.deadline(session.remaining_seconds())
+    )
     resumed_from = unfinished[0].done if unfinished and unfinished[0].digest == backup.end.sha256 else 0
     source = (
         f"generation {header.generation} of cluster {header.cluster_id} ({header.cluster}, taken "
@@ -155,7 +157,9 @@ def _verify_restored(session: CliSession, file: Path) -> int:
 def _abort_restore(session: CliSession) -> None:
     store = session.store()
     require_etcd_access(store.strategy)
-    marker, _ = read_unfinished_restore(store.strategy, store.keyspace, store.deadline(session.remaining_seconds()))
+    marker, _ = read_unfinished_restore(
+        store.strategy, store.keyspace, store.internal.deadline(session.remaining_seconds())
+    )
     records = (
         f"{marker.done} of {pluralize(marker.records, 'record')} from the restore of "
         f"{marker.source} by {marker.author}, started {format_time(marker.started_at)}"

@@ -11,6 +11,7 @@ import math
 import os
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
@@ -53,6 +54,7 @@ class CliSession:
         self.stdout = stdout or sys.stdout
         self.stderr = stderr or sys.stderr
         self.flags: dict[str, Any] = {}  # the global options that were given, by name with underscores
+        self._warnings: deque[str] = deque(maxlen=1000)  # bounded, because a watch may run for days
         self._started_at = time.monotonic()
         self._store: MetaStore | None = None
         self._resources = ExitStack()
@@ -77,6 +79,7 @@ class CliSession:
             quiet=self.quiet,
             note=self.note,
             flags=self.flags,
+            warnings=self._warnings,
         )
 
     @property
@@ -128,6 +131,8 @@ class CliSession:
 
         ``fields``: more fields for ``--log-format json``.
         """
+        if level == "warning":
+            self._warnings.append(text)
         if self.quiet and level not in ("warning", "error"):
             return
         text = add_connection_flags(text, self.flags)

@@ -20,6 +20,8 @@ from etcdmeta.errors import InvalidInput, Refused
 from etcdmeta.model.entities import User
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import Privilege
+from etcdmeta.store.command_methods import check_same_password
+from etcdmeta.store.passwords import hash_password
 
 
 class GrantItem(Item, kind="GrantList", plural="privileges"):
@@ -67,7 +69,10 @@ def create(
     password_file: PasswordFile = None,
 ) -> None:
     """Create a user."""
-    command = CreateUser(name=name, password_hash=_hash_new_password(session, password_file), admin=admin)
+    password = _read_password(session, password_file, repeat=True)
+    command = CreateUser(name=name, password_hash=hash_password(password), admin=admin)
+    if not session.store().plan(command).changed:
+        check_same_password(session.store(), name, password, session.remaining_seconds())
     execute(session, command, show=lambda snap: make_user_listing(snap, [snap.user(name)]))
 
 
@@ -84,7 +89,7 @@ def drop(session: CliSession, name: Name) -> None:
 @subcommand(app, "passwd", DRY_RUN, epilog=_PASSWORD_HELP)
 def passwd(session: CliSession, name: Name, password_file: PasswordFile = None) -> None:
     """Set a user's password."""
-    command = SetPassword(name=name, password_hash=_hash_new_password(session, password_file))
+    command = SetPassword(name=name, password_hash=hash_password(_read_password(session, password_file, repeat=True)))
     execute(session, command, show=lambda snap: make_user_listing(snap, [snap.user(name)]))
 
 
@@ -167,12 +172,6 @@ def make_grant_listing(snapshot: Snapshot, users: Iterable[User]) -> Listing[Gra
         ),
         name=lambda item: item.database,
     )
-
-
-def _hash_new_password(session: CliSession, file: str | None) -> bytes:
-    from etcdmeta.store.passwords import hash_password  # imports all of the store, which --help does not need
-
-    return hash_password(_read_password(session, file, repeat=True))
 
 
 def _read_password(session: CliSession, file: str | None, *, repeat: bool) -> str:

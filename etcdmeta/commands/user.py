@@ -29,7 +29,7 @@ class CreateUser(Command):
     """Creates a user with a password.
 
     If the user exists with the same admin flag, nothing changes, and its password stays as it is. The password cannot
-    be compared, because caches do not hold hashes.
+    be compared, because caches do not hold hashes. `MetaStore.create_user` compares it afterwards.
 
     Compares: ``create(name/user/E)=0``, ``create(user/U)=0``.
     Writes: ``name/user/E``, ``user/U``, ``secret/U``.

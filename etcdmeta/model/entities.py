@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
+from functools import cached_property
 from types import MappingProxyType
 from typing import Annotated, Protocol, TypeVar
 
@@ -65,6 +66,11 @@ class Record(FrozenModel):
     mod_revision: int = 0
     create_revision: int = 0
     stored: bytes = Field(default=b"", repr=False, exclude=True)
+
+    @cached_property
+    def notices(self) -> tuple[str, ...]:
+        """Side effects of the command that returned this record, for people. They are neither stored nor compared."""
+        return ()
 
 
 # --- Databases, retention policies, users

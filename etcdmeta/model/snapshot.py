@@ -526,12 +526,14 @@ class Snapshot:
 class DatabaseView:
     """A database in a snapshot: its record, and everything that belongs to it."""
 
-    __slots__ = ("_table", "id", "snapshot")
+    __slots__ = ("_table", "id", "notices", "snapshot")
 
     def __init__(self, snapshot: Snapshot, database_id: int, table: DatabaseTable) -> None:
         self.snapshot = snapshot
         self.id = database_id
         self._table = table
+        self.notices: tuple[str, ...] = ()
+        """See `Record.notices`."""
 
     def __repr__(self) -> str:
         return f"<database {self.name!r} id {self.id}>"
@@ -647,12 +649,14 @@ class DatabaseView:
 class PolicyView:
     """A retention policy in a snapshot: its record, its shard groups and its subscriptions."""
 
-    __slots__ = ("_table", "database", "id")
+    __slots__ = ("_table", "database", "id", "notices")
 
     def __init__(self, database: DatabaseView, policy_id: int, table: PolicyTable) -> None:
         self.database = database
         self.id = policy_id
         self._table = table
+        self.notices: tuple[str, ...] = ()
+        """See `Record.notices`."""
 
     def __repr__(self) -> str:
         return f"<policy {self.database.name!r}.{self.name!r} id {self.id}>"

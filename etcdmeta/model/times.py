@@ -16,6 +16,9 @@ from etcdmeta.model.durations import SECOND, Duration
 MIN_TIME: Final = -9223372036854775806
 MAX_TIME: Final = 9223372036854775806
 
+AnyTime = datetime | int
+"""A datetime with a time zone, or nanoseconds since 1970."""
+
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MAX_TEXT_LENGTH: Final = 100
 _RANGE: Final = "from 1677-09-21T00:12:43.145224194Z to 2262-04-11T23:47:16.854775806Z"
@@ -33,6 +36,24 @@ def check_time(nanoseconds: int) -> int:
     if MIN_TIME <= nanoseconds <= MAX_TIME:
         return nanoseconds
     raise InvalidTime(f"time {nanoseconds} is out of range", value=nanoseconds, rule=f"times range {_RANGE}")
+
+
+def to_time(value: AnyTime) -> int:
+    """Convert a caller's time into nanoseconds since 1970.
+
+    Raises `InvalidTime` for a datetime without a time zone, and for what is probably seconds: a float, or an integer
+    that would be 0.1 to 10 seconds after 1970 began.
+    """
+    if isinstance(value, datetime) and value.utcoffset() is not None:
+        return check_time((value - _EPOCH) // timedelta(microseconds=1) * 1000)
+    if isinstance(value, int) and not 10**8 <= value < 10**10:
+        return check_time(value)
+    raise InvalidTime(
+        f"time {value} looks like seconds" if isinstance(value, int | float) else f"invalid time: {value!r}",
+        value=value,
+        rule="a time is integer nanoseconds since 1970, or a date and time with a time zone",
+        remedy="multiply seconds by 1000000000; in Python, use time.time_ns() or datetime.now(UTC)",
+    )
 
 
 def parse_time(text: str, *, now: int) -> int:

@@ -100,7 +100,7 @@ class PlanApplier:
 
         Raises `Fenced` if the leadership was lost, and `StoreClosed`. After other errors, a step is tried again.
         """
-        unsubscribe = self._store.tap(self._on_publication)
+        unsubscribe = self._store.internal.tap(self._on_publication)
         pool = ThreadPoolExecutor(-(-self._max_steps // MAX_STEPS_PER_TRANSACTION), "etcdmeta-applier")
         try:
             while True:

@@ -58,7 +58,7 @@ class RequestedCopies:
         self._groups_with_copies: set[int] = set()
 
     def on_publication(self, publication: Publication) -> None:
-        """Called by the store for each new snapshot (`MetaStore.tap`)."""
+        """Called by the store for each new snapshot (`StoreInternals.tap`)."""
         changed = {int(change.ref[1][3]) for change in publication.changes if change.ref[0] is RecordKind.GROUP}
         with self._lock:
             self._must_scan_all |= publication.joined or not publication.changes

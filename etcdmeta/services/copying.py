@@ -185,7 +185,7 @@ class Copying:
             self._thread.join(timeout)
 
     def _run(self) -> None:
-        unsubscribe = self._store.tap(self._on_publication)
+        unsubscribe = self._store.internal.tap(self._on_publication)
         try:
             asyncio.run(self._follow())
         except StoreClosed:

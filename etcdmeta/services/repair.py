@@ -22,6 +22,7 @@ from etcdmeta.commands.plan import StartPlan
 from etcdmeta.model.plans import ACTIVE_PLAN_STATES, PlanKind
 from etcdmeta.placement import plan_repair
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote, format_count
+from etcdmeta.store.command_methods import proposal_command
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +82,7 @@ class RepairService(ClusterService):
         draft = plan_repair(snapshot, shards=due)
         if not draft.moves:
             return ""
-        create = context.store.proposal(draft, reason="lost owners (automatic repair)")
+        create = proposal_command(draft, context.store.actor, reason="lost owners (automatic repair)")
         plan_id = int(context.store.execute(create, fence=context.require_fence()).result["plan_id"])
         context.store.execute(StartPlan(plan_id=plan_id), fence=context.require_fence())
         moves, shards = format_count(len(draft.moves), "move"), format_count(len(due), "shard")

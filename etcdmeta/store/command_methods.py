@@ -2,15 +2,18 @@
 
 Each method builds a command from `etcdmeta.commands`, commits it with `MetaStore.execute`, and returns the changed
 object from the local cache. So all of them raise what `MetaStore.execute` raises. Durations are given as ``"30d"``, as
-`Duration`, as ``timedelta`` or in nanoseconds; times in nanoseconds since 1970.
+`Duration`, as ``timedelta`` or in nanoseconds; times as ``datetime`` with a time zone or in nanoseconds since 1970.
+``timeout`` is in seconds; by default it is that of the store. The ``notices`` of a result report side effects.
 
 Work that is too large for one transaction (precreating, truncating and pruning shard groups, and removing a node) is
-committed in several steps. If it is interrupted, the same call continues it.
+committed in several steps, each with the whole ``timeout``. If it is interrupted, the same call continues it.
 """
 
 from __future__ import annotations
 
+import copy
 import secrets
+import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -55,12 +58,21 @@ from etcdmeta.commands.shard import (
 )
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword
-from etcdmeta.errors import InvalidDuration, InvalidInput, NodeOwnsShards, OwnerExists, OwnerNotFound, ShardNotFound
+from etcdmeta.errors import (
+    InvalidDuration,
+    InvalidInput,
+    NodeOwnsShards,
+    OwnerExists,
+    OwnerNotFound,
+    ShardNotFound,
+    UserExists,
+)
 from etcdmeta.model.durations import Duration
-from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Shard, ShardGroup, Subscription, User
+from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Record, Shard, ShardGroup, Subscription, User
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan, PlanLimits
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import NodeState, Privilege, StoredOwnerStatus, SubscriptionMode
+from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.placement import choose_first_owners
 from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.records.codec import encode_moves
@@ -68,6 +80,7 @@ from etcdmeta.store.operations import Outcome
 from etcdmeta.store.passwords import hash_password
 
 AnyDuration = str | int | Duration | timedelta
+R = TypeVar("R", bound=Record | DatabaseView | PolicyView)
 
 
 class CommandMethods(ABC):
@@ -86,6 +99,9 @@ class CommandMethods(ABC):
     @abstractmethod
     def snapshot(self) -> Snapshot: ...
 
+    @abstractmethod
+    def verify_password(self, name: str, password: str, *, timeout: float | None = None) -> bool: ...
+
     # --- Databases and retention policies.
 
     def create_database(
@@ -96,6 +112,7 @@ class CommandMethods(ABC):
         replicas: int | None = None,
         group_duration: AnyDuration | None = None,
         policy: str | None = None,
+        timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
@@ -103,20 +120,21 @@ class CommandMethods(ABC):
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
         `InvalidName`, `DatabaseExists`.
         """
-        self.execute(
+        outcome = self.execute(
             CreateDatabase(
                 name=name,
                 policy=policy,
                 duration=to_optional_duration(duration),
                 replicas=replicas,
                 group_duration=to_optional_duration(group_duration),
-            )
+            ),
+            timeout=timeout,
         )
-        return self.snapshot().database(name)
+        return _with_notices(self.snapshot().database(name), outcome)
 
-    def drop_database(self, name: str) -> Outcome:
+    def drop_database(self, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a database and everything in it, in one transaction. Raises `DatabaseNotFound`."""
-        return self.execute(DropDatabase(name=name))
+        return self.execute(DropDatabase(name=name), timeout=timeout)
 
     def create_policy(
         self,
@@ -127,8 +145,14 @@ class CommandMethods(ABC):
         replicas: int = 1,
         group_duration: AnyDuration | None = None,
         default: bool = False,
+        timeout: float | None = None,
     ) -> PolicyView:
-        self.execute(
+        """Create a retention policy, or return the existing one if the arguments match it.
+
+        ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard. ``group_duration``: the
+        time range of a shard group; by default it follows from the duration. Raises `DatabaseNotFound`, `PolicyExists`.
+        """
+        outcome = self.execute(
             CreatePolicy(
                 database=database,
                 name=name,
@@ -136,9 +160,10 @@ class CommandMethods(ABC):
                 replicas=replicas,
                 group_duration=to_optional_duration(group_duration),
                 default=default,
-            )
+            ),
+            timeout=timeout,
         )
-        return self.snapshot().policy(database, name)
+        return _with_notices(self.snapshot().policy(database, name), outcome)
 
     def alter_policy(
         self,
@@ -150,9 +175,10 @@ class CommandMethods(ABC):
         replicas: int | None = None,
         group_duration: AnyDuration | None = None,
         default: bool = False,
+        timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed."""
-        self.execute(
+        outcome = self.execute(
             AlterPolicy(
                 database=database,
                 name=name,
@@ -161,63 +187,85 @@ class CommandMethods(ABC):
                 replicas=replicas,
                 group_duration=to_optional_duration(group_duration),
                 default=default,
-            )
+            ),
+            timeout=timeout,
         )
-        return self.snapshot().policy(database, new_name or name)
+        return _with_notices(self.snapshot().policy(database, new_name or name), outcome)
 
-    def drop_policy(self, database: str, name: str) -> Outcome:
-        return self.execute(DropPolicy(database=database, name=name))
+    def drop_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
+        """Drop a retention policy with its shard groups and subscriptions. Raises `PolicyNotFound`."""
+        return self.execute(DropPolicy(database=database, name=name), timeout=timeout)
 
-    def set_default_policy(self, database: str, name: str) -> Outcome:
-        return self.execute(SetDefaultPolicy(database=database, name=name))
+    def set_default_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
+        """Make this the policy for points that name none. Raises `PolicyNotFound`."""
+        return self.execute(SetDefaultPolicy(database=database, name=name), timeout=timeout)
 
     # --- Shard groups.
 
-    def create_shard_group(self, database: str, policy: str, at: int) -> ShardGroup:
+    def create_shard_group(
+        self, database: str, policy: str, at: AnyTime, *, timeout: float | None = None
+    ) -> ShardGroup:
         """The shard group for the time ``at``. It is created if there is none.
 
         If many clients ask at once, one group is created and all of them get it. Raises `NodesRequired`, `InvalidTime`,
         `PolicyNotFound`.
         """
-        outcome = self.execute(CreateShardGroup(database=database, policy=policy, at=at))
-        return self.snapshot().group(int(outcome.result["group_id"]))
+        outcome = self.execute(CreateShardGroup(database=database, policy=policy, at=to_time(at)), timeout=timeout)
+        return _with_notices(self.snapshot().group(int(outcome.result["group_id"])), outcome)
 
-    def delete_shard_group(self, group_id: int) -> Outcome:
+    def delete_shard_group(self, group_id: int, *, timeout: float | None = None) -> Outcome:
         """Mark a shard group as deleted. `prune_shard_groups` deletes its record later."""
-        return self.execute(DeleteShardGroup(group_id=group_id))
+        return self.execute(DeleteShardGroup(group_id=group_id), timeout=timeout)
 
-    def precreate_shard_groups(self, until: int, *, database: str | None = None) -> tuple[Outcome, ...]:
+    def precreate_shard_groups(
+        self, until: AnyTime, *, database: str | None = None, timeout: float | None = None
+    ) -> tuple[Outcome, ...]:
         """Create the successor of each shard group that ends by ``until``."""
-        return execute_all_steps(self, PrecreateShardGroups(until=until, database=database))
+        return execute_all_steps(self, PrecreateShardGroups(until=to_time(until), database=database), timeout=timeout)
 
     def truncate_shard_groups(
-        self, at: int, *, database: str | None = None, policy: str | None = None
+        self, at: AnyTime, *, database: str | None = None, policy: str | None = None, timeout: float | None = None
     ) -> tuple[Outcome, ...]:
         """End all current shard groups at the time ``at``.
 
         Later points go to new groups, which are placed on the nodes that exist then.
         """
-        return execute_all_steps(self, TruncateShardGroups(at=at, database=database, policy=policy))
+        return execute_all_steps(
+            self, TruncateShardGroups(at=to_time(at), database=database, policy=policy), timeout=timeout
+        )
 
-    def prune_shard_groups(self, deleted_before: int) -> tuple[Outcome, ...]:
+    def prune_shard_groups(self, deleted_before: AnyTime, *, timeout: float | None = None) -> tuple[Outcome, ...]:
         """Delete the records of shard groups that were marked as deleted before a time."""
-        return execute_all_steps(self, PruneShardGroups(deleted_before=deleted_before))
+        return execute_all_steps(self, PruneShardGroups(deleted_before=to_time(deleted_before)), timeout=timeout)
 
     # --- Continuous queries and subscriptions.
 
-    def create_continuous_query(self, database: str, name: str, query: str) -> ContinuousQuery:
+    def create_continuous_query(
+        self, database: str, name: str, query: str, *, timeout: float | None = None
+    ) -> ContinuousQuery:
         """Create a continuous query, or return the existing one if its text is the same (ignoring case, as in
         InfluxDB 1.x)."""
-        self.execute(CreateContinuousQuery(database=database, name=name, query=query))
-        return self.snapshot().database(database).query(name)
+        outcome = self.execute(CreateContinuousQuery(database=database, name=name, query=query), timeout=timeout)
+        return _with_notices(self.snapshot().database(database).query(name), outcome)
 
-    def drop_continuous_query(self, database: str, name: str) -> Outcome:
-        return self.execute(DropContinuousQuery(database=database, name=name))
+    def drop_continuous_query(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
+        """Drop a continuous query. Raises `NotFound` if there is none with this name."""
+        return self.execute(DropContinuousQuery(database=database, name=name), timeout=timeout)
 
     def create_subscription(
-        self, database: str, policy: str, name: str, mode: SubscriptionMode | str, destinations: Iterable[str]
+        self,
+        database: str,
+        policy: str,
+        name: str,
+        mode: SubscriptionMode | str,
+        destinations: Iterable[str],
+        *,
+        timeout: float | None = None,
     ) -> Subscription:
-        """``mode``: ANY or ALL. ``destinations``: http, https or udp URLs with host and port."""
+        """Create a subscription: the database sends a copy of the policy's points to other servers.
+
+        ``mode``: ANY or ALL. ``destinations``: http, https or udp URLs with host and port. Raises `SubscriptionExists`.
+        """
         command = CreateSubscription(
             database=database,
             policy=policy,
@@ -225,22 +273,30 @@ class CommandMethods(ABC):
             mode=parse_enum(SubscriptionMode, mode),
             destinations=tuple(destinations),
         )
-        self.execute(command)
-        return self.snapshot().policy(database, policy).subscription(name)
+        outcome = self.execute(command, timeout=timeout)
+        return _with_notices(self.snapshot().policy(database, policy).subscription(name), outcome)
 
-    def drop_subscription(self, database: str, policy: str, name: str) -> Outcome:
-        return self.execute(DropSubscription(database=database, policy=policy, name=name))
+    def drop_subscription(self, database: str, policy: str, name: str, *, timeout: float | None = None) -> Outcome:
+        """Drop a subscription. Raises `SubscriptionNotFound`."""
+        return self.execute(DropSubscription(database=database, policy=policy, name=name), timeout=timeout)
 
     # --- The cluster and its nodes.
 
-    def init_cluster(self) -> ClusterRecord:
+    def init_cluster(self, *, timeout: float | None = None) -> ClusterRecord:
         """Initialise the cluster, or return the existing one."""
-        self.execute(InitCluster(cluster_id=_random_id(), epoch=_random_id()))
+        self.execute(InitCluster(cluster_id=_random_id(), epoch=_random_id()), timeout=timeout)
         cluster = self.snapshot().cluster
         assert cluster is not None  # the local cache has the command that initialised it
         return cluster
 
-    def add_node(self, host: str, labels: Mapping[str, str] | None = None, *, identity_hash: bytes = b"") -> Node:
+    def add_node(
+        self,
+        host: str,
+        labels: Mapping[str, str] | None = None,
+        *,
+        identity_hash: bytes = b"",
+        timeout: float | None = None,
+    ) -> Node:
         """Add a node, or return the existing one with this host. The first node initialises the cluster.
 
         ``host``: host:port. Raises `InvalidAddress`, and `NodeExists` if the host belongs to a node with another
@@ -253,8 +309,8 @@ class CommandMethods(ABC):
             cluster_id=_random_id(),
             epoch=_random_id(),
         )
-        outcome = self.execute(command)
-        return self.snapshot().node(int(outcome.result["node_id"]))
+        outcome = self.execute(command, timeout=timeout)
+        return _with_notices(self.snapshot().node(int(outcome.result["node_id"])), outcome)
 
     def join_node(
         self,
@@ -265,6 +321,7 @@ class CommandMethods(ABC):
         node_id: int = 0,
         cluster_id: int = 0,
         operation_id: str | None = None,
+        timeout: float | None = None,
     ) -> Node:
         """Let a node join with its identity, or return as the node that it was. The first one initialises the cluster.
 
@@ -273,8 +330,8 @@ class CommandMethods(ABC):
         `WrongCluster`, and `NodeExists` if the host belongs to a node with another identity.
         """
         command = join_command(host, identity_hash, labels, node_id=node_id, cluster_id=cluster_id)
-        outcome = self.execute(command, operation_id=operation_id)
-        return self.snapshot().node(int(outcome.result["node_id"]))
+        outcome = self.execute(command, timeout=timeout, operation_id=operation_id)
+        return _with_notices(self.snapshot().node(int(outcome.result["node_id"])), outcome)
 
     def update_node(
         self,
@@ -283,37 +340,45 @@ class CommandMethods(ABC):
         host: str | None = None,
         labels: Mapping[str, str] | None = None,
         state: NodeState | None = None,
+        timeout: float | None = None,
     ) -> Node:
         """Change a node's address, replace its labels, or set it to joined or draining.
 
         Raises `NodeNotFound`, `NodeExists`.
         """
         node_id = self.snapshot().node(node).id
-        self.execute(UpdateNode(node_id=node_id, host=host, labels=labels, state=state))
-        return self.snapshot().node(node_id)
+        outcome = self.execute(UpdateNode(node_id=node_id, host=host, labels=labels, state=state), timeout=timeout)
+        return _with_notices(self.snapshot().node(node_id), outcome)
 
     def label_node(
-        self, node: int | str, labels: Mapping[str, str] | None = None, *, without: Iterable[str] = ()
+        self,
+        node: int | str,
+        labels: Mapping[str, str] | None = None,
+        *,
+        without: Iterable[str] = (),
+        timeout: float | None = None,
     ) -> Node:
         """Set some labels of a node and remove those in ``without``. Raises `NodeNotFound`, `InvalidInput`."""
         node_id = self.snapshot().node(node).id
-        self.execute(LabelNode(node_id=node_id, labels=dict(labels or {}), without=tuple(without)))
-        return self.snapshot().node(node_id)
+        outcome = self.execute(
+            LabelNode(node_id=node_id, labels=dict(labels or {}), without=tuple(without)), timeout=timeout
+        )
+        return _with_notices(self.snapshot().node(node_id), outcome)
 
-    def drain_node(self, node: int | str, reason: str = "") -> Node:
+    def drain_node(self, node: int | str, reason: str = "", *, timeout: float | None = None) -> Node:
         """Place no new shards on a node. Its shards stay there until a plan moves them.
 
         Raises `NodeNotFound`, and `TransitionRefused` if the node is being removed.
         """
         node_id = self.snapshot().node(node).id
-        self.execute(DrainNode(node_id=node_id, reason=reason))
-        return self.snapshot().node(node_id)
+        outcome = self.execute(DrainNode(node_id=node_id, reason=reason), timeout=timeout)
+        return _with_notices(self.snapshot().node(node_id), outcome)
 
-    def undrain_node(self, node: int | str, reason: str = "") -> Node:
+    def undrain_node(self, node: int | str, reason: str = "", *, timeout: float | None = None) -> Node:
         """Place new shards on a node again. Raises `NodeNotFound`, and `PlanConflict` if an active plan empties it."""
         node_id = self.snapshot().node(node).id
-        self.execute(UndrainNode(node_id=node_id, reason=reason))
-        return self.snapshot().node(node_id)
+        outcome = self.execute(UndrainNode(node_id=node_id, reason=reason), timeout=timeout)
+        return _with_notices(self.snapshot().node(node_id), outcome)
 
     def remove_node(
         self,
@@ -322,6 +387,7 @@ class CommandMethods(ABC):
         force: bool = False,
         reason: str = "",
         allow_last: bool = False,
+        timeout: float | None = None,
     ) -> Node:
         """Remove a node for good. Its id is never used again.
 
@@ -333,45 +399,65 @@ class CommandMethods(ABC):
         node_id = snapshot.node(node).id
         if not force:
             check_owns_no_shards(snapshot, node_id)
-        self.execute(BeginNodeRemoval(node_id=node_id))
+        self.execute(BeginNodeRemoval(node_id=node_id), timeout=timeout)
         # Until now other clients could still place shards on the node. So look again at what it owns.
         owned = [shard.id for _, shard, _ in self.snapshot().shards_of(node_id)] if force else []
         for shard_id in owned:
             with suppress(OwnerNotFound, ShardNotFound):  # another client has removed it in the meantime
                 self.execute(
-                    RemoveOwner(shard_id=shard_id, node_id=node_id, force=True, reason=reason, allow_last=allow_last)
+                    RemoveOwner(shard_id=shard_id, node_id=node_id, force=True, reason=reason, allow_last=allow_last),
+                    timeout=timeout,
                 )
         new_owners = choose_first_owners(self.snapshot(), set(owned)) if owned else {}
         for shard_id, owner in new_owners.items():
             with suppress(OwnerExists, ShardNotFound):  # another client has repaired or dropped it in the meantime
-                self.execute(AssignOwner(shard_id=shard_id, node_id=owner))
-        self.execute(FinishNodeRemoval(node_id=node_id))
-        return self.snapshot().node(node_id)
+                self.execute(AssignOwner(shard_id=shard_id, node_id=owner), timeout=timeout)
+        outcome = self.execute(FinishNodeRemoval(node_id=node_id), timeout=timeout)
+        return _with_notices(self.snapshot().node(node_id), outcome)
 
     # --- Shard owners.
 
-    def begin_copy(self, shard_id: int, source: int, target: int) -> Shard:
+    def begin_copy(self, shard_id: int, source: int, target: int, *, timeout: float | None = None) -> Shard:
         """Make the node ``target`` an owner that copies the shard from ``source``.
 
         `finish_copy` needs the owner's ``attempt``.
         """
-        self.execute(BeginCopy(shard_id=shard_id, source=source, target=target))
+        self.execute(BeginCopy(shard_id=shard_id, source=source, target=target), timeout=timeout)
         return self.snapshot().shard(shard_id)
 
-    def finish_copy(self, shard_id: int, node_id: int, attempt: int) -> Shard:
+    def finish_copy(self, shard_id: int, node_id: int, attempt: int, *, timeout: float | None = None) -> Shard:
         """Make a copying owner active. Raises `StaleAttempt` if a newer copy has begun since."""
-        self.execute(FinishCopy(shard_id=shard_id, node_id=node_id, attempt=attempt))
+        self.execute(FinishCopy(shard_id=shard_id, node_id=node_id, attempt=attempt), timeout=timeout)
         return self.snapshot().shard(shard_id)
 
     def fail_owner(
-        self, shard_id: int, node_id: int, reason: str, *, attempt: int | None = None, force: bool = False
+        self,
+        shard_id: int,
+        node_id: int,
+        reason: str,
+        *,
+        attempt: int | None = None,
+        force: bool = False,
+        timeout: float | None = None,
     ) -> Shard:
-        self.execute(FailOwner(shard_id=shard_id, node_id=node_id, reason=reason, attempt=attempt, force=force))
+        """Mark an owner as failed, because it cannot serve the shard or its copy cannot continue.
+
+        ``attempt``: only if the owner is at this attempt; otherwise raises `StaleAttempt`. The last owner that serves
+        needs ``force``; otherwise raises `ServiceWouldEnd`.
+        """
+        self.execute(
+            FailOwner(shard_id=shard_id, node_id=node_id, reason=reason, attempt=attempt, force=force), timeout=timeout
+        )
         return self.snapshot().shard(shard_id)
 
-    def cancel_copy(self, shard_id: int, node_id: int, *, attempt: int | None = None) -> Outcome:
-        """``attempt``: cancel only this copy. Raises `StaleAttempt` if the owner has another one."""
-        return self.execute(CancelCopy(shard_id=shard_id, node_id=node_id, attempt=attempt))
+    def cancel_copy(
+        self, shard_id: int, node_id: int, *, attempt: int | None = None, timeout: float | None = None
+    ) -> Outcome:
+        """Remove an owner whose copy is in progress or has failed.
+
+        ``attempt``: cancel only this copy. Raises `StaleAttempt` if the owner has another one.
+        """
+        return self.execute(CancelCopy(shard_id=shard_id, node_id=node_id, attempt=attempt), timeout=timeout)
 
     def set_owner_status(
         self,
@@ -382,10 +468,14 @@ class CommandMethods(ABC):
         source: int | None = None,
         reason: str = "",
         force: bool = False,
+        timeout: float | None = None,
     ) -> Shard:
         """Set an owner's status by hand. Raises `TransitionRefused` if the change is not allowed."""
         self.execute(
-            SetOwnerStatus(shard_id=shard_id, node_id=node_id, status=status, source=source, reason=reason, force=force)
+            SetOwnerStatus(
+                shard_id=shard_id, node_id=node_id, status=status, source=source, reason=reason, force=force
+            ),
+            timeout=timeout,
         )
         return self.snapshot().shard(shard_id)
 
@@ -397,9 +487,16 @@ class CommandMethods(ABC):
         force: bool = False,
         reason: str = "",
         allow_last: bool = False,
+        timeout: float | None = None,
     ) -> Outcome:
+        """Remove an owner from a shard. Its node may then delete the files.
+
+        If too few copies would remain, this needs ``force`` and a ``reason``, and for the last one ``allow_last``.
+        Raises `OwnerNotFound`, `ServiceWouldEnd`.
+        """
         return self.execute(
-            RemoveOwner(shard_id=shard_id, node_id=node_id, force=force, reason=reason, allow_last=allow_last)
+            RemoveOwner(shard_id=shard_id, node_id=node_id, force=force, reason=reason, allow_last=allow_last),
+            timeout=timeout,
         )
 
     # --- Plans: stored sets of shard moves.
@@ -418,90 +515,110 @@ class CommandMethods(ABC):
         call is interrupted, the plan stays in the state "drafting" and can be aborted. Raises `InvalidInput` for more
         than 200,000 moves, `NodeNotFound`, and `PlanConflict` if the draft undoes a plan that has not ended.
         """
-        create = self.proposal(draft, reason=reason, limits=limits)
+        create = proposal_command(draft, self._actor, reason=reason, limits=limits)
         plan_id = int(self.execute(create, timeout=timeout).result["plan_id"])
         for begin in range(_MOVES_PER_STEP, len(draft.moves), _MOVES_PER_STEP):
             moves = _encode_step(draft.moves, begin)
             self.execute(AddPlanMoves(plan_id=plan_id, page=begin // MOVES_PER_PAGE, moves=moves), timeout=timeout)
         return self.snapshot().plan(plan_id)
 
-    def proposal(self, draft: PlanDraft, *, reason: str = "", limits: PlanLimits | None = None) -> CreatePlan:
-        """The first command of `propose`, with up to 10,000 moves."""
-        limits = PlanLimits() if limits is None else limits
-        return CreatePlan(
-            kind=draft.kind,
-            moves=_encode_step(draft.moves, 0),
-            total=len(draft.moves),
-            reason=reason,
-            author=self._actor,
-            per_target=limits.per_target,
-            per_source=limits.per_source,
-            at_once=limits.at_once,
-            subjects=tuple(draft.subjects),
-            replacement=draft.replacement,
-            remove_subjects=draft.remove_subjects,
-            before={str(node_id): count for node_id, count in draft.before.items()},
-            after={str(node_id): count for node_id, count in draft.after.items()},
-            undoes=draft.undoes,
-        )
-
     def start_plan(self, plan_id: int, *, timeout: float | None = None) -> MovePlan:
         """Start a proposed plan, or resume a paused one. The service "plans" carries it out. Raises `PlanConflict`."""
-        self.execute(StartPlan(plan_id=plan_id), timeout=timeout)
-        return self.snapshot().plan(plan_id)
+        outcome = self.execute(StartPlan(plan_id=plan_id), timeout=timeout)
+        return _with_notices(self.snapshot().plan(plan_id), outcome)
 
     def pause_plan(self, plan_id: int, reason: str = "", *, timeout: float | None = None) -> MovePlan:
         """Start no further moves of a plan. Running copies continue. Raises `PlanConflict` if it is not running."""
-        self.execute(PausePlan(plan_id=plan_id, reason=reason), timeout=timeout)
-        return self.snapshot().plan(plan_id)
+        outcome = self.execute(PausePlan(plan_id=plan_id, reason=reason), timeout=timeout)
+        return _with_notices(self.snapshot().plan(plan_id), outcome)
 
     def abort_plan(self, plan_id: int, reason: str = "", *, timeout: float | None = None) -> MovePlan:
         """End a plan early, after the service "plans" has settled the moves that have begun.
 
         Raises `PlanConflict` if the plan has ended.
         """
-        self.execute(AbortPlan(plan_id=plan_id, reason=reason), timeout=timeout)
-        return self.snapshot().plan(plan_id)
+        outcome = self.execute(AbortPlan(plan_id=plan_id, reason=reason), timeout=timeout)
+        return _with_notices(self.snapshot().plan(plan_id), outcome)
 
     def finish_plan(self, plan_id: int, *, timeout: float | None = None) -> MovePlan:
         """End a plan that has no moves left. Usually the service "plans" does this.
 
         Raises `PlanConflict`, `NodeOwnsShards`.
         """
-        self.execute(FinishPlan(plan_id=plan_id), timeout=timeout)
-        return self.snapshot().plan(plan_id)
+        outcome = self.execute(FinishPlan(plan_id=plan_id), timeout=timeout)
+        return _with_notices(self.snapshot().plan(plan_id), outcome)
 
     # --- Users and their privileges.
 
-    def create_user(self, name: str, password: str, *, admin: bool = False) -> User:
-        """Create a user. Only the bcrypt hash of the password is sent and stored. Hashing takes about 50 ms."""
-        self.execute(CreateUser(name=name, password_hash=hash_password(password), admin=admin))
-        return self.snapshot().user(name)
+    def create_user(self, name: str, password: str, *, admin: bool = False, timeout: float | None = None) -> User:
+        """Create a user. Only the bcrypt hash of the password is sent and stored. Hashing takes about 50 ms.
 
-    def set_password(self, name: str, password: str) -> Outcome:
-        return self.execute(SetPassword(name=name, password_hash=hash_password(password)))
+        An existing user is returned if password and ``admin`` are the same. Otherwise raises `UserExists`.
+        """
+        outcome = self.execute(
+            CreateUser(name=name, password_hash=hash_password(password), admin=admin), timeout=timeout
+        )
+        if not outcome.changed:
+            check_same_password(self, name, password, timeout)
+        return _with_notices(self.snapshot().user(name), outcome)
 
-    def set_admin(self, name: str, admin: bool) -> Outcome:
-        return self.execute(SetAdmin(name=name, admin=admin))
+    def set_password(self, name: str, password: str, *, timeout: float | None = None) -> Outcome:
+        """Replace a user's password. Raises `UserNotFound`, `InvalidInput`."""
+        return self.execute(SetPassword(name=name, password_hash=hash_password(password)), timeout=timeout)
 
-    def drop_user(self, name: str) -> Outcome:
+    def set_admin(self, name: str, admin: bool, *, timeout: float | None = None) -> Outcome:
+        """Make a user an administrator, or take that away. Grants do not change. Raises `UserNotFound`."""
+        return self.execute(SetAdmin(name=name, admin=admin), timeout=timeout)
+
+    def drop_user(self, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a user with the password. All grants end at once."""
-        return self.execute(DropUser(name=name))
+        return self.execute(DropUser(name=name), timeout=timeout)
 
-    def grant(self, user: str, database: str, privilege: Privilege | str) -> Outcome:
-        return self.execute(GrantPrivilege(user=user, database=database, privilege=parse_enum(Privilege, privilege)))
+    def grant(self, user: str, database: str, privilege: Privilege | str, *, timeout: float | None = None) -> Outcome:
+        """Set a user's privilege on a database: read, write or all. Raises `UserNotFound`, `DatabaseNotFound`."""
+        return self.execute(
+            GrantPrivilege(user=user, database=database, privilege=parse_enum(Privilege, privilege)), timeout=timeout
+        )
 
-    def revoke(self, user: str, database: str, privilege: Privilege | str = Privilege.ALL) -> Outcome:
-        return self.execute(RevokePrivilege(user=user, database=database, privilege=parse_enum(Privilege, privilege)))
+    def revoke(
+        self, user: str, database: str, privilege: Privilege | str = Privilege.ALL, *, timeout: float | None = None
+    ) -> Outcome:
+        """Take a privilege on a database away from a user. Raises `UserNotFound`, `DatabaseNotFound`."""
+        return self.execute(
+            RevokePrivilege(user=user, database=database, privilege=parse_enum(Privilege, privilege)), timeout=timeout
+        )
 
 
-def execute_all_steps(store: CommandMethods, command: Command) -> tuple[Outcome, ...]:
+def execute_all_steps(store: CommandMethods, command: Command, timeout: float | None = None) -> tuple[Outcome, ...]:
     """Execute a workflow step by step until none is left. Each step is a commit and leaves valid metadata."""
-    outcomes = [store.execute(command)]
+    outcomes = [store.execute(command, timeout=timeout)]
     while outcomes[-1].more:
         command = command.next_step(outcomes[-1].result)
-        outcomes.append(store.execute(command))
+        outcomes.append(store.execute(command, timeout=timeout))
     return tuple(outcomes)
+
+
+def proposal_command(
+    draft: PlanDraft, author: str, *, reason: str = "", limits: PlanLimits | None = None
+) -> CreatePlan:
+    """The first command of `CommandMethods.propose`, with up to 10,000 moves."""
+    limits = PlanLimits() if limits is None else limits
+    return CreatePlan(
+        kind=draft.kind,
+        moves=_encode_step(draft.moves, 0),
+        total=len(draft.moves),
+        reason=reason,
+        author=author,
+        per_target=limits.per_target,
+        per_source=limits.per_source,
+        at_once=limits.at_once,
+        subjects=tuple(draft.subjects),
+        replacement=draft.replacement,
+        remove_subjects=draft.remove_subjects,
+        before={str(node_id): count for node_id, count in draft.before.items()},
+        after={str(node_id): count for node_id, count in draft.after.items()},
+        undoes=draft.undoes,
+    )
 
 
 def join_command(
@@ -531,6 +648,24 @@ def check_owns_no_shards(snapshot: Snapshot, node_id: int) -> None:
         rule="a node can be removed when it owns no shards",
         remedy=f"move them with `etcdmeta node drain {node_id}`, or force the removal and give a reason",
     )
+
+
+def check_same_password(store: CommandMethods, name: str, password: str, timeout: float | None) -> None:
+    """Raises `UserExists` if the existing user has another password. `CreateUser` cannot see that: it has no hashes."""
+    if not store.verify_password(name, password, timeout=timeout):
+        raise UserExists(
+            f"user {name!r} already exists with another password",
+            value=name,
+            rule="creating a user again changes nothing, so the password must match the existing one",
+            remedy=f"change the password with `etcdmeta user passwd {shlex.quote(name)}`, or choose another name",
+        )
+
+
+def _with_notices(result: R, outcome: Outcome) -> R:
+    """A copy of a record or view with the notices of a command. The original is shared with all readers."""
+    result = copy.copy(result)
+    object.__setattr__(result, "notices", outcome.notices)
+    return result
 
 
 def _random_id() -> int:

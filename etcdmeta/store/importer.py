@@ -195,7 +195,7 @@ def _prepare_import(
     ``reserve_ids`` False: only looks up the next ids. If there are conflicts, none are reserved either.
     """
     snapshot, source = store.snapshot(), request.metadata.snapshot
-    deadline = store.deadline(timeout)
+    deadline = store.internal.deadline(timeout)
     counters = read_counters(store.strategy, store.keyspace, deadline)
     used = {
         "node": {node.id for node in source.nodes(include_removed=True)},
@@ -434,7 +434,7 @@ def read_id_map(store: MetaStore, import_id: int, *, timeout: float | None = Non
     cannot be decoded.
     """
     start, end = map(store.keyspace.absolute, keys.import_maps_range(import_id))
-    for result in store.strategy.list(start, end, deadline=store.deadline(timeout)):
+    for result in store.strategy.list(start, end, deadline=store.internal.deadline(timeout)):
         for kv in result.kvs:
             kind = store.keyspace.relative(kv.key).split(b"/")[3].decode()
             for run in parse_message(pb.IdRuns, kv.value).runs:

@@ -27,7 +27,7 @@ from etcdmeta.cache.changes import Change, Lagged
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.base import Command, PreparedTransaction
-from etcdmeta.commands.cluster import AcceptRestore, SetReadOnly
+from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.consensus.base import DelegatingStrategy, MemberStatus, Strategy
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.leased_key import Fence
@@ -52,16 +52,15 @@ from etcdmeta.store.history import (
     read_owner_history,
     read_snapshot,
 )
-from etcdmeta.store.ids import accept_restore_command, read_counters
+from etcdmeta.store.internals import StoreInternals
 from etcdmeta.store.ledger import HistoryEntry, PruneResult, TouchedKey
-from etcdmeta.store.listeners import Listener, Publication
+from etcdmeta.store.listeners import Listener
 from etcdmeta.store.local_cache import Freshness, LocalCache
 from etcdmeta.store.operations import (
     Clock,
     Operation,
     Outcome,
     SystemClock,
-    check_operation_id,
     new_operation_id,
     operation_time,
 )
@@ -96,13 +95,14 @@ class MetaStore(CommandMethods):
         """Use an existing connection to etcd, which the store closes at the end. Most callers use `open` instead."""
         keyspace = Keyspace(cluster)
         self._clock = clock or SystemClock()
-        self._timeout = timeout
         self._max_age = max_age
         self._actor = actor or f"{_login()}@{platform.node()}"
         self._strategy = strategy
         self._keyspace = keyspace
         self._cache = LocalCache(strategy, keyspace, follower, None if cache_file is None else Path(cache_file))
         self._committer = open_committer(strategy, keyspace, self._cache, self._clock)
+        self.internal = StoreInternals(strategy, keyspace, self._cache, self._committer, timeout)
+        """Not part of the public interface."""
         self._cache.start()
 
     @classmethod
@@ -146,7 +146,7 @@ class MetaStore(CommandMethods):
             raise
         try:
             if wait:
-                store.wait_usable(timeout)
+                store._wait_usable(timeout)
         except BaseException:
             store.close()
             raise
@@ -170,6 +170,7 @@ class MetaStore(CommandMethods):
 
     @property
     def cluster_name(self) -> str:
+        """The name that was given to `open`. One etcd can hold several clusters."""
         return self._keyspace.cluster
 
     @property
@@ -216,7 +217,7 @@ class MetaStore(CommandMethods):
         This does not hold for ephemeral keys (liveness of nodes, and progress of copies), which may be a little older.
         Raises `WaitTimedOut`, `Unavailable`.
         """
-        return self._cache.read_consistent(self.deadline(timeout))
+        return self._cache.read_consistent(self.internal.deadline(timeout))
 
     def freshness(self) -> Freshness:
         """The state and age of the local cache, and its problem, if there is one."""
@@ -231,7 +232,7 @@ class MetaStore(CommandMethods):
 
         The predicate runs in the calling thread. If it is slow, it may miss snapshots. Raises `WaitTimedOut`.
         """
-        deadline = self.deadline(timeout)
+        deadline = self.internal.deadline(timeout)
         while True:
             snapshot = self._cache.snapshot()
             value = predicate(snapshot)
@@ -241,7 +242,7 @@ class MetaStore(CommandMethods):
                 self._cache.check_open()
                 raise WaitTimedOut("the expected change did not happen in time", remedy="use a longer timeout")
 
-    def wait_usable(self, timeout: float | None = None) -> None:
+    def _wait_usable(self, timeout: float | None = None) -> None:
         """Like `wait_live`, but also accepts data from the cache file if etcd is unreachable."""
         try:
             self.wait_live(timeout)
@@ -251,7 +252,7 @@ class MetaStore(CommandMethods):
 
     def wait_live(self, timeout: float | None = None) -> None:
         """Wait until the local cache is current and follows etcd. Otherwise raises the problem that prevents it."""
-        deadline = self.deadline(timeout)
+        deadline = self.internal.deadline(timeout)
         final: list[EtcdMetaError] = []
 
         def is_settled() -> bool:
@@ -299,15 +300,6 @@ class MetaStore(CommandMethods):
         finally:
             self._cache.listeners.unsubscribe(listener)
 
-    def tap(self, callback: Callable[[Publication], None]) -> Callable[[], None]:
-        """Call ``callback`` with every new snapshot and its raw events, starting with the current snapshot.
-
-        Returns a function that ends this. It is meant for agents, which pass the data on. The callback runs in the
-        thread that publishes, under a lock: it must be quick and must not raise.
-        """
-        self._cache.check_open()
-        return self._cache.listeners.tap(callback)
-
     # --- Writing. The methods for the single commands are in `CommandMethods`.
 
     def execute(
@@ -340,32 +332,9 @@ class MetaStore(CommandMethods):
         """
         return self._submit_own(tuple(commands), timeout, None, fence) if commands else ()
 
-    def batch(self) -> Batch:
+    def batch(self, *, timeout: float | None = None) -> Batch:
         """Like `execute_all`, as a context manager: ``with store.batch() as batch: batch.execute(command)``."""
-        return Batch(self.execute_all)
-
-    def submit(self, operations: Sequence[Operation], *, timeout: float | None = None) -> tuple[Outcome, ...]:
-        """Commit operations in one transaction. An agent uses this for its callers' operations.
-
-        Raises the same errors as `execute`.
-        """
-        self._cache.check_open()
-        if not operations:
-            return ()
-        for operation in operations:
-            if operation.external:
-                check_operation_id(operation.id)
-        try:
-            return self._committer.commit(operations, self.deadline(timeout))
-        except EtcdMetaError:
-            raise
-        except BaseException as interrupt:  # raised by a signal handler while this thread waited
-            operation_id = operations[0].id
-            interrupt.add_note(
-                f"the command may have been committed: ask with store.outcome({operation_id!r}) or "
-                f"`etcdmeta history --operation {operation_id}`"
-            )
-            raise
+        return Batch(lambda commands: self.execute_all(commands, timeout=timeout))
 
     def _submit_own(
         self, commands: Sequence[Command], timeout: float | None, operation_id: str | None, fence: Fence | None = None
@@ -377,14 +346,14 @@ class MetaStore(CommandMethods):
             Operation(own_id, command, self._actor, now, operation_id is not None, fence=fence)
             for own_id, command in zip(ids, commands, strict=True)
         ]
-        return self.submit(operations, timeout=timeout)
+        return self.internal.submit(operations, timeout=timeout)
 
     def plan(self, command: Command, *, timeout: float | None = None) -> PreparedTransaction:
         """What a command would compare and write now, without writing anything.
 
         New records have the ids that would come next, but no ids are reserved. Raises the refusals of the command.
         """
-        deadline = self.deadline(timeout)
+        deadline = self.internal.deadline(timeout)
         operation = Operation(new_operation_id(), command, self._actor, self._clock.now())
         return self._committer.preview(operation, self._cache.read_consistent(deadline), deadline)
 
@@ -395,7 +364,7 @@ class MetaStore(CommandMethods):
         Raises `OutcomeUnknown` if the ledger has no entry of the operation: it may still be on its way.
         """
         operation_time(operation_id)
-        return self._committer.outcome(operation_id, self.deadline(timeout))
+        return self._committer.outcome(operation_id, self.internal.deadline(timeout))
 
     def verify_password(self, name: str, password: str, *, timeout: float | None = None) -> bool:
         """Whether this is the user's password. Reads the hash from etcd, because no cache contains it.
@@ -404,7 +373,7 @@ class MetaStore(CommandMethods):
         """
         if not is_valid_text(password):
             return False
-        return self._committer.verify_password(name, password, self.deadline(timeout))
+        return self._committer.verify_password(name, password, self.internal.deadline(timeout))
 
     # --- History.
 
@@ -426,7 +395,7 @@ class MetaStore(CommandMethods):
         creates the values for ``touching``. Only the newest 200 entries have a generation. Raises `Unavailable`.
         """
         history_filter = HistoryFilter(actors, commands, since, until, touching)
-        deadline = self.deadline(timeout)
+        deadline = self.internal.deadline(timeout)
         return read_history(
             self._strategy, self._keyspace, self.latest(), limit, operation_id, deadline, history_filter
         )
@@ -449,7 +418,7 @@ class MetaStore(CommandMethods):
         """
         history_filter = HistoryFilter(actors, commands, None, until, touching)
         return follow_history(
-            self._strategy, self._keyspace, self._cache, history_filter, after, self.deadline, timeout
+            self._strategy, self._keyspace, self._cache, history_filter, after, self.internal.deadline, timeout
         )
 
     def snapshot_at(self, generation: int, *, timeout: float | None = None) -> Snapshot:
@@ -461,27 +430,29 @@ class MetaStore(CommandMethods):
         current = self.latest()
         if generation > current.generation:
             current = self.read_consistent(timeout)
-        return read_snapshot(self._strategy, self._keyspace, current, generation, self.deadline(timeout))
+        return read_snapshot(self._strategy, self._keyspace, current, generation, self.internal.deadline(timeout))
 
     def generation_time(self, snapshot: Snapshot, *, timeout: float | None = None) -> int | None:
         """When the snapshot's generation was issued, in nanoseconds since 1970, by the clock of its author.
 
         None if its ledger entry was pruned. Raises `Unavailable`.
         """
-        return read_generation_time(self._strategy, self._keyspace, snapshot, self.deadline(timeout))
+        return read_generation_time(self._strategy, self._keyspace, snapshot, self.internal.deadline(timeout))
 
     def owner_history(self, shard_id: int, *, timeout: float | None = None) -> list[HistoryEntry]:
         """The operations that changed a shard's group, oldest first, with the shard's owners after each.
 
         Reaches back as far as the ledger: at least 30 days. Raises `ShardNotFound`, `Unavailable`.
         """
-        return read_owner_history(self._strategy, self._keyspace, self.latest(), shard_id, self.deadline(timeout))
+        return read_owner_history(
+            self._strategy, self._keyspace, self.latest(), shard_id, self.internal.deadline(timeout)
+        )
 
     # --- Maintenance.
 
     def members(self, *, timeout: float | None = None) -> dict[str, MemberStatus | EtcdMetaError]:
         """The status of the member at each endpoint, or the error if it does not answer."""
-        return read_member_statuses(self._strategy, self.deadline(timeout))
+        return read_member_statuses(self._strategy, self.internal.deadline(timeout))
 
     def set_read_only(self, read_only: bool, *, timeout: float | None = None) -> Outcome:
         """Refuse all writes to the cluster, by any client, or allow them again."""
@@ -495,32 +466,19 @@ class MetaStore(CommandMethods):
         If the call is interrupted, the next one continues. ``now``: the time to compare with, in nanoseconds since
         1970; by default that of the store's clock, or of the agent's if an agent commits for this store.
         """
-        return self._committer.prune(self._actor, self.deadline(timeout), fence, now)
+        return self._committer.prune(self._actor, self.internal.deadline(timeout), fence, now)
 
     def accept_restore(self, *, id_margin: int = 0, generation: int = 0, timeout: float | None = None) -> Outcome:
         """Accept the data of a restored etcd and allow writes again, for all stores. It begins a new epoch.
 
-        For the arguments see `acceptance`.
+        No id and no generation from the lost data is used again. A store that was open before the restore knows them.
+        Otherwise pass estimates: ``id_margin`` is added to the highest known ids, and the next generation will be
+        higher than ``generation``.
         """
-        command = self.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
+        command = self.internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
         outcome = self.execute(command, timeout=timeout)
         # The outcome counts from the old generation base, which this command has just changed.
         return replace(outcome, generation=self._cache.snapshot().generation)
-
-    def acceptance(self, *, id_margin: int = 0, generation: int = 0, timeout: float | None = None) -> AcceptRestore:
-        """The command that accepts a restore of etcd.
-
-        It makes sure that no id and no generation from the lost data is used again. A store that was open before the
-        restore knows them. Otherwise pass estimates: ``id_margin`` is added to the highest known ids, and the next
-        generation will be higher than ``generation``.
-        """
-        counters = read_counters(self._strategy, self._keyspace, self.deadline(timeout))
-        snapshot, before_restore = self._cache.snapshot(), self._cache.snapshot_before_restore()
-        return accept_restore_command(snapshot, before_restore, counters, id_margin, generation)
-
-    def deadline(self, timeout: float | None) -> float:
-        """The time in ``timeout`` seconds, or in the store's default timeout, on the clock ``time.monotonic()``."""
-        return time.monotonic() + (self._timeout if timeout is None else timeout)
 
 
 class Batch:

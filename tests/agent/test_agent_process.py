@@ -179,7 +179,7 @@ def test_without_etcd_an_agent_serves_its_cache_file(
     assert (code, report["state"], report["source"], report["node"]) == (200, "stale", "cache", "1")
     assert report["ageSeconds"] > 0
     with MetaStore.open(f"agent://{agent.address}", cluster=etcd_store.cluster_name, timeout=5, wait=False) as reader:
-        reader.wait_usable()
+        reader._wait_usable()
         assert reader.snapshot().find_database("metrics") is not None
         assert reader.freshness().age >= report["ageSeconds"]
     agent.wait_for_log("ready")

@@ -86,7 +86,7 @@ def test_a_peer_is_followed_only_while_etcd_is_unreachable(group: AgentGroup) ->
     def record(publication: Publication) -> None:
         seen.append(publication.snapshot.revision)
 
-    agent.store.tap(record)
+    agent.store.internal.tap(record)
     assert agent.fallback.peer is None
 
     agent.link.disconnect()

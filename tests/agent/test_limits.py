@@ -150,7 +150,7 @@ def test_the_revision_log_is_limited_by_bytes_and_by_entries(agents: Agents, bou
     log = RevisionLog()
     with local_store() as store:
         published: list[Publication] = []
-        unsubscribe = store.tap(published.append)
+        unsubscribe = store.internal.tap(published.append)
         for index in range(30):
             store.create_database(f"db{index}")
         unsubscribe()

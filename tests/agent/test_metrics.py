@@ -17,19 +17,20 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from etcdmeta import errors
 from etcdmeta.agent.heartbeat import Heartbeat
-from etcdmeta.agent.metrics import AgentMetrics, MeasuredStore, outcome_label
+from etcdmeta.agent.metrics import AgentMetrics, outcome_label
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.consensus.local import LocalStrategy
 from etcdmeta.errors import DatabaseNotFound, EtcdMetaError
 from etcdmeta.services.base import ServiceNote
 from etcdmeta.services.runner import ServiceStatus
+from etcdmeta.store import MetaStore
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 SECONDS = 20.0
 
 
 @pytest.fixture
-def measured_store() -> Iterator[tuple[MeasuredStore, AgentMetrics]]:
+def measured_store() -> Iterator[tuple[MetaStore, AgentMetrics]]:
     services = (
         ServiceStatus(
             "retention", leads=True, passes=7, pass_ended=1795392000 * 10**9, notes=(ServiceNote("look", 213),)
@@ -40,10 +41,9 @@ def measured_store() -> Iterator[tuple[MeasuredStore, AgentMetrics]]:
     runner.status.return_value = services
     info = AgentInfo(version="1.2.3", services=runner, bytes_sent=4711, streams=3)
     metrics = AgentMetrics(info)
-    with MeasuredStore(LocalStrategy(), timeout=SECONDS) as store:
+    with MetaStore(LocalStrategy(), timeout=SECONDS) as store:
         store.wait_live()
-        store.metrics = metrics
-        store.tap(metrics.count_events)
+        metrics.observe(store)
         info.store = store
         store.init_cluster()
         node = store.add_node("db-1:8088").id
@@ -63,7 +63,7 @@ def samples(metrics: AgentMetrics) -> dict[tuple[str, str], float]:
     }
 
 
-def test_metrics_have_the_values_of_the_agents_parts(measured_store: tuple[MeasuredStore, AgentMetrics]) -> None:
+def test_metrics_have_the_values_of_the_agents_parts(measured_store: tuple[MetaStore, AgentMetrics]) -> None:
     store, metrics = measured_store
     before = samples(metrics)
     store.create_database("metrics")
@@ -85,7 +85,7 @@ def test_metrics_have_the_values_of_the_agents_parts(measured_store: tuple[Measu
     assert found["etcdmeta_nodes", "unreported"] == 1
 
 
-def test_metrics_of_cluster_services(measured_store: tuple[MeasuredStore, AgentMetrics]) -> None:
+def test_metrics_of_cluster_services(measured_store: tuple[MetaStore, AgentMetrics]) -> None:
     _, metrics = measured_store
     found = samples(metrics)
     assert [found["etcdmeta_service_leads", name] for name in ("retention", "plans")] == [1, 0]
@@ -96,7 +96,7 @@ def test_metrics_of_cluster_services(measured_store: tuple[MeasuredStore, AgentM
     assert found["etcdmeta_service_pass_began_timestamp_seconds", "plans"] == 0
 
 
-def test_metrics_without_a_store_and_with_a_closed_one(measured_store: tuple[MeasuredStore, AgentMetrics]) -> None:
+def test_metrics_without_a_store_and_with_a_closed_one(measured_store: tuple[MetaStore, AgentMetrics]) -> None:
     store, metrics = measured_store
     assert ("etcdmeta_generation", "") not in samples(AgentMetrics(AgentInfo()))
     store.close()
@@ -133,7 +133,7 @@ def expressions() -> Iterator[tuple[str, str]]:
             yield panel["title"], target["expr"]
 
 
-def test_alert_rules_and_dashboard_use_existing_metrics(measured_store: tuple[MeasuredStore, AgentMetrics]) -> None:
+def test_alert_rules_and_dashboard_use_existing_metrics(measured_store: tuple[MetaStore, AgentMetrics]) -> None:
     store, metrics = measured_store
     store.create_database("metrics")
     existing = {name for name, _ in samples(metrics)} | {"etcdmeta_problem"}  # has no samples without a problem

@@ -161,7 +161,7 @@ def test_a_follower_sees_nothing_until_the_restore_is_complete(source: MetaStore
     with MetaStore(LocalStrategy(cluster), cluster=TARGET.cluster, timeout=30) as watcher:
         watcher.wait_live()
         published = []
-        watcher.tap(lambda publication: published.append(publication.snapshot))
+        watcher.internal.tap(lambda publication: published.append(publication.snapshot))
 
         class CheckingStrategy(LocalStrategy):
             def transact(self, txn: Transaction, *, deadline: float) -> TxnResult:

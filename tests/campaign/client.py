@@ -163,7 +163,7 @@ class Client:
             who,
             [operation.command.NAME for operation in operations],
             [operation.id for operation in operations],
-            lambda: self._store.submit(operations, timeout=timeout),
+            lambda: self._store.internal.submit(operations, timeout=timeout),
             expected=expected,
         )
 
@@ -252,7 +252,9 @@ class Client:
         time.sleep(0.5)  # commands that are refused only now
         while True:
             before = self._store.latest()
-            command = self._store.acceptance(id_margin=1000, generation=before.generation + 1000, timeout=TIMEOUT)
+            command = self._store.internal.acceptance(
+                id_margin=1000, generation=before.generation + 1000, timeout=TIMEOUT
+            )
             if self._submit(who, self._new_operations([command]), TIMEOUT) or time.monotonic() > deadline:
                 return
 

@@ -266,6 +266,9 @@ def test_users(metrics: Cli, tmp_path: Path) -> None:
     created = metrics("user", "create", "bob", "--password-file", str(secret), "-o", "json")
     assert created.code == 0
     assert "geheim" not in created.out + created.err
+    again = metrics("user", "create", "bob", "--password-file", str(secret), "-o", "json")
+    assert (again.code, again.json["warnings"]) == (0, ["its password was not changed"])
+    assert metrics("user", "create", "bob", env={"ETCDMETA_USER_PASSWORD": "another"}).code == 4
     assert metrics("user", "create", "eve").code == 2, "no password"
     assert metrics("user", "verify", "bob", "--password-file", "-", stdin="geheim\n").code == 0
     assert metrics("user", "verify", "bob", env={"ETCDMETA_USER_PASSWORD": "wrong"}).code == 4

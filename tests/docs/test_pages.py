@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -60,6 +62,17 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str) -> None:
     text = block.text.replace("localhost:2379", ",".join(etcd_cluster.endpoints)).replace('"prod"', f'"{etcd_prefix}"')
     exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": "__main__"})
+
+
+@pytest.mark.timeout(600)  # without mypy's cache, it checks the whole package
+def test_python_examples_pass_the_type_checker(tmp_path: Path) -> None:
+    files = []
+    for block in find_blocks("python"):
+        files.append(tmp_path / f"{block.page.stem}_{block.line}.py")
+        files[-1].write_text("\n" * (block.line - 1) + block.text)
+    command = [sys.executable, "-m", "mypy", "--strict", *files]
+    checked = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
 @pytest.mark.parametrize("path", [path for path in PAGES if "```console\n" in path.read_text()], ids=lambda p: p.stem)

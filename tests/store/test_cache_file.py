@@ -47,7 +47,7 @@ def test_store_serves_the_cache_file_while_etcd_is_away(
     cluster: LocalCluster, path: Path, saved_records: list[tuple[bytes, bytes, int, int]]
 ) -> None:
     with open_store(cluster, path, etcd_away=True) as store:
-        store.wait_usable(0.2)
+        store._wait_usable(0.2)
         assert list_records(store.snapshot()) == saved_records
         assert store.snapshot().policy("metrics").group_at(1_795_000_000_000_000_000) is not None
         fresh = store.freshness()

@@ -85,7 +85,7 @@ def test_unreadable_entries_are_kept_and_listed(store: MetaStore, clock: ManualC
     create_queries(store, 10, "old")
     for key in unreadable:
         write = Put(store.keyspace.absolute(key.encode()), garbage)
-        store.strategy.transact(Transaction((), (write,)), deadline=store.deadline(5))
+        store.strategy.transact(Transaction((), (write,)), deadline=store.internal.deadline(5))
     create_queries(store, 10, "later")
     clock.time += 31 * DAY
     create_queries(store, 10, "young")

@@ -192,7 +192,7 @@ def test_waiting_for_a_revision_starts_again_after_a_restore(cluster: LocalClust
             new.acquire()
             waiters.release_at(revision, new)
 
-    end = store.tap(on_publication)
+    end = store.internal.tap(on_publication)
     before.acquire()
     waiters.release_at(1_000_000, before)
     lose_three_databases(cluster, store)
@@ -220,7 +220,7 @@ def test_first_epoch_does_not_end_the_waiting() -> None:
 
 def test_accepting_a_restore_changes_the_epoch_in_the_cluster_record(cluster: LocalCluster, store: MetaStore) -> None:
     lose_three_databases(cluster, store)
-    prepared = store.plan(store.acceptance())
+    prepared = store.plan(store.internal.acceptance())
     assert {write.key for write in prepared.writes if hasattr(write, "key")} >= {b"state/cluster", b"ids/database"}
     before = store.snapshot().cluster
     store.accept_restore()

@@ -103,7 +103,7 @@ def finishing_copies(
                             raise
 
     thread = threading.Thread(target=finish_copies, name="copier")
-    unsubscribe = store.tap(on_publication)
+    unsubscribe = store.internal.tap(on_publication)
     thread.start()
     try:
         yield
@@ -121,7 +121,7 @@ class SnapshotHistory:
         self.snapshots: list[Snapshot] = []
         self.is_complete = True
         """Whether each generation has a snapshot. It has not if the store had to read all records again."""
-        self._unsubscribe = store.tap(self._on_publication)
+        self._unsubscribe = store.internal.tap(self._on_publication)
 
     def _on_publication(self, publication: Publication) -> None:
         self.is_complete &= not publication.joined

@@ -66,7 +66,7 @@ def test_copy_requested_during_a_search_is_found_by_the_next_one(
 ) -> None:
     place = StorageNodes(local.open(), tmp_path)
     requested_copies = RequestedCopies(place.store, 2)
-    place.store.tap(requested_copies.on_publication)
+    place.store.internal.tap(requested_copies.on_publication)
 
     def request_copy_too_late() -> Snapshot:
         monkeypatch.undo()

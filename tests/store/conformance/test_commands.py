@@ -249,7 +249,8 @@ def test_users_and_privileges(world: World) -> None:
     store.init_cluster()
     store.create_database("metrics")
     bob = store.create_user("bob", "secret")
-    assert store.create_user("bob", "another").id == bob.id
+    with pytest.raises(errors.UserExists):
+        store.create_user("bob", "another")
     with pytest.raises(errors.UserExists):
         store.create_user("bob", "secret", admin=True)
     assert store.grant("bob", "metrics", "all").changed
