@@ -17,10 +17,11 @@ import random
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import Any, Self
+
+from aiohttp import web
 
 from etcdmeta import __version__
 from etcdmeta.agent.authorization import CertificateAuthorizer
@@ -28,6 +29,7 @@ from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port
 from etcdmeta.agent.datadir import DataDirectory
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
+from etcdmeta.agent.http_auth import Authenticator
 from etcdmeta.agent.http_server import HttpServer, monitoring_routes
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
@@ -42,6 +44,7 @@ from etcdmeta.agent.sources import (
     save_sources,
 )
 from etcdmeta.agent.status import AgentInfo
+from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.errors import Defect, EtcdMetaError, NodeAlreadyRunning, StoreClosed, Unavailable, WaitTimedOut
@@ -51,9 +54,6 @@ from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.store import Fence, MetaStore
 
 log = logging.getLogger("etcdmeta.agent")
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 10.0
@@ -95,6 +95,7 @@ class Agent:
         self._directory: DataDirectory | None = None
         self._membership: NodeMembership | None = None
         self._certificates: ServerCertificates | None = None
+        self._authenticator = Authenticator(config, lambda: self.store)
         self._http_server: HttpServer | None = None
         self._server: AgentServer | None = None
         self._sources = MetadataSources((), ())
@@ -246,7 +247,7 @@ class Agent:
         config = self.config
         self._create_task(self.health.run())
         if config.metrics_listen is not None:
-            server = HttpServer(monitoring_routes(self._metrics.registry, self.health), config.host_names)
+            server = HttpServer(self._http_routes(), config.host_names)
             await server.start(*parse_host_port(config.metrics_listen))
             self._http_server = server
             log.info("metrics at port %d", server.port)
@@ -277,6 +278,12 @@ class Agent:
             await asyncio.wait((joining,))
         if self._failure is not None:
             raise self._failure
+
+    def _http_routes(self) -> list[web.RouteDef]:
+        """Everything that the HTTP port serves. Routes other than those for monitoring must use the authenticator."""
+        return [
+            *monitoring_routes(self._metrics.registry, self.health),
+        ]
 
     async def _find_sources(self) -> MetadataSources:
         """Returns the endpoints for the store: from the configuration, or from the agents through which the node joins.
@@ -470,22 +477,3 @@ class Agent:
                 await run_in_daemon_thread(work)
         except TimeoutError:
             log.warning("%s takes more than %g s: not waiting any longer", action, seconds)
-
-
-async def run_in_daemon_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Runs blocking work in a new thread, which does not delay the end of the process.
-
-    The interpreter waits at exit for all threads of an executor, even if they hang on a peer that does not answer. An
-    agent must end within five seconds.
-    """
-    future: Future[T] = Future()
-    future.set_running_or_notify_cancel()  # from now on, a caller that is cancelled does not cancel the future
-
-    def run() -> None:
-        try:
-            future.set_result(work(*args, **kwargs))
-        except BaseException as error:  # noqa: BLE001 - raised again in the caller
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="etcdmeta-background", daemon=True).start()
-    return await asyncio.wrap_future(future)

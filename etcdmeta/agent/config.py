@@ -63,6 +63,8 @@ class AgentConfig:
     """Seconds without contact to etcd after which the agent refuses to serve its data. By default it always serves."""
     metrics_listen: str | None = None
     """Address for ``/metrics``, ``/health`` and ``/ready``. None: they are not served."""
+    http_auth: bool = False
+    """Ask for a user's password at the HTTP port, also on loopback and with TLS; see `etcdmeta.agent.http_auth`."""
     services: tuple[str, ...] = ()
     """Names in `SERVICE_CLASSES`: background jobs of the cluster that this agent may run. An agent without a connection
     to etcd runs none."""
@@ -135,6 +137,12 @@ class AgentConfig:
         addresses = (self.metrics_listen, self.advertise, self.host)
         return frozenset({"localhost", *(address.rpartition(":")[0].lower() for address in addresses if address)})
 
+    @property
+    def requires_login(self) -> bool:
+        """Whether clients of the HTTP port need a password for everything but monitoring."""
+        is_local = self.metrics_listen is None or is_loopback(parse_host_port(self.metrics_listen)[0])
+        return self.http_auth or not is_local
+
     def address(self, port: int) -> str:
         """Returns the address at which others reach the agent. ``port``: the port on which it listens."""
         if self.advertise is not None:
@@ -167,7 +175,7 @@ def check_listen_address(listen: str, tls: ServerTls | None, insecure: bool) -> 
     can change. Raises `ConfigurationInvalid` and `InvalidAddress`.
     """
     host, _ = parse_host_port(listen)
-    if tls is not None or _is_loopback(host):
+    if tls is not None or is_loopback(host):
         return
     if not insecure:
         raise ConfigurationInvalid(
@@ -183,7 +191,8 @@ def check_listen_address(listen: str, tls: ServerTls | None, insecure: bool) -> 
     )
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
+    """Whether only this machine can reach an address."""
     try:
         return host.lower() == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:  # another name

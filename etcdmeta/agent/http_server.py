@@ -7,7 +7,7 @@ Anybody may be able to connect to the port, so the server protects itself:
 - The ``Host`` header must be an IP address or a configured name. Otherwise a web page could read the agent's data
   through a visitor's browser, with a name that it resolves to the agent's address (DNS rebinding).
 
-To serve more, pass more routes to `HttpServer`.
+To serve more, add routes in `Agent._http_routes`. A handler may raise any `EtcdMetaError`: see `error_response`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,17 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
 from etcdmeta.agent.health import HealthMonitor
-from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.errors import (
+    ConfigurationInvalid,
+    Defect,
+    EtcdMetaError,
+    InvalidInput,
+    LimitReached,
+    NotFound,
+    PermissionDenied,
+    Refused,
+    Unauthenticated,
+)
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -35,6 +45,16 @@ MAX_CONNECTIONS = 128
 IDLE_TIMEOUT_SECONDS = 10.0
 """Time for a request to arrive, from the start of the connection or the end of the previous request."""
 _SHUTDOWN_TIMEOUT_SECONDS = 0.5
+
+_STATUSES = (
+    (Unauthenticated, HTTPStatus.UNAUTHORIZED),
+    (PermissionDenied, HTTPStatus.FORBIDDEN),
+    (InvalidInput, HTTPStatus.BAD_REQUEST),
+    (NotFound, HTTPStatus.NOT_FOUND),
+    (Refused, HTTPStatus.CONFLICT),
+    (LimitReached, HTTPStatus.TOO_MANY_REQUESTS),
+    (Defect, HTTPStatus.INTERNAL_SERVER_ERROR),
+)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -101,6 +121,8 @@ class HttpServer:
         self._working.add(request.protocol)
         try:
             return await handler(request)
+        except EtcdMetaError as error:
+            return error_response(error)
         finally:
             self._working.discard(request.protocol)
 
@@ -110,6 +132,15 @@ class HttpServer:
             return name in self._host_names or bool(ipaddress.ip_address(name))
         except ValueError:
             return False
+
+
+def error_response(error: EtcdMetaError) -> web.Response:
+    """``{"error": "…"}``, as InfluxDB answers, with the status for the kind of error."""
+    status = next((status for kind, status in _STATUSES if isinstance(error, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
+    response = web.json_response(text=json.dumps({"error": str(error)}, separators=(",", ":")) + "\n", status=status)
+    if status is HTTPStatus.UNAUTHORIZED:
+        response.headers["WWW-Authenticate"] = 'Basic realm="etcdmeta", charset="UTF-8"'
+    return response
 
 
 def monitoring_routes(registry: CollectorRegistry, health: HealthMonitor) -> list[web.RouteDef]:
