@@ -13,36 +13,46 @@ if TYPE_CHECKING:
     from etcdmeta import errors
     from etcdmeta.cache.changes import Change, Lagged
     from etcdmeta.model.durations import Duration
+    from etcdmeta.model.routing import MissingGroup, Route, point_hash
     from etcdmeta.model.snapshot import Position, Snapshot
     from etcdmeta.store import Freshness, HistoryEntry, MetaStore, Outcome, new_operation_id
+    from etcdmeta.store.async_store import AsyncMetaStore
 
 __version__ = "0.1.0"
 
 __all__ = [
+    "AsyncMetaStore",
     "Change",
     "Duration",
     "Freshness",
     "HistoryEntry",
     "Lagged",
     "MetaStore",
+    "MissingGroup",
     "Outcome",
     "Position",
+    "Route",
     "Snapshot",
     "errors",
     "new_operation_id",
+    "point_hash",
 ]
 
 _MODULES = {
+    "AsyncMetaStore": "etcdmeta.store.async_store",
     "Change": "etcdmeta.cache.changes",
     "Duration": "etcdmeta.model.durations",
     "Freshness": "etcdmeta.store",
     "HistoryEntry": "etcdmeta.store",
     "Lagged": "etcdmeta.cache.changes",
     "MetaStore": "etcdmeta.store",
+    "MissingGroup": "etcdmeta.model.routing",
     "Outcome": "etcdmeta.store",
     "Position": "etcdmeta.model.snapshot",
+    "Route": "etcdmeta.model.routing",
     "Snapshot": "etcdmeta.model.snapshot",
     "new_operation_id": "etcdmeta.store",
+    "point_hash": "etcdmeta.model.routing",
 }
 
 

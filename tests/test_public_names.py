@@ -14,17 +14,21 @@ import etcdmeta.testing
 from etcdmeta import errors
 
 PUBLIC_NAMES = {
+    "AsyncMetaStore",
     "Change",
     "Duration",
     "Freshness",
     "HistoryEntry",
     "Lagged",
     "MetaStore",
+    "MissingGroup",
     "Outcome",
     "Position",
+    "Route",
     "Snapshot",
     "errors",
     "new_operation_id",
+    "point_hash",
 }
 TESTING_NAMES = {"LocalCluster", "LocalStrategy", "Proxy", "Seen", "local_store"}
 FIXTURES = {

@@ -234,7 +234,7 @@ class ShardGroup(Record):
         return not self.is_deleted and self.start <= time < self.effective_end
 
     def shard_for(self, point_hash: int) -> Shard:
-        """The shard that stores a point: InfluxDB takes the hash modulo the number of shards."""
+        """The shard that stores a point: InfluxDB takes `etcdmeta.point_hash` modulo the number of shards."""
         return self.shards[point_hash % len(self.shards)]
 
     def shard(self, shard_id: int) -> Shard | None:

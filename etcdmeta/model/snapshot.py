@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeVar
 
 from etcdmeta.errors import (
@@ -57,6 +57,8 @@ from etcdmeta.model.entities import (
 )
 from etcdmeta.model.names import format_policy, quote_name
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
+from etcdmeta.model.retention import group_window
+from etcdmeta.model.routing import MissingGroup, Point, Route
 from etcdmeta.model.states import NodeState, Privilege
 from etcdmeta.model.tables import (
     DatabaseTable,
@@ -68,7 +70,9 @@ from etcdmeta.model.tables import (
     Row,
     Tables,
 )
+from etcdmeta.model.times import AnyTime, to_time
 
+P = TypeVar("P", bound=Point)
 R = TypeVar("R", bound=Record)
 T = TypeVar("T")
 
@@ -198,6 +202,53 @@ class Snapshot:
                 else "create a policy; `etcdmeta rp create --help` shows how",
             )
         return default
+
+    # --- Routing points
+
+    def route(
+        self, database: str, policy: str, time: AnyTime, measurement: str, tags: Mapping[str, str]
+    ) -> Route | MissingGroup:
+        """The shard of a point and the owners that can take it, or the shard group that must be created first.
+
+        ``policy``: empty for the default policy. Raises `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`.
+        """
+        view, at = self.policy(database, policy), to_time(time)
+        group = view.group_at(at)
+        if group is None:
+            return MissingGroup(database, view.name, at)
+        return self._route_to(group, group.shard_for(self._cache.series_hashes[measurement, *tags, *tags.values()]))
+
+    def route_all(self, database: str, policy: str, points: Iterable[P]) -> list[tuple[Route | MissingGroup, list[P]]]:
+        """Like `route` for many points: returns each shard, and each missing group, with its points in their order.
+
+        A point is any object with ``time`` (nanoseconds since 1970), ``measurement`` and ``tags``.
+        """
+        view, hashes = self.policy(database, policy), self._cache.series_hashes
+        by_group: dict[int, list[list[P]]] = {}
+        missing: dict[tuple[int, int], list[P]] = {}
+        # The group of the previous point. Nearly all points of a batch are in the same one.
+        start, end, by_shard = 0, 0, list[list[P]]()
+        for point in points:
+            if not start <= point.time < end:
+                group = view.group_at(point.time)
+                if group is None:
+                    missing.setdefault(group_window(point.time, view.group_duration), []).append(point)
+                    continue
+                start, end = group.start, group.effective_end
+                by_shard = by_group.setdefault(group.id, [[] for _ in group.shards])
+            tags = point.tags
+            by_shard[hashes[point.measurement, *tags, *tags.values()] % len(by_shard)].append(point)
+        routed = [
+            (self._route_to(group, shard), batch)
+            for group in map(self.group, by_group)
+            for shard, batch in zip(group.shards, by_group[group.id], strict=True)
+            if batch
+        ]
+        return [*routed, *((MissingGroup(database, view.name, batch[0].time), batch) for batch in missing.values())]
+
+    def _route_to(self, group: ShardGroup, shard: Shard) -> Route:
+        owners = [owner for owner in shard.owners if owner.takes_writes and self.is_live(owner.node_id) is not False]
+        return Route(group, shard, tuple(owners))
 
     # --- Shard groups, shards and their owners
 

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 from etcdmeta.model.entities import Record
 from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.plans import Move
+from etcdmeta.model.routing import SeriesHashes
 from etcdmeta.model.states import StoredOwnerStatus
 from etcdmeta.model.timeindex import TimeIndex
 
@@ -176,9 +177,11 @@ class DecodedRecordCache:
     Any thread may use the cache. Each step is one dict operation, and at worst a record is decoded twice.
     """
 
-    __slots__ = ("_current", "_limit", "_previous")
+    __slots__ = ("_current", "_limit", "_previous", "series_hashes")
 
     def __init__(self, limit: int = 4096) -> None:
+        self.series_hashes = SeriesHashes()
+        """For routing points. They are here because they outlive a snapshot, too."""
         self._limit = limit
         self._current: dict[Hashable, tuple[Any, Any]] = {}
         self._previous: dict[Hashable, tuple[Any, Any]] = {}

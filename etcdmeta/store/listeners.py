@@ -1,6 +1,6 @@
 """Notifies listeners of new snapshots and their changes, and wakes threads that wait for a revision.
 
-The cache never waits for a listener (failure mode F12, schemas/README.md). Each `Listener` has a bounded queue. If it
+The cache never waits for a listener (failure mode F12, schemas/README.md). Each has a bounded queue. If it
 overflows, the queue is replaced by a single `Lagged` with the current snapshot, from which the reader continues.
 """
 
@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple, Self
+from weakref import WeakSet
 
 from etcdmeta.cache.changes import Change, Lagged
 from etcdmeta.cache.diff import changes_to_events, diff_snapshots
@@ -42,14 +44,13 @@ class ChangeListeners:
         self._prefix = prefix
         self._mutex = threading.Lock()
         self._taps: tuple[Callable[[Publication], None], ...] = ()
-        self._listeners: set[Listener] = set()
+        self._streams: WeakSet[ChangeStream] = WeakSet()  # a reader may just stop reading
         self._current: Snapshot | None = None
 
     def notify(
         self, snapshot: Snapshot, changes: Sequence[Change], joined: bool = False, events: Sequence[RawEvent] = ()
     ) -> None:
         """Give a new snapshot to all listeners. For the arguments see `Publication`."""
-        reported = _without_indexes(changes)
         with self._mutex:
             self._current = snapshot
             if self._taps:
@@ -58,9 +59,10 @@ class ChangeListeners:
                 publication = Publication(snapshot, changes, joined, events)
                 for tap in self._taps:
                     tap(publication)
-            if reported:
-                for listener in self._listeners:
-                    listener.offer(snapshot, reported)
+            if self._streams:
+                reported = _without_indexes(changes)
+                for stream in self._streams:
+                    stream.offer(snapshot, reported)
 
     def tap(self, callback: Callable[[Publication], None]) -> Callable[[], None]:
         """Call ``callback`` with every publication, starting with the current snapshot.
@@ -79,66 +81,81 @@ class ChangeListeners:
 
         return end
 
-    def subscribe(self, since: Snapshot | None) -> tuple[Listener, tuple[Change, ...]]:
-        """A listener for all changes from now on, and the difference between ``since`` and now, if it is given."""
-        listener = Listener()
+    def subscribe(self, since: Snapshot | None, timeout: float | None = None) -> ChangeStream:
+        """All changes from now on, after the difference between ``since`` and now. See `MetaStore.changes`."""
+        stream = ChangeStream(timeout)
         with self._mutex:
-            self._listeners.add(listener)
+            self._streams.add(stream)
             current = self._current
-        if since is None or current is None or since.position == current.position:
-            return listener, ()
-        return listener, _without_indexes(diff_snapshots(since, current))
-
-    def unsubscribe(self, listener: Listener) -> None:
-        with self._mutex:
-            self._listeners.discard(listener)
-        listener.close()
+        if since is not None and current is not None and since.position != current.position:
+            stream.missed = iter(_without_indexes(diff_snapshots(since, current)))
+        return stream
 
     def close(self) -> None:
         with self._mutex:
-            listeners, self._listeners = list(self._listeners), set()
-        for listener in listeners:
-            listener.close()
+            for stream in self._streams:
+                stream.close()
 
 
 def _without_indexes(changes: Iterable[Change]) -> tuple[Change, ...]:
     return tuple([change for change in changes if not change.is_index])
 
 
-class Listener:
-    """The queue of one reader of changes. `offer` never blocks, `take` does."""
+class ChangeStream(Iterator[Change | Lagged]):
+    """The result of `MetaStore.changes`. One thread iterates over it, and any thread may `close` it."""
 
-    def __init__(self, limit: int = MAX_QUEUED_CHANGES) -> None:
-        self._limit = limit
+    def __init__(self, timeout: float | None = None) -> None:
+        self.closed = False
+        self.missed: Iterator[Change] = iter(())
+        """Changes from before the subscription. They do not count towards the limit."""
+        self.on_publication: Callable[[], None] = lambda: None
+        """Called by the publishing thread with every snapshot, and at the end. It wakes a reader that is a task."""
+        self._timeout = math.inf if timeout is None else timeout
         self._mutex = threading.Lock()
         self._changed = Signal()
         self._items: deque[Change | Lagged] = deque()
-        self._closed = False
+
+    def __next__(self) -> Change | Lagged:
+        deadline = time.monotonic() + self._timeout
+        while not self.closed:
+            if (item := self.poll()) is not None:
+                return item
+            if not self._changed.wait_until(lambda: bool(self._items) or self.closed, deadline):
+                self.close()
+        raise StopIteration
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def poll(self) -> Change | Lagged | None:
+        """The next item if there is one already, otherwise None."""
+        with self._mutex:
+            return next(self.missed, None) or (self._items.popleft() if self._items else None)
+
+    def close(self) -> None:
+        """End the iteration, also if it is waiting in another thread."""
+        self.closed = True
+        self._wake()
 
     def offer(self, snapshot: Snapshot, changes: Sequence[Change]) -> None:
-        """Add changes. If the queue is full, replace all of it by a `Lagged` with the current snapshot."""
+        """Add changes without blocking. If the queue is full, replace all of it by a `Lagged` with this snapshot."""
+        if self.closed:
+            return
         with self._mutex:
             is_lagging = bool(self._items) and isinstance(self._items[0], Lagged)
-            if is_lagging or len(self._items) + len(changes) > self._limit:
+            if is_lagging or len(self._items) + len(changes) > MAX_QUEUED_CHANGES:
                 self._items.clear()
                 self._items.append(Lagged(snapshot))
             else:
                 self._items.extend(changes)
+        self._wake()
+
+    def _wake(self) -> None:
         self._changed.notify()
-
-    def take(self, deadline: float) -> Change | Lagged | None:
-        """The next item; None if the deadline (in seconds of ``time.monotonic()``) passes or the listener is closed."""
-        self._changed.wait_until(lambda: bool(self._items) or self._closed, deadline)
-        with self._mutex:
-            return self._items.popleft() if self._items else None
-
-    @property
-    def closed(self) -> bool:
-        return self._closed
-
-    def close(self) -> None:
-        self._closed = True
-        self._changed.notify()
+        self.on_publication()
 
 
 class Signal:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import getpass
 import os
 import platform
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -23,7 +22,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self, TypeVar
 
-from etcdmeta.cache.changes import Change, Lagged
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.base import Command, PreparedTransaction
@@ -54,7 +52,7 @@ from etcdmeta.store.history import (
 )
 from etcdmeta.store.internals import StoreInternals
 from etcdmeta.store.ledger import HistoryEntry, PruneResult, TouchedKey
-from etcdmeta.store.listeners import Listener
+from etcdmeta.store.listeners import ChangeStream
 from etcdmeta.store.local_cache import Freshness, LocalCache
 from etcdmeta.store.operations import (
     Clock,
@@ -277,28 +275,16 @@ class MetaStore(CommandMethods):
                 remedy=(problem and problem.remedy) or "check the endpoints, and that a majority of the members runs",
             )
 
-    def changes(self, since: Snapshot | None = None, *, timeout: float | None = None) -> Iterator[Change | Lagged]:
+    def changes(self, since: Snapshot | None = None, *, timeout: float | None = None) -> ChangeStream:
         """All changes by this store and others: first the difference to a snapshot, then each change as it happens.
 
         Ends when the store is closed, or if there was no change for ``timeout`` seconds (None: never). A reader that is
         too slow gets one `Lagged` with the snapshot to continue from. `Change.joined` marks changes that are the
         difference of two snapshots, because the cache had to read all records again. `Change.is_hidden` marks records
-        that an import has loaded, but not published yet.
+        that an import has loaded, but not published yet. Any thread can end the iteration with `ChangeStream.close`.
         """
         self._cache.check_open()
-        listener, missed = self._cache.listeners.subscribe(since)
-        return self._listen(listener, missed, timeout)
-
-    def _listen(self, listener: Listener, missed: Sequence[Change], timeout: float | None) -> Iterator[Change | Lagged]:
-        try:
-            yield from missed
-            while not listener.closed:
-                item = listener.take(float("inf") if timeout is None else time.monotonic() + timeout)
-                if item is None:
-                    return
-                yield item
-        finally:
-            self._cache.listeners.unsubscribe(listener)
+        return self._cache.listeners.subscribe(since, timeout)
 
     # --- Writing. The methods for the single commands are in `CommandMethods`.
 

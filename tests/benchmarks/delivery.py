@@ -21,7 +21,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import Transaction
-from etcdmeta.store.listeners import Listener
+from etcdmeta.store.listeners import ChangeStream
 from tests.benchmarks.commands import StatusToggle
 from tests.benchmarks.dataset import make_cluster, open_store
 from tests.benchmarks.measure import Pair, Result, Scale, ratio
@@ -48,7 +48,8 @@ def run(scale: Scale) -> Iterator[Result]:
             recorded = strategy.transaction
             arrival_times = _ArrivalTimes()
             # A listener runs in the thread that publishes, directly after `snapshot()` has the change.
-            store._cache.listeners._listeners.add(_RecordingListener(arrival_times))
+            recording = _RecordingListener(arrival_times)
+            store._cache.listeners._streams.add(recording)
 
             def follow_changes() -> None:
                 for change in store.changes():
@@ -113,7 +114,7 @@ class _ArrivalTimes:
         return 1e3 * statistics.median([seen[revision] - moment for revision, moment in relevant])
 
 
-class _RecordingListener(Listener):
+class _RecordingListener(ChangeStream):
     """Records when a snapshot is published."""
 
     def __init__(self, arrival_times: _ArrivalTimes) -> None:

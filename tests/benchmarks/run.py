@@ -19,6 +19,7 @@ from tests.benchmarks import (
     influxdb,
     memory_gc,
     planning,
+    routing,
     snapshot,
     startup,
 )
@@ -30,6 +31,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "delivery": delivery.run,
     "cold_start": cold_start.run,
     "snapshot": snapshot.run,
+    "routing": routing.run,
     "memory_gc": memory_gc.run,
     "startup": startup.run,
     "agents": agents.run,

@@ -15,7 +15,6 @@ from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Delete, Put
 from etcdmeta.store import MetaStore
 from etcdmeta.store.ledger import encode_generation
-from etcdmeta.store.listeners import Listener
 from tests.faults.conftest import disconnect
 from tests.faults.replay import ChangeReplay
 from tests.store.invariants import check_cache, check_ledger
@@ -158,7 +157,7 @@ CUT_AFTER_BYTES = 1_500_000
 
 
 def test_connection_is_cut_within_a_large_revision(site: FaultyCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Listener.__init__, "__defaults__", (4 * MANY_GROUPS,))
+    monkeypatch.setattr("etcdmeta.store.listeners.MAX_QUEUED_CHANGES", 4 * MANY_GROUPS)
     site.world.rename(f"{site.world.cluster}-{'x' * 40}")  # longer keys make larger events
     # With the default timeouts, because a busy machine needs seconds for so many events.
     store = site.proxied(follower=FollowerConfig(), timeout=3 * TIMEOUT)

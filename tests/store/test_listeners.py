@@ -19,12 +19,12 @@ def test_new_listener_gets_the_difference_to_its_snapshot_and_later_changes() ->
         )
         snapshots.append(snapshot)
         if host == "c:1":
-            listener, missed = listeners.subscribe(snapshots[0])
-            _, nothing = listeners.subscribe(snapshots[-2])
+            early = listeners.subscribe(snapshots[0])
+            late = listeners.subscribe(snapshots[-2])
         listeners.notify(snapshot, changes)
-    assert nothing == ()
+    *missed, item = iter(early.poll, None)
+    assert list(iter(late.poll, None)) == [item]
     assert [(change.kind, change.action, change.snapshot, change.joined) for change in missed] == [
         ("node", "created", snapshots[-2], True)
     ]
-    item = listener.take(float("inf"))
     assert repr(item) == repr(next(change for change in changes if not change.is_index))

@@ -11,7 +11,6 @@ from etcdmeta import errors
 from etcdmeta.cache.changes import Change, Lagged
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.database import CreateDatabase
-from etcdmeta.store import listeners
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import NOW, TIMEOUT, World, create_nodes, run_concurrently
 
@@ -147,7 +146,7 @@ def test_changes_since_an_earlier_snapshot(world: World) -> None:
 
 
 def test_slow_listener_gets_one_lagged_item(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listeners.Listener.__init__, "__defaults__", (5,))
+    monkeypatch.setattr("etcdmeta.store.listeners.MAX_QUEUED_CHANGES", 5)
     store = world.open()
     store.init_cluster()
     changes = store.changes(timeout=0)

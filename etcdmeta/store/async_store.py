@@ -1,0 +1,203 @@
+"""`AsyncMetaStore`: a `MetaStore` for asyncio programs.
+
+Its methods take their signatures and docstrings from `MetaStore`. Those that need etcd run in threads of the store.
+Waiting for changes needs no thread, so cancelling the task ends it at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import AsyncIterator, Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from etcdmeta.cache.changes import Change, Lagged
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.store.commit_requests import MAX_BATCH_REQUESTS
+from etcdmeta.store.listeners import ChangeStream, seconds_until
+from etcdmeta.store.metastore import MetaStore
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _immediate(method: Callable[Concatenate[MetaStore, P], T]) -> Callable[Concatenate[AsyncMetaStore, P], T]:
+    @functools.wraps(method)
+    def call(self: AsyncMetaStore, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return method(self.sync, *args, **kwargs)
+
+    return call
+
+
+def _awaited(
+    method: Callable[Concatenate[MetaStore, P], T],
+) -> Callable[Concatenate[AsyncMetaStore, P], Coroutine[Any, Any, T]]:
+    @functools.wraps(method)
+    async def call(self: AsyncMetaStore, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        self.sync.freshness()  # raises `StoreClosed` and `ForkedProcess`: in both cases there are no threads
+        return await asyncio.wrap_future(self._threads.submit(method, self.sync, *args, **kwargs))
+
+    return call
+
+
+def _opening(open_store: Callable[P, MetaStore]) -> Callable[P, AbstractAsyncContextManager[AsyncMetaStore]]:
+    @asynccontextmanager
+    @functools.wraps(open_store)
+    async def call(*args: P.args, **kwargs: P.kwargs) -> AsyncIterator[AsyncMetaStore]:
+        thread = ThreadPoolExecutor(1, thread_name_prefix="etcdmeta-open")
+        opened = thread.submit(open_store, *args, **kwargs)
+        thread.shutdown(wait=False)
+        try:
+            store = AsyncMetaStore(await asyncio.wrap_future(opened))
+        except asyncio.CancelledError:
+            opened.add_done_callback(_close_abandoned)
+            raise
+        try:
+            yield store
+        finally:
+            await store.close()
+
+    return call
+
+
+def _close_abandoned(opened: Future[MetaStore]) -> None:
+    if not opened.cancelled() and opened.exception() is None:
+        opened.result().close()
+
+
+class AsyncMetaStore:
+    """The metadata of one cluster, for asyncio: ``async with AsyncMetaStore.open(…) as store``.
+
+    Up to 32 calls run at a time; the ``timeout`` of another one begins when it gets its turn. If a task is cancelled
+    while it awaits a command, only the waiting ends: the command may still be committed. To be able to ask, pass an
+    ``operation_id`` to `execute`.
+    """
+
+    def __init__(self, store: MetaStore) -> None:
+        """Use a store that is open already, such as that of an agent in this process."""
+        self.sync = store
+        """The same store with blocking methods, for example for `etcdmeta.services.copying.Copying`."""
+        self._threads = ThreadPoolExecutor(MAX_BATCH_REQUESTS, thread_name_prefix="etcdmeta-async")
+
+    open = staticmethod(_opening(MetaStore.open))
+
+    async def close(self) -> None:
+        """Close the store. Calls that wait end with `StoreClosed` or `OutcomeUnknown`, and `changes` ends."""
+
+        def close_and_join() -> None:
+            self.sync.close()
+            self._threads.shutdown()
+
+        await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, close_and_join))
+
+    def changes(self, since: Snapshot | None = None, *, timeout: float | None = None) -> AsyncIterator[Change | Lagged]:
+        """Like `MetaStore.changes`, for ``async for``. It also ends when its task is cancelled."""
+        return _follow(self.sync.changes(since), timeout)  # subscribes now, not at the first iteration
+
+    async def wait_for(self, predicate: Callable[[Snapshot], T], timeout: float | None = None) -> T:
+        """Like `MetaStore.wait_for`. The predicate runs on the event loop."""
+        deadline, published = self.sync.internal.deadline(timeout), _Wakeup()
+        with self.sync.changes() as stream:
+            stream.on_publication = published.set
+            while not (value := predicate(self.latest())):
+                if not await published.wait(seconds_until(deadline)):
+                    return self.sync.wait_for(predicate, timeout=0)
+        return value
+
+    snapshot = _immediate(MetaStore.snapshot)
+    latest = _immediate(MetaStore.latest)
+    freshness = _immediate(MetaStore.freshness)
+    counters = _immediate(MetaStore.counters)
+
+    read_consistent = _awaited(MetaStore.read_consistent)
+    wait_live = _awaited(MetaStore.wait_live)
+    execute = _awaited(MetaStore.execute)
+    execute_all = _awaited(MetaStore.execute_all)
+    plan = _awaited(MetaStore.plan)
+    outcome = _awaited(MetaStore.outcome)
+    verify_password = _awaited(MetaStore.verify_password)
+    history = _awaited(MetaStore.history)
+    snapshot_at = _awaited(MetaStore.snapshot_at)
+    generation_time = _awaited(MetaStore.generation_time)
+    owner_history = _awaited(MetaStore.owner_history)
+    members = _awaited(MetaStore.members)
+    set_read_only = _awaited(MetaStore.set_read_only)
+    prune_ledger = _awaited(MetaStore.prune_ledger)
+    accept_restore = _awaited(MetaStore.accept_restore)
+
+    create_database = _awaited(MetaStore.create_database)
+    drop_database = _awaited(MetaStore.drop_database)
+    create_policy = _awaited(MetaStore.create_policy)
+    alter_policy = _awaited(MetaStore.alter_policy)
+    drop_policy = _awaited(MetaStore.drop_policy)
+    set_default_policy = _awaited(MetaStore.set_default_policy)
+    create_shard_group = _awaited(MetaStore.create_shard_group)
+    delete_shard_group = _awaited(MetaStore.delete_shard_group)
+    precreate_shard_groups = _awaited(MetaStore.precreate_shard_groups)
+    truncate_shard_groups = _awaited(MetaStore.truncate_shard_groups)
+    prune_shard_groups = _awaited(MetaStore.prune_shard_groups)
+    create_continuous_query = _awaited(MetaStore.create_continuous_query)
+    drop_continuous_query = _awaited(MetaStore.drop_continuous_query)
+    create_subscription = _awaited(MetaStore.create_subscription)
+    drop_subscription = _awaited(MetaStore.drop_subscription)
+    init_cluster = _awaited(MetaStore.init_cluster)
+    add_node = _awaited(MetaStore.add_node)
+    join_node = _awaited(MetaStore.join_node)
+    update_node = _awaited(MetaStore.update_node)
+    label_node = _awaited(MetaStore.label_node)
+    drain_node = _awaited(MetaStore.drain_node)
+    undrain_node = _awaited(MetaStore.undrain_node)
+    remove_node = _awaited(MetaStore.remove_node)
+    begin_copy = _awaited(MetaStore.begin_copy)
+    finish_copy = _awaited(MetaStore.finish_copy)
+    fail_owner = _awaited(MetaStore.fail_owner)
+    cancel_copy = _awaited(MetaStore.cancel_copy)
+    set_owner_status = _awaited(MetaStore.set_owner_status)
+    remove_owner = _awaited(MetaStore.remove_owner)
+    propose = _awaited(MetaStore.propose)
+    start_plan = _awaited(MetaStore.start_plan)
+    pause_plan = _awaited(MetaStore.pause_plan)
+    abort_plan = _awaited(MetaStore.abort_plan)
+    finish_plan = _awaited(MetaStore.finish_plan)
+    create_user = _awaited(MetaStore.create_user)
+    set_password = _awaited(MetaStore.set_password)
+    set_admin = _awaited(MetaStore.set_admin)
+    drop_user = _awaited(MetaStore.drop_user)
+    grant = _awaited(MetaStore.grant)
+    revoke = _awaited(MetaStore.revoke)
+
+
+async def _follow(stream: ChangeStream, timeout: float | None) -> AsyncIterator[Change | Lagged]:
+    published = _Wakeup()
+    stream.on_publication = published.set
+    with stream:
+        while not stream.closed:
+            if (item := stream.poll()) is not None:
+                yield item
+                await asyncio.sleep(0)  # lets other tasks run while thousands of changes are waiting
+            elif not await published.wait(timeout):
+                return
+
+
+class _Wakeup:
+    """Lets another thread wake a task of the running loop."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._event = asyncio.Event()
+
+    def set(self) -> None:
+        with suppress(RuntimeError):  # the loop is closed, so nobody waits
+            self._loop.call_soon_threadsafe(self._event.set)
+
+    async def wait(self, seconds: float | None) -> bool:
+        """Returns False if `set` is not called in time."""
+        try:
+            async with asyncio.timeout(seconds):
+                await self._event.wait()
+        except TimeoutError:
+            return False
+        self._event.clear()
+        return True
