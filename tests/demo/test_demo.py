@@ -219,7 +219,7 @@ def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
     assert len(suggested) == 3
     for command in suggested:
         words = shlex.split(command.replace("drain", "drain --dry-run"))
-        subprocess.run(words, env={"HOME": str(run.temporary), **exports}, check=True, timeout=TIMEOUT)
+        subprocess.run(words, env={"HOME": str(run.temporary.parent), **exports}, check=True, timeout=TIMEOUT)
     assert run.process.poll() is None
     run.process.send_signal(signal.SIGINT)
     assert run.wait() == 130, run.text
