@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from etcdmeta.model.entities import ZONE_LABEL, Zone
-from etcdmeta.model.moves import SETTLED_MOVE_STATES, MoveState, MoveStep, assess_move
+from etcdmeta.model.moves import SETTLED_MOVE_STATES, MoveState, MoveStep, assess_move, needs_new_target
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, REPLICA_STATUSES, SERVING_STATUSES, OwnerStatus, StoredOwnerStatus
@@ -328,7 +328,11 @@ class ActivePlanChanges:
         has_moves_left = False
         for move in snapshot.plan_moves(plan.id):
             state, step, _ = assess_move(snapshot, plan, move)
-            if state in SETTLED_MOVE_STATES:
+            # A move whose target was removed is only void until it gets another one.
+            will_resume = (
+                state is MoveState.VOID and plan.state != PlanState.ABORTING and needs_new_target(snapshot, move)
+            )
+            if state in SETTLED_MOVE_STATES and not will_resume:
                 continue
             has_moves_left = True
             self.busy_shards.setdefault(move.shard_id, plan.id)

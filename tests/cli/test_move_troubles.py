@@ -49,6 +49,7 @@ def test_overlapping_drains_use_the_free_nodes(site: Site, verb: str) -> None:
     for screen in screens[:2]:
         site.follow(screen, "plan apply")
     assert owners(site) == {4, 5}
+    assert [plan.state for plan in site.store.read_consistent().plans()] == ["done", "done"]
     site.check_healthy()
     for number in (1, 2, 3):
         with suppress(NodeRemoved, NodeNotFound):  # after `node remove`
