@@ -124,6 +124,7 @@ class Transport(ABC):
         try:
             response = self.start_call(endpoint, method, request, deadline)
         except grpc.RpcError as error:
+            drop_traceback(error)
             raise self.record_failure(error, endpoint, repeatable=repeatable) from error
         self.record_answer(endpoint)
         return response

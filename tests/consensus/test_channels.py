@@ -118,3 +118,13 @@ def test_closed_channel_is_released(
     gc.set_debug(gc.DEBUG_SAVEALL)
     gc.collect()
     assert [each for each in gc.garbage if type(each).__name__ == "_MultiThreadedRendezvous"] == []
+
+
+def test_failed_renewal_of_a_lease_is_released(channels: list[weakref.ref[Any]]) -> None:
+    with closing(EtcdStrategy("127.0.0.1:1")) as strategy, suppress(errors.Unavailable):
+        strategy.keep_alive(1, deadline=time.monotonic() + 0.5)
+    del strategy
+    wait_until(lambda: not any(each() for each in channels), "no channel is left")
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    gc.collect()
+    assert [each for each in gc.garbage if type(each).__name__ == "_MultiThreadedRendezvous"] == []

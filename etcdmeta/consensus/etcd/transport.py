@@ -5,19 +5,20 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from etcdmeta.consensus.channels import ClientTls, Endpoint, code_and_message
+from etcdmeta.consensus.channels import ClientTls, Endpoint, code_and_message, drop_traceback
 from etcdmeta.consensus.etcd import errors
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.consensus.transport import Metadata, Transport
 from etcdmeta.errors import PermissionDenied, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 _HAS_LEADER = ("hasleader", "true")
 """Metadata that makes a member refuse the call if it has no leader. Otherwise it might never answer."""
@@ -53,17 +54,11 @@ class EtcdTransport(Transport):
             txn=channel.unary_unary("/etcdserverpb.KV/Txn", None, rpc.TxnResponse.FromString),
             authenticate=rpc.AuthStub(channel).Authenticate,
             grant_lease=lease.LeaseGrant,
-            # etcd defines this method as a stream. A stream with one request and one response is the same as a unary
-            # call on the wire, and a unary call needs no thread.
-            keep_alive=channel.unary_unary(
-                "/etcdserverpb.Lease/LeaseKeepAlive",
-                rpc.LeaseKeepAliveRequest.SerializeToString,
-                rpc.LeaseKeepAliveResponse.FromString,
-            ),
+            keep_alive=partial(_first_response, lease.LeaseKeepAlive),
             revoke_lease=lease.LeaseRevoke,
             status=rpc.MaintenanceStub(channel).Status,
             member_list=rpc.ClusterStub(channel).MemberList,
-            watch=rpc.WatchStub(channel).Watch,
+            watch=partial(_open_stream, rpc.WatchStub(channel).Watch),
         )
 
     def metadata(self, method: str) -> Metadata:
@@ -85,6 +80,7 @@ class EtcdTransport(Transport):
         except grpc.RpcError as error:
             if not self._user or not errors.needs_new_token(*code_and_message(error)):
                 raise
+            drop_traceback(error)
         self.sign_in(endpoint, deadline, refused=token)
         return super().start_call(endpoint, method, request, deadline)
 
@@ -132,3 +128,31 @@ class EtcdTransport(Transport):
 
         ready: str = self.try_each(probe, deadline, small=True, wait_for_connection=False)
         return ready
+
+
+def _open_stream(method: Any, request: Any, **options: Any) -> Any:
+    """Starts a bidirectional call with one request, and keeps our side open until the call ends.
+
+    A member would also answer after our side has ended, but ``etcd grpc-proxy`` cancels the call then.
+    """
+    ended = threading.Event()
+
+    def requests() -> Iterator[Any]:
+        yield request
+        ended.wait()
+
+    call = method(requests(), **options)
+    if not call.add_callback(ended.set):  # it has already ended
+        ended.set()
+    return call
+
+
+def _first_response(method: Any, request: Any, **options: Any) -> Any:
+    """Uses a bidirectional method like a unary one. Raises `grpc.RpcError`, `Unavailable`."""
+    call = _open_stream(method, request, **options)
+    try:
+        return next(call)
+    except StopIteration:
+        raise Unavailable("etcd ended the call without an answer") from None
+    finally:
+        call.cancel()

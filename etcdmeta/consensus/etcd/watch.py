@@ -3,7 +3,6 @@
 The client library etcd3 sends all watches over one stream. There, a refused watch can take over the id of another one,
 and a lost connection ends all watches for good.
 
-etcd defines Watch as a bidirectional stream. Our side ends after the first request, and etcd keeps its side open.
 gRPC's experimental ``SingleThreadedUnaryStream`` would need 25 to 45 % less CPU per event. It is not used, because in a
 test with hundreds of refused streams one reader never got the error, and cancelling did not wake it.
 """
@@ -67,4 +66,4 @@ class EtcdWatchStream(GrpcWatchStream):
                     return
 
     def _open(self, stub: Any) -> Any:
-        return stub.watch(iter((self._request,)), metadata=self._transport.metadata("watch"))
+        return stub.watch(self._request, metadata=self._transport.metadata("watch"))
