@@ -325,7 +325,9 @@ class Agent:
                 actor=config.host or None,
                 max_age=config.max_age,
                 cache_file=None if self._directory is None else self._directory.cache_file,
-                follower=FollowerConfig(fallback_endpoints=int(PEERS_ENDPOINT in strategy.endpoints)),
+                follower=FollowerConfig(
+                    fallback_endpoints=int(PEERS_ENDPOINT in strategy.endpoints), reconnect_delay=config.reconnect_delay
+                ),
             )
         except BaseException:
             strategy.close()

@@ -11,6 +11,7 @@ from types import MappingProxyType
 
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.tls import ServerTls
+from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress
 from etcdmeta.model.names import check_node_address
 from etcdmeta.services.base import ClusterService
@@ -86,6 +87,8 @@ class AgentConfig:
     key: str | None = None
     timeout: float = 5.0
     """Timeout in seconds of one call to etcd or to another agent."""
+    reconnect_delay: float = DEFAULT_RECONNECT_DELAY
+    """Longest pause in seconds between two attempts to reach etcd or another agent again."""
 
     def __post_init__(self) -> None:
         check_listen_address(self.listen, self.tls, self.insecure)
@@ -116,6 +119,7 @@ class AgentConfig:
                 remedy="add them with --join HOST:PORT,…",
             )
         check_services(self.services)
+        FollowerConfig(reconnect_delay=self.reconnect_delay)  # checks the value
         for name, seconds in (("timeout", self.timeout), ("maximum age", self.max_age)):
             if seconds is not None and seconds <= 0:
                 raise ConfigurationInvalid(

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import logging
+import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -159,6 +160,8 @@ ETCD_CHECK_TIMEOUT_SECONDS = 1.0
 """etcd must answer such a check within this time."""
 PEER_STATUS_TIMEOUT_SECONDS = 2.0
 """A peer must report its status within this time."""
+MAX_PEERS_ASKED = 5
+"""Peers that one attempt asks. Otherwise, while etcd is down, all agents would call each other every few seconds."""
 
 
 class FallbackStrategy:
@@ -276,7 +279,8 @@ class FallbackStrategy:
         if self._is_etcd_reachable():
             raise Unavailable("etcd is reachable, so no other agent is needed")
         problems = []
-        for address in self._peer_addresses():
+        addresses = self._peer_addresses()
+        for address in random.sample(addresses, min(len(addresses), MAX_PEERS_ASKED)):
             peer = self._connect(address)
             try:
                 deadline = time.monotonic() + PEER_STATUS_TIMEOUT_SECONDS

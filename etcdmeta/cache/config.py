@@ -7,7 +7,12 @@ see `etcdmeta.consensus.channels`.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+
+from etcdmeta.errors import ConfigurationInvalid
+
+DEFAULT_RECONNECT_DELAY = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +53,19 @@ class FollowerConfig:
     """Maximum delay after each of the first failures, until every member was tried once."""
     backoff_base: float = 0.5
     """Maximum delay once every member has been tried. It doubles with every further failure."""
+    reconnect_delay: float = DEFAULT_RECONNECT_DELAY
+    """The delay stops growing here while members are unreachable, because such attempts cost them next to nothing. It
+    starts over after the follower has been live for the same time."""
     backoff_max: float = 30.0
-    """The maximum delay stops growing here."""
+    """The delay stops growing here for attempts that are costly: lists, and requests that were refused."""
     backoff_reset_after: float = 120.0
-    """The delays start over after the follower has been live for this time."""
+    """The delays of costly attempts start over after the follower has been live for this time."""
+
+    def __post_init__(self) -> None:
+        if not 0 < self.reconnect_delay < math.inf:
+            raise ConfigurationInvalid(
+                f"invalid reconnect delay: {self.reconnect_delay:g} s",
+                value=self.reconnect_delay,
+                rule="the reconnect delay must be finite and greater than 0",
+                remedy=f"leave it out to use {DEFAULT_RECONNECT_DELAY:g} s",
+            )

@@ -341,44 +341,49 @@ class WatchMonitor:
 
 
 class FollowerBackoff:
-    """The follower's two retry delays. Both start over after the follower has been live for a while.
+    """The follower's retry delays: it tries to connect often, and lists rarely.
 
-    - Before switching to another member. Each member is tried once with hardly any delay.
+    - Before switching to another member. Each member is tried once with hardly any delay. After that the delay stays
+      short, unless the attempts are costly for the members.
     - Before listing all records again. The first list has no delay.
     """
 
-    def __init__(self, config: FollowerConfig, member_count: int, random: Callable[[], float]) -> None:
+    def __init__(self, config: FollowerConfig, random: Callable[[], float]) -> None:
         self._config = config
-        self._member_count = member_count
         self._random = random
-        self._member_failures = self._list_failures = 0  # in a row
+        self._member_failures = self._costly_failures = self._list_failures = 0  # in a row
         self._healthy_since: float | None = None
 
     def mark_healthy(self, now: float) -> None:
         """To be called when the follower becomes live."""
         self._healthy_since = now
 
-    def before_next_member(self, now: float) -> float:
-        """The seconds to wait after an error of a member."""
+    def before_next_member(self, now: float, member_count: int, *, costly: bool = False) -> float:
+        """The seconds to wait after an error of a member. ``costly``: the member has worked for the failed attempt."""
         self._end_health(now)
         self._member_failures += 1
-        if self._member_failures < self._member_count:
+        if self._member_failures < member_count:
             return self._random() * self._config.max_switch_delay
-        return self._next_delay(self._member_failures - self._member_count + 1)
+        if costly:
+            self._costly_failures += 1
+            return self._next_delay(self._costly_failures, self._config.backoff_max)
+        return self._next_delay(self._member_failures - member_count + 1, self._config.reconnect_delay)
 
     def before_next_list(self, now: float) -> float:
         """The seconds to wait if the snapshot cannot be continued."""
         self._end_health(now)
         self._list_failures += 1
-        return self._next_delay(self._list_failures - 1) if self._list_failures > 1 else 0.0
+        return self._next_delay(self._list_failures - 1, self._config.backoff_max) if self._list_failures > 1 else 0.0
 
-    def _next_delay(self, failures: int) -> float:
-        config = self._config
-        return backoff_delay(failures, self._random(), first=config.backoff_base, maximum=config.backoff_max)
+    def _next_delay(self, failures: int, maximum: float) -> float:
+        return backoff_delay(failures, self._random(), first=self._config.backoff_base, maximum=maximum)
 
     def _end_health(self, now: float) -> None:
-        if self._healthy_since is not None and now - self._healthy_since >= self._config.backoff_reset_after:
-            self._member_failures = self._list_failures = 0
+        live_seconds = 0.0 if self._healthy_since is None else now - self._healthy_since
+        if live_seconds >= self._config.reconnect_delay:
+            self._member_failures = 0
+        if live_seconds >= self._config.backoff_reset_after:
+            self._costly_failures = self._list_failures = 0
         self._healthy_since = None
 
 

@@ -66,7 +66,7 @@ from etcdmeta.cache.state import (
     Phase,
     follower_state,
 )
-from etcdmeta.errors import ClusterDestroyed, ConfigurationInvalid, EtcdMetaError, SchemaTooNew
+from etcdmeta.errors import ClusterDestroyed, ConfigurationInvalid, EtcdMetaError, SchemaTooNew, Unavailable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.transaction import RawHeader
 
@@ -130,7 +130,7 @@ class Follower:
         self._monitor = WatchMonitor(config, 0.0)
         self._headers = HeaderMonitor()
         self._next_ephemeral_check = 0.0
-        self._backoff = FollowerBackoff(config, len(endpoints), random)
+        self._backoff = FollowerBackoff(config, random)
         self._handlers: dict[type[messages.Input], Callable[[Any], None]] = {
             messages.Start: self._on_start,
             messages.Tick: self._on_tick,
@@ -256,10 +256,13 @@ class Follower:
     def _switch_member(self, error: EtcdMetaError) -> None:
         """Continues with the next member, after a delay."""
         self._connection.counters.reconnects += 1
+        has_listed = self.phase in {Phase.LISTING, Phase.VERIFYING_LIST} and self._list_revision > 0
+        # A refusal is costly, too: etcd may have hashed a password for it, or an agent is overloaded.
+        costly = has_listed or not isinstance(error, Unavailable)
         self._disconnect()
         self._connection_problem = error
         self._connection.switch_member()
-        self._back_off(self._backoff.before_next_member(self._now))
+        self._back_off(self._backoff.before_next_member(self._now, self._connection.member_count, costly=costly))
 
     def _relist(self, counter: str, reason: str) -> None:
         """Lists all records, because the snapshot cannot be continued. After the first time there is a delay."""

@@ -85,6 +85,10 @@ class AgentOptions:
         str | None,
         typer.Option(metavar="DURATION", help="Refuse requests if the data is older than this.  [default: no limit]"),
     ] = None
+    reconnect_delay: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION", help="Longest pause between attempts to reach etcd again.  [default: 1s]"),
+    ] = None
     metrics: Annotated[
         str | None,
         typer.Option(
@@ -182,6 +186,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
             cert=settings.get("cert"),
             key=settings.get("key"),
             timeout=settings.timeout or CONNECT_SECONDS,
+            reconnect_delay=parse_seconds(options.reconnect_delay or "1s", "--reconnect-delay"),
         )
         run_process(config)
 

@@ -111,7 +111,7 @@ _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     # Limits one attempt to connect, including the TLS handshake. Distant or busy members need more than half a second.
     ("grpc.min_reconnect_backoff_ms", 2000),
-    ("grpc.max_reconnect_backoff_ms", 1000),
+    ("grpc.max_reconnect_backoff_ms", 500),
     # Finds a member again that has a new address under the same name. By default names are resolved every 30 s at most.
     ("grpc.dns_min_time_between_resolutions_ms", 1000),
     # Gives each channel its own connection, so that an error of one does not affect the others.

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self, TypeVar
 
-from etcdmeta.cache.config import FollowerConfig
+from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.base import Command, PreparedTransaction
 from etcdmeta.commands.cluster import SetReadOnly
@@ -119,6 +119,7 @@ class MetaStore(CommandMethods):
         max_age: float | None = None,
         cache_file: str | Path | None = None,
         wait: bool = True,
+        reconnect_delay: float = DEFAULT_RECONNECT_DELAY,
     ) -> Self:
         """Connect to a cluster, and wait until its metadata is loaded.
 
@@ -134,11 +135,22 @@ class MetaStore(CommandMethods):
         keeps the metadata on disk, so that the store can open while etcd is unreachable. ``wait`` False: return at
         once; `wait_live` waits and `freshness` shows the state.
 
+        ``reconnect_delay``: the longest pause between two attempts to reach etcd or an agent again, in seconds.
+
         Raises `InvalidAddress`, `InvalidName`, `Unavailable`, `AccessRefused`, `SchemaTooNew`, `ClusterDestroyed`.
         """
+        follower = FollowerConfig(reconnect_delay=reconnect_delay)
         strategy = open_strategy(endpoints, user=user, password=password, cacert=cacert, cert=cert, key=key)
         try:
-            store = cls(strategy, cluster=cluster, timeout=timeout, actor=actor, max_age=max_age, cache_file=cache_file)
+            store = cls(
+                strategy,
+                cluster=cluster,
+                timeout=timeout,
+                actor=actor,
+                max_age=max_age,
+                follower=follower,
+                cache_file=cache_file,
+            )
         except BaseException:
             strategy.close()
             raise

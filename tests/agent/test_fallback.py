@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
     from etcdmeta.store.listeners import Publication
 
-_FAST_FOLLOWER = FollowerConfig(backoff_base=0.05, backoff_max=0.2, stall_timeout=0.5, probe_after_silence=0.5)
+_FAST_FOLLOWER = FollowerConfig(
+    backoff_base=0.05, reconnect_delay=0.2, backoff_max=0.2, stall_timeout=0.5, probe_after_silence=0.5
+)
 _KEY = Keyspace("default").absolute(keys.CLUSTER)
 
 

@@ -10,6 +10,8 @@ from etcdmeta.cache.connection import FollowerBackoff
 from etcdmeta.cache.follower import Follower
 from etcdmeta.cache.state import FollowerState, Phase, follower_state
 from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.store import MetaStore
+from tests.cache.case_runner import CaseRunner
 from tests.cache.fake_etcd import PREFIX
 
 
@@ -27,17 +29,36 @@ def test_first_member_is_random(random: float, endpoint: str) -> None:
 
 def test_retry_delays() -> None:
     """Each member is tried once with hardly any delay, and the first list without any. Then the delays double."""
-    backoff = FollowerBackoff(FollowerConfig(), 3, lambda: 1.0)
-    assert [backoff.before_next_member(0.0) for _ in range(10)] == [0.05, 0.05, 0.5, 1, 2, 4, 8, 16, 30, 30]
+    backoff = FollowerBackoff(FollowerConfig(), lambda: 1.0)
+    assert [backoff.before_next_member(0.0, 3) for _ in range(6)] == [0.05, 0.05, 0.5, 1, 1, 1]
+    assert [backoff.before_next_member(0.0, 3, costly=True) for _ in range(8)] == [0.5, 1, 2, 4, 8, 16, 30, 30]
     assert [backoff.before_next_list(0.0) for _ in range(9)] == [0, 0.5, 1, 2, 4, 8, 16, 30, 30]
 
 
-@pytest.mark.parametrize(("live_seconds", "delay"), [(119.0, 1.0), (120.0, 0.5)])
-def test_backoff_starts_over_after_two_live_minutes(live_seconds: float, delay: float) -> None:
-    backoff = FollowerBackoff(FollowerConfig(), 1, lambda: 1.0)
-    assert backoff.before_next_member(0.0) == 0.5
+@pytest.mark.parametrize(
+    ("costly", "live_seconds", "delay"), [(False, 0.9, 1.0), (False, 1.0, 0.5), (True, 119.0, 1.0), (True, 120.0, 0.5)]
+)
+def test_backoff_starts_over_after_being_live(costly: bool, live_seconds: float, delay: float) -> None:
+    backoff = FollowerBackoff(FollowerConfig(), lambda: 1.0)
+    assert backoff.before_next_member(0.0, 1, costly=costly) == 0.5
     backoff.mark_healthy(1.0)
-    assert backoff.before_next_member(1.0 + live_seconds) == delay
+    assert backoff.before_next_member(1.0 + live_seconds, 1, costly=costly) == delay
+
+
+@pytest.mark.parametrize(
+    ("attempt", "is_repeated_soon"),
+    [(["list fails"], True), (["list page 1 of 2", "list fails"], False), (["list denied"], False)],
+)
+def test_only_cheap_attempts_are_repeated_every_second(attempt: list[str], is_repeated_soon: bool) -> None:
+    runner = CaseRunner({"history": ["init"], "jitter": 0.99, "after": ["start", *[*attempt, "wait 30"] * 8, *attempt]})
+    runner.run("wait 1")
+    assert ("list a" in runner.actions) == is_repeated_soon
+
+
+@pytest.mark.parametrize("seconds", [0.0, -1.0, float("inf"), float("nan")])
+def test_invalid_reconnect_delay(seconds: float) -> None:
+    with pytest.raises(ConfigurationInvalid, match="reconnect delay"):
+        MetaStore.open("local://", reconnect_delay=seconds)
 
 
 @pytest.mark.parametrize("phase", Phase)

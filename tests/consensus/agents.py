@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 
     from etcdmeta.records.transaction import Transaction, TxnResult
 
-QUICK = FollowerConfig(backoff_base=0.05, backoff_max=0.5, max_switch_delay=0.01, stall_timeout=1.0)
+QUICK = FollowerConfig(
+    backoff_base=0.05, reconnect_delay=0.5, backoff_max=0.5, max_switch_delay=0.01, stall_timeout=1.0
+)
 
 
 class HeldStrategy(LocalStrategy):

@@ -151,6 +151,20 @@ def test_disconnected_store_resumes_its_watch(site: FaultyCluster) -> None:
     assert replay.joined == 0
 
 
+def test_delays_do_not_grow_during_a_long_partition(site: FaultyCluster) -> None:
+    writer = site.writer()
+    proxy = site.proxy_factory(site.cluster.endpoints[0])
+    with (
+        proxy,
+        MetaStore.open(proxy.address, cluster=writer.cluster_name, timeout=TIMEOUT, reconnect_delay=0.01) as store,
+    ):
+        disconnect(store, proxy)
+        writer.create_database("metrics")
+        wait_until(lambda: store.counters()["reconnects"] > 100, "the store has tried many times")
+        proxy.heal()
+        assert store.read_consistent().database("metrics")
+
+
 MANY_GROUPS = 15_000
 """Number of shard groups. Their removal is 2.6 MB of events."""
 CUT_AFTER_BYTES = 1_500_000

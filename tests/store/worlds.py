@@ -50,6 +50,7 @@ QUICK = FollowerConfig(
     max_probe_failures=2,
     stall_timeout=2.0,
     backoff_base=0.1,
+    reconnect_delay=0.5,
     backoff_max=0.5,
 )
 """Shorter timeouts than the defaults, to keep the tests fast."""

@@ -10,7 +10,7 @@
   inputs: [watch ends]
   actions: [stale Unavailable]
 
-- name: each member is tried once with a short delay, then the delay grows
+- name: each member is tried once with a short delay, then the delay grows up to a second
   given: {history: [init], endpoints: [a, b], jitter: 0.5, after: [follow]}
   inputs: [watch fails, wait 0.025, watch fails, wait 0.25, watch fails, wait 0.5, watch fails]
   timers: true
@@ -31,7 +31,7 @@
     - stale Unavailable
     - wake 6.775
     - stale Unavailable
-    - wake 1.775
+    - wake 1.275
 
 - name: two live minutes reset the delay
   given: {history: [init], endpoints: [a], jitter: 0.5, after: [follow, watch fails, wait 1, watch fails, wait 1, watch created, read, read, read, read]}
