@@ -305,7 +305,9 @@ class Agent:
         )
         if response is not None:
             etcd = tuple(response.etcd_endpoints)
-            if etcd and not await run_in_daemon_thread(can_use_etcd, config, etcd, ATTEMPT_TIMEOUT_SECONDS):
+            if etcd and not await run_in_daemon_thread(
+                can_use_etcd, config, etcd, response.cluster_id, ATTEMPT_TIMEOUT_SECONDS
+            ):
                 etcd = ()
             return MetadataSources(etcd, tuple(dict.fromkeys((*response.agents, *config.join))))
         assert saved is not None  # otherwise _retry would not have given up
@@ -316,7 +318,14 @@ class Agent:
 
     def _open_store(self) -> None:
         config = self.config
-        strategy = open_strategy(config, self._sources, self._other_agents, lambda: self.address, self._node_identity)
+        strategy = open_strategy(
+            config,
+            self._sources,
+            self._other_agents,
+            lambda: self.address,
+            self._node_identity,
+            members_file=None if self._directory is None else self._directory.members_file,
+        )
         try:
             store = MetaStore(
                 strategy,

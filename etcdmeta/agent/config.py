@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,7 +12,7 @@ from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress
-from etcdmeta.model.names import check_node_address
+from etcdmeta.model.names import check_node_address, is_loopback
 from etcdmeta.services.base import ClusterService
 from etcdmeta.services.downtime import DowntimeService
 from etcdmeta.services.ledger import LedgerService
@@ -87,6 +86,8 @@ class AgentConfig:
     key: str | None = None
     timeout: float = 5.0
     """Timeout in seconds of one call to etcd or to another agent."""
+    sync: bool = True
+    """Follow etcd's member list, and keep it in ``data_dir``. False: use only the endpoints of the start."""
     reconnect_delay: float = DEFAULT_RECONNECT_DELAY
     """Longest pause in seconds between two attempts to reach etcd or another agent again."""
 
@@ -117,6 +118,13 @@ class AgentConfig:
                 "an agent that delegates needs the address of another agent",
                 rule="with --delegate the agent reads and commits through other agents",
                 remedy="add them with --join HOST:PORT,…",
+            )
+        if self.user is not None and (self.delegate or (not self.endpoints and self.data_dir is None)):
+            raise ConfigurationInvalid(
+                f"the etcd user {self.user!r} has no effect, because this agent uses only other agents",
+                value=self.user,
+                rule="agents identify callers by their certificate, and sign in to etcd themselves",
+                remedy="leave out user and password, or let the agent connect to etcd",
             )
         check_services(self.services)
         FollowerConfig(reconnect_delay=self.reconnect_delay)  # checks the value
@@ -193,14 +201,6 @@ def check_listen_address(listen: str, tls: ServerTls | None, insecure: bool) -> 
         "and join it, and the traffic can be intercepted",
         listen,
     )
-
-
-def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach an address."""
-    try:
-        return host.lower() == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:  # another name
-        return False
 
 
 # --- The cluster's services: background jobs, each of which runs on one agent at a time.

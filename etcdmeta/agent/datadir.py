@@ -4,6 +4,7 @@
 ``node.json``             identity: node id, cluster and secret (`NodeIdentity`)
 ``picture.cache``         the last snapshot of the metadata, for a start while etcd is unreachable
 ``sources.json``          endpoints that the node used last (`etcdmeta.agent.sources`)
+``members.json``          etcd's members, from its member list (`etcdmeta.agent.sources`)
 ``starts.json``           times at which the node became live (`InterruptionHistory`)
 ``lock``                  locked by the running agent; holds its pid
 ========================  =============================================================================
@@ -41,6 +42,7 @@ class DataDirectory:
         self.cache_file = self.path / "picture.cache"
         self.identity_file = self.path / "node.json"
         self.sources_file = self.path / "sources.json"
+        self.members_file = self.path / "members.json"
         self.starts_file = self.path / "starts.json"
         self._lock: int | None = None
         try:

@@ -24,10 +24,11 @@ from collections.abc import Callable
 
 from aiohttp import web
 
-from etcdmeta.agent.config import AgentConfig, is_loopback
+from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import PermissionDenied, TooManyRequests, Unauthenticated
 from etcdmeta.model.entities import User
+from etcdmeta.model.names import is_loopback
 from etcdmeta.store import MetaStore
 
 MAX_RUNNING_CHECKS = 2

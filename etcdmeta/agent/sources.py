@@ -3,7 +3,8 @@
 An agent that connects to etcd uses `FallbackStrategy`: while etcd is unreachable, it follows another agent.
 
 The endpoints are saved in the data directory. So an agent that was configured only with the addresses of other agents
-can restart while none of them answers.
+can restart while none of them answers. etcd's member list is saved, too, so that an agent can restart after all
+members in its configuration were replaced.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta.agent.config import AgentConfig, parse_host_port
+from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.consensus.base import DelegatingStrategy, MemberStatus, Strategy, WatchStream
-from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, StoreClosed, Unavailable
+from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, InvalidAddress, StoreClosed, Unavailable
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import RawWatchResponse, ReadResult, Transaction, TxnResult
@@ -28,6 +30,7 @@ from etcdmeta.store.cache_file import replace_file
 
 if TYPE_CHECKING:
     from etcdmeta.consensus.agent import AgentStrategy
+    from etcdmeta.consensus.etcd import EtcdStrategy
 
 
 log = logging.getLogger("etcdmeta.agent")
@@ -92,7 +95,7 @@ def connect_agents(
     return AgentStrategy(addresses, ca=ca, cert=cert, key=key, own_address=own_address, node=node)
 
 
-def connect_etcd(config: AgentConfig, endpoints: Sequence[str]) -> Strategy:
+def connect_etcd(config: AgentConfig, endpoints: Sequence[str]) -> EtcdStrategy:
     """Creates a connection to etcd. Raises `InvalidAddress`, `ConfigurationInvalid`."""
     from etcdmeta.consensus.etcd import EtcdStrategy  # noqa: PLC0415 - as above
 
@@ -106,21 +109,55 @@ def connect_etcd(config: AgentConfig, endpoints: Sequence[str]) -> Strategy:
     )
 
 
+def follow_members(etcd: EtcdStrategy, path: Path | None) -> None:
+    """Makes a new connection follow etcd's member list, and keeps the list in a file. Logs problems with the file.
+
+    The file counts only for the endpoints with which it was written: other ones may mean another etcd.
+    """
+    if path is None:
+        etcd.follow_members()
+        return
+    given = sorted(etcd.endpoints)
+
+    def save(cluster_id: int, urls: tuple[str, ...]) -> None:
+        content = {"version": 1, "given": given, "etcdClusterId": str(cluster_id), "members": urls}
+        try:
+            replace_file(path, json.dumps(content, indent=1).encode())
+        except OSError as error:
+            log.warning("cannot save the addresses of etcd's members in %s: %s", path, error)
+
+    try:
+        content = json.loads(path.read_bytes())
+        if content["given"] == given:
+            etcd.follow_members(tuple(map(str, content["members"])), int(content["etcdClusterId"]), save)
+            return
+    except FileNotFoundError:
+        pass
+    except (OSError, ValueError, TypeError, KeyError, InvalidAddress) as error:
+        log.warning("cannot read %s, which is therefore ignored: %s", path, error)
+    etcd.follow_members(on_change=save)
+
+
 def open_strategy(
     config: AgentConfig,
     sources: MetadataSources,
     other_agents: Callable[[], Sequence[str]],
     own_address: Callable[[], str] | None = None,
     node: Callable[[], pb.NodeIdentity] | None = None,
+    *,
+    members_file: Path | None = None,
 ) -> Strategy:
     """Creates the strategy for an agent's store.
 
     ``other_agents``: returns the agents to follow while etcd is unreachable. ``own_address``,
-    ``node``: see `connect_agents`.
+    ``node``: see `connect_agents`. ``members_file``: see `follow_members`.
     """
     if sources.etcd:
+        etcd = connect_etcd(config, sources.etcd)
+        if config.sync:
+            follow_members(etcd, members_file)
         return FallbackStrategy(
-            connect_etcd(config, sources.etcd),
+            etcd,
             other_agents,
             lambda address: connect_agents(config, [address], own_address),
             check_key=Keyspace(config.cluster).absolute(keys.GENERATION),
@@ -137,17 +174,29 @@ def open_strategy(
     return connect_agents(config, addresses, own_address, node)
 
 
-def can_use_etcd(config: AgentConfig, endpoints: Sequence[str], timeout: float) -> bool:
-    """Whether this node reaches etcd at these endpoints and may read there. Blocks for at most ``timeout`` seconds."""
-    etcd = connect_etcd(config, endpoints)
+def can_use_etcd(config: AgentConfig, endpoints: Sequence[str], cluster_id: int, timeout: float) -> bool:
+    """Whether this node finds its cluster in etcd at these endpoints. Blocks for at most ``timeout`` seconds.
+
+    Raises `AccessRefused` if etcd refuses the configured user, because delegating would hide that mistake.
+    """
+    etcd, keyspace = connect_etcd(config, endpoints), Keyspace(config.cluster)
     try:
-        etcd.read(Keyspace(config.cluster).absolute(keys.GENERATION), deadline=time.monotonic() + timeout)
+        result = etcd.read(keyspace.absolute(keys.CLUSTER), deadline=time.monotonic() + timeout)
     except (Unavailable, AccessRefused) as error:
-        log.warning("cannot use etcd, so this node will delegate to other agents: %s", error.message)
-        return False
+        if isinstance(error, AccessRefused) and config.user is not None:
+            raise
+        problem = error.message
+    else:
+        loader = SnapshotLoader(len(keyspace.prefix))
+        loader.add(result.kvs)
+        cluster = loader.finish(result.header.revision).cluster
+        if cluster is not None and cluster.cluster_id == cluster_id:
+            return True
+        problem = f"from this machine, {', '.join(endpoints)} is another etcd"
     finally:
         etcd.close()
-    return True
+    log.warning("cannot use etcd, so this node will delegate to other agents: %s", problem)
+    return False
 
 
 # --- Following another agent while etcd is unreachable.

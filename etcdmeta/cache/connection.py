@@ -69,7 +69,8 @@ class MemberConnection:
         self.list_id: int | None = None
         """The list in progress, or None."""
         self._endpoints = tuple(endpoints)
-        self._member_index = member_index
+        self.endpoint = endpoints[member_index]
+        """The current member."""
         self._prefix = prefix
         self._state_range = prefix + keys.STATE_PREFIX, prefix_end(prefix + keys.STATE_PREFIX)
         self._config = config
@@ -77,17 +78,18 @@ class MemberConnection:
         self._reads: dict[int, PendingRead] = {}
 
     @property
-    def endpoint(self) -> str:
-        """The current member."""
-        return self._endpoints[self._member_index]
-
-    @property
     def member_count(self) -> int:
         return len(self._endpoints)
 
     def switch_member(self) -> None:
         """Switches to the next endpoint (round robin)."""
-        self._member_index = (self._member_index + 1) % len(self._endpoints)
+        self.endpoint = self._endpoints[(self._endpoints.index(self.endpoint) + 1) % len(self._endpoints)]
+
+    def use_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Replaces the endpoints. If the current one is not among them, the first one becomes current."""
+        current = self.endpoint
+        self._endpoints = tuple(endpoints)
+        self.endpoint = current if current in endpoints else endpoints[0]
 
     def disconnect(self) -> None:
         """Cancels the watch and abandons all requests."""

@@ -136,6 +136,7 @@ class Follower:
             messages.Tick: self._on_tick,
             messages.Close: self._on_close,
             messages.InconsistencyFound: self._on_inconsistency_found,
+            messages.EndpointsChanged: self._on_endpoints_changed,
             messages.ListPage: self._on_list_page,
             messages.ListEnded: self._on_list_ended,
             messages.ListCompacted: self._on_list_compacted,
@@ -231,6 +232,13 @@ class Follower:
     def _on_close(self, _: messages.Close) -> None:
         self._disconnect()
         self.phase = Phase.CLOSED
+
+    def _on_endpoints_changed(self, item: messages.EndpointsChanged) -> None:
+        connected = self.endpoint
+        self._connection.use_endpoints(item.endpoints)
+        if connected is not None and connected not in item.endpoints:
+            self._disconnect()
+            self._connect()
 
     def _connect(self) -> None:
         self._upstream = UpstreamFreshness(self._connection.endpoint)

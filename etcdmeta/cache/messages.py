@@ -132,6 +132,13 @@ class InconsistencyFound:
 
 
 @dataclass(frozen=True, slots=True)
+class EndpointsChanged:
+    """Members were added to etcd, or removed. ``endpoints``: all that are to be used from now on."""
+
+    endpoints: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
 class ListPage:
     """One page of a list. The header of the first page has the revision of all pages."""
 
@@ -214,6 +221,7 @@ Input = (
     | Tick
     | Close
     | InconsistencyFound
+    | EndpointsChanged
     | ListPage
     | ListEnded
     | ListCompacted

@@ -154,9 +154,19 @@ def run(session: CliSession, options: AgentOptions) -> None:
     from etcdmeta.cli.parse import parse_labels
 
     settings = session.settings
+    if options.delegate:
+        _refuse_flags_for_etcd(session, options)
     options = _complete_options(options, settings.file.agent)
     endpoints, agents = _parse_sources(session, options.join or ())
-    password = session.read_etcd_password() if endpoints else None
+    has_tls_files = settings.get("cacert") or settings.get("cert") or options.tls_client_ca
+    if settings.endpoints.startswith("agents://") and not has_tls_files:
+        raise ConfigurationInvalid(
+            "agents:// asks for TLS, but no certificate is given",
+            value=settings.endpoints,
+            rule="an agent connects to other agents with TLS only if it has certificates for them",
+            remedy="add --cacert, or --tls-client-ca",
+        )
+    password = None if options.delegate else session.read_etcd_password()
     metrics_host, _, metrics_port = (options.metrics or "").rpartition(":")
     level = logging.WARNING if session.quiet else logging.DEBUG if session.verbosity else logging.INFO
     with logging_to(session.stderr, format=settings.get("log-format") or "text", level=level):
@@ -180,15 +190,37 @@ def run(session: CliSession, options: AgentOptions) -> None:
             rules=Rules.parse(
                 read=options.allow_read or (), execute=options.allow_execute or (), join=options.allow_join or ()
             ),
-            user=settings.user if endpoints else None,
+            user=None if options.delegate else settings.user,
             password=password[1] if password else None,
             cacert=settings.get("cacert"),
             cert=settings.get("cert"),
             key=settings.get("key"),
             timeout=settings.timeout or CONNECT_SECONDS,
+            sync=settings.sync,
             reconnect_delay=parse_seconds(options.reconnect_delay or "1s", "--reconnect-delay"),
         )
         run_process(config)
+
+
+def _refuse_flags_for_etcd(session: CliSession, options: AgentOptions) -> None:
+    """Raise ConfigurationInvalid for a flag that has no effect with ``--delegate``.
+
+    Variables and the configuration file are not checked, because other commands and agents share them.
+    """
+    given = {
+        "--endpoints": "endpoints" in session.flags and not session.settings.uses_agents,
+        "--user": "user" in session.flags,
+        "--services": options.services not in (None, "none"),
+        "--auto-repair": options.auto_repair,
+    }
+    for flag, is_given in given.items():
+        if is_given:
+            raise ConfigurationInvalid(
+                f"{flag} has no effect with --delegate",
+                value=flag,
+                rule="an agent that delegates does not connect to etcd, and runs no background jobs",
+                remedy=f"leave out {flag} or --delegate",
+            )
 
 
 def _complete_options(options: AgentOptions, table: Mapping[str, Any]) -> AgentOptions:

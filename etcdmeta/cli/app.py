@@ -344,6 +344,7 @@ global_options.__signature__ = inspect.Signature([  # type: ignore[attr-defined]
         "Endpoints of etcd, or agent://HOST:PORT,… to use agents instead.  [default: localhost:2379]",
         metavar="HOST:PORT,…",
     ),
+    _global_option("--no-sync", "Use only these endpoints; do not follow etcd's member list.", bool),
     _global_option("--cluster", "Cluster name; its keys are below /etcdmeta/NAME/.", metavar="NAME"),
     _global_option(
         "--user", "etcd user name. The password is read from ETCDMETA_PASSWORD or asked for.", metavar="NAME"

@@ -102,7 +102,7 @@ def collect_health(session: CliSession, *, quota: int, any_version: bool = False
     Raises `AccessRefused` and `SchemaTooNew`, because nothing can be judged then.
     """
     are_agents = session.settings.uses_agents
-    store = session.store(wait=False)
+    store = session.store(wait=False, sync=False)
     members = store.members(timeout=min(ENDPOINT_TIMEOUT_SECONDS, session.remaining_seconds(CONNECT_SECONDS)))
     _wait_for_cache(store, session.remaining_seconds(CONNECT_SECONDS))
     cache = store.freshness()

@@ -64,7 +64,7 @@ def test(session: CliSession) -> int:
 
     Asks every endpoint for its version, then reads the cluster.
     """
-    answers = session.store().members(timeout=session.remaining_seconds())
+    answers = session.store(sync=False).members(timeout=session.remaining_seconds())
     items = [
         EndpointItem(endpoint=endpoint, version=None, problem=str(answer))
         if isinstance(answer, EtcdMetaError)

@@ -66,4 +66,5 @@ def _select_flags(words: list[str], flags: Mapping[str, Any]) -> list[str]:
         names = (*_CLUSTER_FLAGS, *_TLS_FLAGS)
     # A value with line breaks is not a name or a path. It may be a private key that was given instead of its file.
     missing = [name for name in names if flags.get(name) and flags[name].isprintable() and f"--{name}" not in words]
-    return [word for name in missing for word in (f"--{name}", without_password(name, flags[name]))]
+    added = [word for name in missing for word in (f"--{name}", without_password(name, flags[name]))]
+    return [*added, "--no-sync"] if names and flags.get("no_sync") and "--no-sync" not in words else added

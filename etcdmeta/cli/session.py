@@ -182,15 +182,16 @@ class CliSession:
             )
         return None if found is None else (found[0], found[1]())
 
-    def store(self, *, wait: bool = True, or_agents: bool = False) -> MetaStore:
+    def store(self, *, wait: bool = True, or_agents: bool = False, sync: bool = True) -> MetaStore:
         """Return the store that the settings describe. The first call opens it, and `close` closes it.
 
         With ``wait=False`` it is returned before it has any data, even if etcd cannot be reached.
+        ``sync=False`` is for commands that report on the endpoints in the settings: it uses exactly those.
         ``or_agents`` is for screens that must work without etcd: it then uses the `KnownAgents`, with a warning.
         Raises ConfigurationInvalid, and what `MetaStore.open` raises.
         """
         if self._store is None:
-            self._store = self._open_store(wait=wait, or_agents=or_agents)
+            self._store = self._open_store(wait=wait, or_agents=or_agents, sync=sync)
         return self._store
 
     def close(self) -> None:
@@ -198,7 +199,7 @@ class CliSession:
         self._store = None
         self._resources.close()
 
-    def _open_store(self, *, wait: bool, or_agents: bool) -> MetaStore:
+    def _open_store(self, *, wait: bool, or_agents: bool, sync: bool) -> MetaStore:
         settings = self.settings
         password = self.read_etcd_password()
         self.trace(f"trying {settings.describe('endpoints', 'cluster', 'user', 'cacert', 'cert', 'key')}")
@@ -224,6 +225,7 @@ class CliSession:
                     cert=settings.get("cert"),
                     key=settings.get("key"),
                     wait=wait,
+                    sync=sync and settings.sync,
                 )
             except Unavailable as error:
                 fallback = agents.open_store(timeout) if has_fallback else None

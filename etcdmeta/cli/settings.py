@@ -42,8 +42,10 @@ class _SettingSpec:
     choices: tuple[str, ...] = ()
 
 
+_BOOLEAN = ("true", "false")
 _SETTING_SPECS = (
     _SettingSpec("endpoints", default="localhost:2379", etcdctl=True, is_list=True),
+    _SettingSpec("no-sync", default="false", choices=_BOOLEAN),
     _SettingSpec("cluster", default="default"),
     _SettingSpec("user", etcdctl=True),
     _SettingSpec("password-file", is_path=True),
@@ -107,6 +109,11 @@ class CliSettings:
     def uses_agents(self) -> bool:
         """Whether the endpoints are agents, without or with TLS, instead of members of etcd."""
         return self.endpoints.startswith(("agent://", "agents://"))
+
+    @property
+    def sync(self) -> bool:
+        """Whether to follow etcd's member list."""
+        return self.get("no-sync") == "false"
 
     @property
     def cluster(self) -> str:
@@ -180,6 +187,8 @@ def _find_given(spec: _SettingSpec, flags: Mapping[str, Any], environ: Mapping[s
         variable = f"{program}_{identifier.upper()}"
         candidates.append((variable, environ.get(variable)))
     for source, value in candidates:
+        if value is True:
+            return Setting(spec.name, "true", source)
         if value:
             return Setting(spec.name, str(Path(value).expanduser()) if spec.is_path else value, source)
     return Setting(spec.name)
@@ -295,6 +304,9 @@ def _parse_table(
                 remedy=f"did you mean {similar[0]}?" if similar else f"known keys: {', '.join(known)}",
             )
         spec = known[key]
+        if spec.choices == _BOOLEAN and isinstance(value, bool):
+            values[key] = str(value).lower()
+            continue
         is_list = isinstance(value, list) and all(isinstance(item, str) for item in value)
         if not isinstance(value, str) and not (spec.is_list and is_list):
             kind = "neither a string nor a list of strings" if spec.is_list else "not a string"

@@ -36,7 +36,7 @@ def version_(
     """Print the versions of etcdmeta, Python, the libraries and the embedded etcd."""
     items = [VersionItem(component=name, version=version) for name, version in find_versions().items()]
     if etcd:
-        for endpoint, answer in session.store().members(timeout=session.remaining_seconds()).items():
+        for endpoint, answer in session.store(sync=False).members(timeout=session.remaining_seconds()).items():
             problem = answer if isinstance(answer, EtcdMetaError) else "etcd tells it only to the user root"
             found = "" if isinstance(answer, EtcdMetaError) else answer.version
             items.append(VersionItem(component=f"etcd {endpoint}", version=found or f"unknown: {problem}"))

@@ -93,7 +93,7 @@ class Strategy(Protocol):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The addresses of the members; ("local",) for the in-process implementation."""
+        """The addresses of the members, which may change; ("local",) for the in-process implementation."""
 
     def transact(self, txn: Transaction, *, deadline: float) -> TxnResult:
         """Sends a transaction to one member, exactly once. Raises `Ambiguous` if the outcome is unknown."""

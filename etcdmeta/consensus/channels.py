@@ -13,7 +13,7 @@ import grpc
 
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, Unavailable
 from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.names import mask_passwords
+from etcdmeta.model.names import is_loopback, mask_passwords
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -46,6 +46,15 @@ class Endpoint:
         """gRPC's address: host:port, with an IPv6 address in brackets."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
+    @property
+    def url(self) -> str:
+        """Always with a scheme, because without one `parse_endpoints` may assume TLS."""
+        return f"{'https' if self.tls else 'http'}://{self.target}"
+
+    @property
+    def is_loopback(self) -> bool:
+        return is_loopback(self.host)
+
     def __str__(self) -> str:
         return f"https://{self.target}" if self.tls else self.target
 
@@ -68,9 +77,7 @@ def reachable_url(url: str) -> str | None:
         endpoint = _parse(url, "http")
     except InvalidAddress:
         return None  # for example a Unix socket
-    # Always with a scheme, because without one `parse_endpoints` may assume TLS.
-    scheme = "https" if endpoint.tls else "http"
-    return None if endpoint.host in _ANY_ADDRESS else f"{scheme}://{endpoint.target}"
+    return None if endpoint.host in _ANY_ADDRESS else endpoint.url
 
 
 def _parse(text: str, default_scheme: str) -> Endpoint:
@@ -217,6 +224,13 @@ class EndpointPicker:
         self._health = {endpoint: _EndpointHealth() for endpoint in endpoints}
         self._last_good = endpoints[0]
 
+    def use_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Replaces the endpoints. From now on, results of all others are ignored."""
+        with self._lock:
+            self._health = {endpoint: self._health.get(endpoint, _EndpointHealth()) for endpoint in endpoints}
+            if self._last_good not in self._health:
+                self._last_good = endpoints[0]
+
     def best_first(self, now: float) -> list[str]:
         """All endpoints, best first."""
         with self._lock:
@@ -232,19 +246,23 @@ class EndpointPicker:
     def has_failed(self, endpoint: str) -> bool:
         """Whether the latest call to the endpoint failed."""
         with self._lock:
-            return self._health[endpoint].failures > 0
+            return endpoint in self._health and self._health[endpoint].failures > 0
 
     def mark_good(self, endpoint: str, now: float) -> None:
         """The endpoint answered. The answer may have been a refusal."""
         with self._lock:
-            health = self._health[endpoint]
+            health = self._health.get(endpoint)
+            if health is None:
+                return
             health.failures, health.retry_at, health.answered_at = 0, 0.0, now
             self._last_good = endpoint
 
     def mark_failed(self, endpoint: str, now: float) -> None:
         """The endpoint did not answer, or reported that it cannot serve requests."""
         with self._lock:
-            health = self._health[endpoint]
+            health = self._health.get(endpoint)
+            if health is None:
+                return
             health.failures += 1
             health.retry_at = now + backoff_delay(health.failures, 1.0, first=MIN_BACKOFF, maximum=MAX_BACKOFF)
             health.answered_at = float("-inf")

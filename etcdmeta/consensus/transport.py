@@ -84,7 +84,7 @@ class Transport(ABC):
         self.picker = EndpointPicker(self.endpoints)
         self.streams: set[GrpcWatchStream] = set()
         """The watches that have not ended."""
-        self._addresses = addresses
+        self._addresses = dict(addresses)
         self._tls = tls
         self._pid = os.getpid()
         self._lock = threading.Lock()
@@ -190,10 +190,14 @@ class Transport(ABC):
                     or not (wait_for_connection or any(map(_was_connected, reasons.values())))
                 ):
                     raise self._all_failed(reasons or dict(self._last_errors))
-                self._closed.wait(delay)
-                self.check_usable()
+                self.pause(delay)
         finally:
             reasons.clear()  # the errors refer to this frame: see `etcdmeta.consensus.channels.drop_traceback`
+
+    def pause(self, seconds: float) -> None:
+        """Waits for this time. Raises `StoreClosed` as soon as the transport is closed."""
+        self._closed.wait(seconds)
+        self.check_usable()
 
     def may_repeat(self) -> bool:
         """Whether servers that have failed may be tried again."""
@@ -241,6 +245,20 @@ class Transport(ABC):
 
     # --- channels
 
+    def add_address(self, endpoint: str, address: Endpoint) -> None:
+        """Allows calls that name this endpoint. It gets no other calls before `use_endpoints`."""
+        self._addresses[endpoint] = address
+
+    def use_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Replaces the servers in use. Closes the channels to all others, because gRPC would reconnect for ever."""
+        self.picker.use_endpoints(endpoints)
+        self.endpoints = tuple(endpoints)
+        with self._lock:
+            unused = {name: self._channels.pop(name) for name in self._channels.keys() - set(endpoints)}
+        for name, channel in unused.items():
+            channel.channel.close()
+            self._last_errors.pop(name, None)
+
     def check_usable(self) -> None:
         """Raises `ForkedProcess` in a forked process, and `StoreClosed` after `close`."""
         if os.getpid() != self._pid:
@@ -284,7 +302,7 @@ class Transport(ABC):
         """Raises `InvalidAddress` if the endpoint is not one of the configured endpoints."""
         if endpoint not in self._addresses:
             raise InvalidAddress(
-                f"{endpoint} is not one of this connection's endpoints", value=endpoint, rule=", ".join(self._addresses)
+                f"{endpoint} is not one of this connection's endpoints", value=endpoint, rule=", ".join(self.endpoints)
             )
 
     @uninterrupted

@@ -7,6 +7,7 @@ own file names, so that they convert back to the same bytes.
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from ipaddress import AddressValueError, IPv6Address
 from typing import Final
@@ -182,3 +183,11 @@ def _invalid_destination(shown: str, rule: str) -> InvalidAddress:
 def pluralize(count: int, noun: str, plural: str = "") -> str:
     """``1 shard``, ``2 shards``, ``3 policies``, ``10,000 shards``."""
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
+
+
+def is_loopback(host: str) -> bool:
+    """Whether a host is ``localhost`` or a loopback address. Other names are not resolved."""
+    try:
+        return host.lower() == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:  # another name
+        return False

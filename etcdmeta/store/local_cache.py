@@ -93,8 +93,9 @@ class LocalCache:
         self._cache_file = cache_file
         self._next_save = time.monotonic() + SAVE_INTERVAL_SECONDS
         self._saved: Snapshot | None = None
+        self._endpoints = strategy.endpoints
         self._follower = Follower(
-            strategy.endpoints,
+            self._endpoints,
             keyspace.prefix,
             random=random.random,
             config=config,
@@ -339,6 +340,9 @@ class LocalCache:
                 if self._closed:
                     return
                 self._wake_at = float("inf")
+            if self._strategy.endpoints != self._endpoints:  # soon enough: a tick precedes every reconnect
+                self._endpoints = self._strategy.endpoints
+                self._handle(messages.EndpointsChanged(self._endpoints))
             self._handle(messages.Tick())
             if self._cache_file is not None and time.monotonic() >= self._next_save:
                 self._next_save = time.monotonic() + SAVE_INTERVAL_SECONDS

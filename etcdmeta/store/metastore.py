@@ -119,6 +119,7 @@ class MetaStore(CommandMethods):
         max_age: float | None = None,
         cache_file: str | Path | None = None,
         wait: bool = True,
+        sync: bool = True,
         reconnect_delay: float = DEFAULT_RECONNECT_DELAY,
     ) -> Self:
         """Connect to a cluster, and wait until its metadata is loaded.
@@ -135,12 +136,13 @@ class MetaStore(CommandMethods):
         keeps the metadata on disk, so that the store can open while etcd is unreachable. ``wait`` False: return at
         once; `wait_live` waits and `freshness` shows the state.
 
+        ``sync``: follow etcd's member list, so that members can be replaced; False uses only ``endpoints``.
         ``reconnect_delay``: the longest pause between two attempts to reach etcd or an agent again, in seconds.
 
         Raises `InvalidAddress`, `InvalidName`, `Unavailable`, `AccessRefused`, `SchemaTooNew`, `ClusterDestroyed`.
         """
         follower = FollowerConfig(reconnect_delay=reconnect_delay)
-        strategy = open_strategy(endpoints, user=user, password=password, cacert=cacert, cert=cert, key=key)
+        strategy = open_strategy(endpoints, user=user, password=password, cacert=cacert, cert=cert, key=key, sync=sync)
         try:
             store = cls(
                 strategy,
@@ -533,6 +535,7 @@ def open_strategy(
     cacert: str | None = None,
     cert: str | None = None,
     key: str | None = None,
+    sync: bool = True,
 ) -> Strategy:
     """Connect to etcd, to agents, or to a new cluster in this process. For the arguments see `MetaStore.open`.
 
@@ -556,7 +559,10 @@ def open_strategy(
         return AgentStrategy(text, ca=cacert, cert=cert, key=key)
     from etcdmeta.consensus.etcd import EtcdStrategy  # noqa: PLC0415 - as above
 
-    return EtcdStrategy(text, user=user, password=password, ca=cacert, cert=cert, key=key)
+    etcd = EtcdStrategy(text, user=user, password=password, ca=cacert, cert=cert, key=key)
+    if sync:
+        etcd.follow_members()
+    return etcd
 
 
 def open_committer(strategy: Strategy, keyspace: Keyspace, cache: LocalCache, clock: Clock) -> Committer:

@@ -9,6 +9,8 @@
         proxy.wait_for(lambda seen: seen.dropped_from_server > 0, timeout=5)
         proxy.heal()
 
+Open a store behind a proxy with ``sync=False``. Otherwise it may find a way around the proxy in etcd's member list.
+
 A change takes effect before the method returns: after that, not a single byte passes that should not. To ensure this,
 one thread owns all connections, and the methods, which any thread may call, run there.
 """

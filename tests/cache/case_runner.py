@@ -14,6 +14,7 @@ Changes in etcd (see `FakeEtcd`)::
 Inputs of the follower::
 
     start | close | inconsistency
+    endpoints b c               these are etcd's members now
     wait 3                      3 seconds pass, followed by a tick
     list                        the complete answer to the follower's list, in one page
     list page 1 of 2            one page of it; also `list end`, `list compacted`, `list fails`, `list denied`
@@ -124,6 +125,9 @@ class CaseRunner:
 
     def _inconsistency(self, _: list[str], _late: bool) -> None:
         self.send(messages.InconsistencyFound("a compare failed, but no record differs"))
+
+    def _endpoints(self, arguments: list[str], _late: bool) -> None:
+        self.send(messages.EndpointsChanged(arguments))
 
     def _wait(self, arguments: list[str], _late: bool) -> None:
         self.now += float(arguments[0])

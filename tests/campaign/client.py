@@ -319,7 +319,7 @@ def serve(store: MetaStore) -> None:
 
 def main() -> None:
     settings = json.loads(sys.argv[1])
-    strategy = open_strategy(settings["endpoints"])
+    strategy = open_strategy(settings["endpoints"], sync=False)  # nothing may bypass the proxies
     slow = replace(QUICK, max_switch_delay=8.0, backoff_base=8.0, reconnect_delay=8.0, backoff_max=8.0)
     follower = slow if settings["slow"] else QUICK
     with MetaStore(strategy, cluster=settings["cluster"], timeout=TIMEOUT, follower=follower) as store:

@@ -131,3 +131,42 @@ def test_missing_required_option(
     assert run(CliSession(environ), ["agent", "run", *words]) == 2
     assert f"--{missing} is required" in capsys.readouterr().err
     assert not started_configs
+
+
+JOIN = ["agent", "run", "--data-dir", "d", "--host", "h:1", "--join", "a:1"]
+
+
+def test_connection_options_take_effect_with_join(environ: dict[str, str], started_configs: list[AgentConfig]) -> None:
+    environ["ETCDMETA_PASSWORD"] = "secret"
+    assert run(CliSession(environ), [*JOIN, "--user", "ann", "--no-sync", "--reconnect-delay", "3s"]) == 0
+    del environ["ETCDMETA_PASSWORD"]
+    assert run(CliSession(environ), JOIN) == 0
+    write_config(environ, "no-sync = true\nuser = 'ops'\n[agent]\nreconnect-delay = '200ms'")
+    assert run(CliSession(environ), [*JOIN, "--delegate"]) == 0
+    assert [(each.user, each.password, each.sync, each.reconnect_delay) for each in started_configs] == [
+        ("ann", "secret", False, 3.0),
+        (None, None, True, 1.0),
+        (None, None, False, 0.2),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--delegate --user ann", "--user has no effect"),
+        ("--delegate --endpoints e:1", "--endpoints has no effect"),
+        ("--delegate --services plans", "--services has no effect"),
+        ("--delegate --auto-repair", "--auto-repair has no effect"),
+        ("--endpoints agents://a:1", "asks for TLS"),
+    ],
+)
+def test_option_without_effect_is_refused(
+    environ: dict[str, str],
+    started_configs: list[AgentConfig],
+    flags: str,
+    message: str,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert run(CliSession(environ), [*JOIN, *flags.split()]) == 2
+    assert message in capsys.readouterr().err
+    assert not started_configs

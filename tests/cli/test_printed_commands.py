@@ -45,6 +45,11 @@ def test_flags_are_added_once(text: str, expected: str | None) -> None:
     assert completed == (expected or text) == add_connection_flags(completed, flags)
 
 
+def test_no_sync_is_repeated() -> None:
+    for text in ("etcdmeta health", "etcdmeta --no-sync health"):
+        assert add_connection_flags(text, {"no_sync": True}) == "etcdmeta --no-sync health"
+
+
 def test_secrets_are_not_repeated() -> None:
     flags = {"endpoints": "https://ann:secret@a:1,ann:s@cret@b:1", "user": "ann:secret", "key": "BEGIN\nsecret"}
     assert add_connection_flags("etcdmeta health", flags) == "etcdmeta --endpoints https://a:1,b:1 --user ann health"

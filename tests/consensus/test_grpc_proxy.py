@@ -26,7 +26,7 @@ def etcd(etcd_binaries: Binaries) -> Iterator[Cluster]:
 def grpc_proxy(etcd: Cluster) -> Iterator[str]:
     ports = PortLease("127.0.0.1", 1)
     address = f"127.0.0.1:{ports.ports[0]}"
-    flags = [f"--endpoints={etcd.endpoints[0]}", f"--listen-addr={address}"]
+    flags = [f"--endpoints={etcd.endpoints[0]}", f"--listen-addr={address}", f"--advertise-client-url={address}"]
     with subprocess.Popen([etcd.binaries.etcd, "grpc-proxy", "start", *flags], cwd=etcd.directory) as process:
         try:
             yield address

@@ -35,7 +35,7 @@ FAULTS: dict[str, tuple[Action, Action]] = {
 @pytest.fixture
 def store(compose: Compose, etcd_prefix: str) -> Iterator[MetaStore]:
     endpoints = [compose.endpoints[name] for name in NAMES]
-    with MetaStore.open(endpoints, cluster=etcd_prefix, timeout=SECONDS, actor="test") as opened:
+    with MetaStore.open(endpoints, cluster=etcd_prefix, timeout=SECONDS, actor="test", sync=False) as opened:
         for host in ("db-1:8088", "db-2:8088"):
             opened.add_node(host)
         opened.create_database("metrics", replicas=2)

@@ -246,7 +246,7 @@ def test_settings_match_the_code() -> None:
     for name, (_, flag, variables, _) in rows.items():
         for variable in re.findall(r"`(\w+)`", variables) if name != "password" else ():
             both = {variable, variable.replace("CERT", "KEY"), variable.replace("KEY", "CERT")}  # one needs the other
-            value = "json" if name in ("output", "log-format") else "x"
+            value = {"output": "json", "log-format": "json", "no-sync": "true"}.get(name, "x")
             assert CliSettings({}, dict.fromkeys(both, value))[name].source == variable
         if flag.startswith("`--"):
             assert flag.strip("`") == f"--{name}"

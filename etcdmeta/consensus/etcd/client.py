@@ -7,7 +7,8 @@ import secrets
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta.consensus.base import MemberStatus, Strategy
-from etcdmeta.consensus.channels import ClientTls, parse_endpoints, reachable_url
+from etcdmeta.consensus.channels import ClientTls, parse_endpoints
+from etcdmeta.consensus.etcd.members import MemberSync, MemberTracker, decode_member_list
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.consensus.etcd.transport import EtcdTransport
 from etcdmeta.consensus.etcd.watch import EtcdWatchStream
@@ -15,7 +16,7 @@ from etcdmeta.errors import ConfigurationInvalid, Fenced, PermissionDenied, Reco
 from etcdmeta.records.transaction import CompareTarget, Delete, Put, ReadResult, Transaction, TxnResult
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
 
 # --- Converting transactions and results to and from etcd's messages
@@ -133,7 +134,8 @@ class EtcdStrategy(Strategy):
     ``endpoints``: see `parse_endpoints`. ``ca``, ``cert``, ``key``: PEM files for TLS. They are read again when they
     change. If one is given, endpoints without a scheme use TLS, as in etcdctl. ``user``, ``password``: an etcd user.
 
-    Connects at the first call. Raises `InvalidAddress`, `ConfigurationInvalid`.
+    Connects at the first call, and only to these endpoints unless `follow_members` is called.
+    Raises `InvalidAddress`, `ConfigurationInvalid`.
     """
 
     def __init__(
@@ -153,8 +155,24 @@ class EtcdStrategy(Strategy):
                 rule="an etcd user signs in with a password",
                 remedy="give both, or neither if a client certificate identifies the user",
             )
-        parsed = parse_endpoints(endpoints, secure=any((ca, cert, key)))
-        self._transport = EtcdTransport(parsed, ClientTls(ca, cert, key), user, password)
+        self._given = parse_endpoints(endpoints, secure=any((ca, cert, key)))
+        self._transport = EtcdTransport(self._given, ClientTls(ca, cert, key), user, password)
+        self._sync: MemberSync | None = None
+
+    def follow_members(
+        self,
+        saved: Sequence[str] = (),
+        cluster_id: int = 0,
+        on_change: Callable[[int, tuple[str, ...]], None] | None = None,
+    ) -> None:
+        """Updates `endpoints` from etcd's member list in the background, until `close`. May be called once.
+
+        ``on_change``: gets etcd's cluster id and the URLs in use, which a later process can pass as ``cluster_id`` and
+        ``saved``. Raises `InvalidAddress`.
+        """
+        tracker = MemberTracker(self._given, parse_endpoints(saved) if saved else (), cluster_id)
+        self._sync = MemberSync(self._transport, tracker, on_change)
+        self._sync.start()
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -209,7 +227,8 @@ class EtcdStrategy(Strategy):
 
     def keep_alive(self, lease: int, *, deadline: float) -> int:
         """Renews the lease once. Returns the granted seconds, or 0 if the lease does not exist any more."""
-        return int(self._call("keep_alive", rpc.LeaseKeepAliveRequest(ID=lease), deadline).TTL)
+        granted = self._call("keep_alive", rpc.LeaseKeepAliveRequest(ID=lease), deadline).TTL
+        return max(0, int(granted))  # etcd's gRPC proxy answers -1 instead of 0
 
     def revoke_lease(self, lease: int, *, deadline: float) -> None:
         """Ends a lease and deletes its keys. Does nothing if the lease does not exist any more."""
@@ -230,15 +249,18 @@ class EtcdStrategy(Strategy):
         """The client URLs of all members, without duplicates.
 
         URLs that other machines cannot use are left out, such as Unix sockets and ``0.0.0.0``. Learners are included:
-        they refuse requests, and the next member is tried.
+        they refuse requests, and the next member is tried. A connection with TLS names no URLs without it.
         """
-        members = self._call("member_list", rpc.MemberListRequest(), deadline).members
-        urls = (url for member in members for url in member.clientURLs)
-        return tuple(sorted({usable for url in urls if (usable := reachable_url(url)) is not None}))
+        members = decode_member_list(self._call("member_list", rpc.MemberListRequest(), deadline))
+        requires_tls = any(endpoint.tls for endpoint in self._given)
+        advertised = (endpoint for endpoints in members.advertised.values() for endpoint in endpoints)
+        return tuple(sorted({endpoint.url for endpoint in advertised if endpoint.tls or not requires_tls}))
 
     def close(self) -> None:
         """Ends all calls and watches, and their threads. May be called repeatedly."""
         self._transport.close()
+        if self._sync is not None:
+            self._sync.join()
 
     def _call(
         self, method: str, request: Any, deadline: float, endpoint: str | None = None, *, small: bool = True

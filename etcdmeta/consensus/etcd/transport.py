@@ -62,6 +62,8 @@ class EtcdTransport(Transport):
         )
 
     def metadata(self, method: str) -> Metadata:
+        if method == "authenticate":
+            return ()
         token = (("token", self._token),) if self._token else ()
         return token if method in _METHODS_WITHOUT_LEADER else (*token, _HAS_LEADER)
 
@@ -99,7 +101,9 @@ class EtcdTransport(Transport):
             if self._token is None or self._token == refused:
                 request = rpc.AuthenticateRequest(name=self._user, password=self._password)
                 try:
-                    self._token = self.channel(endpoint).stub.authenticate(request, timeout=timeout).token
+                    self._token = (
+                        super().start_call(endpoint, "authenticate", request, time.monotonic() + timeout).token
+                    )
                 except grpc.RpcError as error:
                     # Like etcd's own clients, accept a user although this etcd does not require one.
                     if "authentication is not enabled" not in code_and_message(error)[1]:

@@ -1,4 +1,4 @@
-# Errors of members. Failure modes F5 (cancelled watch), F6 (no leader), F7 (frozen member), F11 (too many retries), F17 (tokens).
+# Errors of members. Failure modes F5 (cancelled watch), F6 (no leader), F7 (frozen member), F11 (too many retries), F17 (tokens), F20 (replaced members).
 
 - name: after an error of the watch, the next member resumes it
   given: {history: [init], endpoints: [a, b, c], jitter: 0.2, after: [follow]}
@@ -215,3 +215,13 @@
   given: {history: [init], endpoints: [a, b], jitter: 0.9, config: {fallback_endpoints: 1}}
   inputs: [start, list fails, wait 0.05]
   actions: [list a, syncing, cold Unavailable, list b, syncing Unavailable]
+
+- name: a new member does not disturb the watch, and is used after an error
+  given: {history: [init], after: [follow]}
+  inputs: [endpoints b a, watch fails, wait 0.05]
+  actions: [stale Unavailable, watch b from 3, stale Unavailable]
+
+- name: the watch leaves a member that was removed
+  given: {history: [init], after: [follow]}
+  inputs: [endpoints b c]
+  actions: [cancel, watch b from 3, stale]
