@@ -15,18 +15,12 @@ import typer
 from etcdmeta.cache.changes import Change
 from etcdmeta.cli.app import command_group, subcommand
 from etcdmeta.cli.exit_codes import find_verdict_exit_code
-from etcdmeta.cli.output import Listing, Output, check_streaming_format, print_streamed_item
+from etcdmeta.cli.output import Output, check_streaming_format, print_streamed_item
 from etcdmeta.cli.pipes import has_reader
 from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.shard_explain import (
-    AdviceItem,
-    ShardExplanationItem,
-    explain_shard,
-    explanation_lines,
-    read_shard_history,
-)
-from etcdmeta.cli.shard_json import ShardStatusChangeItem, make_status_listing, summary_json
+from etcdmeta.cli.shard_explain import explain_from_store, explanation_lines, make_explanation_listing
+from etcdmeta.cli.shard_json import ShardStatusChangeItem, make_status_listing
 from etcdmeta.cli.shard_screen import status_screen
 from etcdmeta.cli.shard_status import ShardFilter, StatusView, make_status_view, parse_shard_id
 from etcdmeta.cli.table import format_fields
@@ -36,7 +30,6 @@ from etcdmeta.errors import GroupNotFound
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
-from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -233,30 +226,12 @@ def explain_shards(session: CliSession, ids: ShardIds) -> None:
     session.store(or_agents=True)
     view = make_status_view(session, ShardFilter(shards=ids))
     explanations = [
-        explain_shard(
-            status,
-            read_shard_history(session.store(), status.shard_id, session.remaining_seconds()),
-            view.snapshot,
-            find_active_moves(view.snapshot, status.shard_id),
-            view.now,
-        )
-        for status in view.select(ids)
+        explain_from_store(session.store(), view, status, session.remaining_seconds()) for status in view.select(ids)
     ]
-    listing = Listing(
-        ShardExplanationItem,
-        [_with_connection_flags(item, session) for item in explanations],
-        name=lambda item: str(item.shard_id),
-        summary=summary_json(view.summary),
-        warnings=view.warnings,
-    )
+    listing = make_explanation_listing(view, explanations, session.flags)
     options = session.output.render_options()
     screens = (explanation_lines(explanation, options) for explanation in explanations)
     print_screens(session, screens, listing, view.snapshot_info)
-
-
-def _with_connection_flags(item: ShardExplanationItem, session: CliSession) -> ShardExplanationItem:
-    advice = [AdviceItem.of(step, command=add_connection_flags(step.command, session.flags)) for step in item.advice]
-    return item.model_copy(update={"advice": advice, "next": [step.command for step in advice if step.command]})
 
 
 # --- ``shard wait``

@@ -6,12 +6,16 @@ without any I/O, and `explanation_lines` formats it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from etcdmeta.cli.items import Id, Item, Time
 from etcdmeta.cli.next_steps import next_lines
+from etcdmeta.cli.output import Listing
+from etcdmeta.cli.printed_commands import add_connection_flags
+from etcdmeta.cli.shard_json import summary_json
+from etcdmeta.cli.shard_status import StatusView
 from etcdmeta.cli.table import HEALTH_COLOURS, RenderOptions
 from etcdmeta.cli.text import (
     describe_copy,
@@ -35,7 +39,7 @@ from etcdmeta.model.health import (
     ShardStatus,
     format_seconds,
 )
-from etcdmeta.model.moves import MoveState, PlannedMove
+from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -98,6 +102,24 @@ class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
     advice: list[AdviceItem]
 
 
+def make_explanation_listing(
+    view: StatusView, explanations: Iterable[ShardExplanationItem], flags: Mapping[str, Any]
+) -> Listing[ShardExplanationItem]:
+    """Return the listing for all formats except tables. Its commands have the connection flags among ``flags``."""
+
+    def with_flags(item: ShardExplanationItem) -> ShardExplanationItem:
+        advice = [AdviceItem.of(step, command=add_connection_flags(step.command, flags)) for step in item.advice]
+        return item.model_copy(update={"advice": advice, "next": [step.command for step in advice if step.command]})
+
+    return Listing(
+        ShardExplanationItem,
+        [with_flags(item) for item in explanations],
+        name=lambda item: str(item.shard_id),
+        summary=summary_json(view.summary),
+        warnings=view.warnings,
+    )
+
+
 # --- The screen
 
 MAX_TEXT_WIDTH = 100
@@ -134,6 +156,14 @@ def explanation_lines(explanation: ShardExplanationItem, options: RenderOptions)
 
 
 # --- The explanation
+
+
+def explain_from_store(
+    store: MetaStore, view: StatusView, status: ShardStatus, timeout: float | None = None
+) -> ShardExplanationItem:
+    """Read the history of one shard of the view, and explain the shard. ``timeout`` is in seconds."""
+    history = read_shard_history(store, status.shard_id, timeout)
+    return explain_shard(status, history, view.snapshot, find_active_moves(view.snapshot, status.shard_id), view.now)
 
 
 def explain_shard(

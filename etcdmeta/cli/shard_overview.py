@@ -129,7 +129,7 @@ def problem_lines(statuses: Sequence[ShardStatus], *, brief: bool) -> list[str]:
     """
     problems = find_problems(statuses)
     shown = problems[:2] if brief and len(problems) > _MAX_BRIEF_LINES else problems
-    lines = [_describe_problem(problem) for problem in shown]
+    lines = [describe_problem(problem) for problem in shown]
     if hidden := problems[len(shown) :]:
         lines.append(f"{len(hidden)} more kinds of problems")
     lines = add_label("wrong:", lines)
@@ -139,7 +139,8 @@ def problem_lines(statuses: Sequence[ShardStatus], *, brief: bool) -> list[str]:
     return lines
 
 
-def _describe_problem(problem: ShardProblem) -> str:
+def describe_problem(problem: ShardProblem) -> str:
+    """``769 shards, node down: n7 (390), n31 (389)``."""
     text = f"{pluralize(problem.shards, 'shard')}, {PROBLEM_NAMES[problem.kind]}"
     if problem.nodes:
         nodes = Counter({f"n{node_id}": owners for node_id, owners in problem.nodes.items()})

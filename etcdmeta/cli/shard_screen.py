@@ -40,7 +40,7 @@ from etcdmeta.cli.text import (
     pluralize,
     to_ascii,
 )
-from etcdmeta.model.advice import CHECK_ETCD, Advice, advise_on_shards
+from etcdmeta.model.advice import Advice
 from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
@@ -57,6 +57,8 @@ OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
     "gone": OwnerSymbol("⊘", "G", "31", severity=6),
 }
 """How each `OwnerDetails.condition` is shown."""
+CONDITION_NAMES = {"down": "node down", "gone": "node gone", "unknown": UNKNOWN_STATUS.meaning}
+"""What legends call the conditions that are not a status."""
 
 MARK_COLOURS = {symbol.mark: symbol.colour for symbol in OWNER_SYMBOLS.values() if symbol.colour}
 
@@ -68,7 +70,7 @@ def legend_conditions(used: Collection[str]) -> list[str]:
 
 def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
     """Return the lines of the screen."""
-    advice = [] if options.quiet else _advise(view, options)
+    advice = [] if options.quiet else view.advise(max_nodes=1 if _is_small_terminal(options) else 3)
     stalled = any(owner.stalled for status in view.statuses for owner in status.owners)  # its shard may well be ok
     summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
     above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
@@ -178,20 +180,10 @@ def _footer(view: StatusView, advice: Sequence[Advice], options: RenderOptions, 
     return ["", *lines] if lines else []
 
 
-def _advise(view: StatusView, options: RenderOptions) -> list[Advice]:
-    if view.past:
-        return []
-    if view.problem or view.summary.verdict is Health.UNKNOWN:
-        return [CHECK_ETCD]
-    max_nodes = 1 if _is_small_terminal(options) else 3
-    return advise_on_shards(view.snapshot, view.statuses, view.now, filtered=view.filtered, max_nodes=max_nodes)
-
-
 def _legend(view: StatusView, *, only_used: bool) -> list[str]:
     used = {owner.condition for status in view.statuses for owner in status.owners}
-    words = {"down": "node down", "gone": "node gone", "unknown": UNKNOWN_STATUS.meaning}
     return [
-        f"{OWNER_SYMBOLS[condition].mark} {words.get(condition, condition)}"
+        f"{OWNER_SYMBOLS[condition].mark} {CONDITION_NAMES.get(condition, condition)}"
         for condition in legend_conditions(used)
         if condition in used or not only_used
     ]

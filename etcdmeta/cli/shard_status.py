@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -19,6 +19,7 @@ from etcdmeta.cli.output import SnapshotInfo
 from etcdmeta.cli.parse import check_time_range, parse_id, parse_policy, parse_time_argument
 from etcdmeta.cli.session import CliSession
 from etcdmeta.errors import InvalidInput, PlanConflict, PolicyNotFound
+from etcdmeta.model.advice import CHECK_ETCD, Advice, advise_on_shards
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
     Health,
@@ -33,6 +34,9 @@ from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
+
+if TYPE_CHECKING:
+    from etcdmeta.store import MetaStore
 
 parse_shard_id = partial(parse_id, what="shard")
 OptionalShardIds = Annotated[
@@ -69,6 +73,14 @@ class StatusView:
         by_id = {status.shard_id: status for status in self.statuses}
         return [by_id[shard_id] for shard_id in dict.fromkeys(shard_ids)]
 
+    def advise(self, max_nodes: int = 3) -> list[Advice]:
+        """Return what to do next; see `advise_on_shards`."""
+        if self.past:
+            return []
+        if self.problem or self.summary.verdict is Health.UNKNOWN:
+            return [CHECK_ETCD]
+        return advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
+
 
 def make_status_view(
     session: CliSession,
@@ -81,20 +93,26 @@ def make_status_view(
 
     ``snapshot``: the current one, if the caller has it. For ``max_age`` and the errors, see `evaluate_shards`.
     """
-    now = time.time_ns()
     if snapshot is None:
         snapshot, info = session.read_snapshot()
         if session.at_generation is not None:
-            now = info.as_of or now
+            now = info.as_of or time.time_ns()
             return evaluate_shards(snapshot, info, shard_filter, now=now, problem="past snapshot", past=True)
-    freshness = session.store().freshness()
+    return evaluate_current_shards(session.store(), snapshot, shard_filter, max_age=max_age)
+
+
+def evaluate_current_shards(
+    store: MetaStore, snapshot: Snapshot, shard_filter: ShardFilter, *, max_age: float | None = None
+) -> StatusView:
+    """Like `evaluate_shards`, for the current snapshot of a store."""
+    freshness = store.freshness()
     problem = ""
     if freshness.problem is not None:
         problem = freshness.problem.message
     elif freshness.state is not FollowerState.LIVE:
         problem = f"cache {freshness.state}"
     info = SnapshotInfo.of(snapshot, freshness.age)
-    return evaluate_shards(snapshot, info, shard_filter, now=now, max_age=max_age, problem=problem)
+    return evaluate_shards(snapshot, info, shard_filter, now=time.time_ns(), max_age=max_age, problem=problem)
 
 
 def evaluate_shards(
