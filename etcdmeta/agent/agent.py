@@ -87,8 +87,12 @@ class Agent:
     cache file.
     """
 
-    def __init__(self, config: AgentConfig) -> None:
+    def __init__(
+        self, config: AgentConfig, *, routes: Callable[[Agent, Authenticator], list[web.RouteDef]] | None = None
+    ) -> None:
+        """``routes``: returns more routes for the HTTP port, such as `etcdmeta.cli.page.page_routes`."""
         self.config = config
+        self._routes = routes
         self._info = AgentInfo(version=__version__, host=config.host)
         self._metrics = AgentMetrics(self._info)
         self.health = HealthMonitor(self._info)
@@ -124,6 +128,11 @@ class Agent:
     def address(self) -> str:
         """Address at which others reach the agent. Empty until it listens."""
         return self._info.address
+
+    @property
+    def client_endpoints(self) -> str:
+        """A value for ``--endpoints`` that reaches this cluster: etcd if the agent uses it, otherwise the agent."""
+        return ",".join(self._sources.etcd) or f"{'agent' if self.config.tls is None else 'agents'}://{self.address}"
 
     @property
     def node_id(self) -> int:
@@ -283,6 +292,7 @@ class Agent:
         """Everything that the HTTP port serves. Routes other than those for monitoring must use the authenticator."""
         return [
             *monitoring_routes(self._metrics.registry, self.health),
+            *(self._routes(self, self._authenticator) if self._routes else ()),
         ]
 
     async def _find_sources(self) -> MetadataSources:

@@ -10,7 +10,6 @@ import sys
 import threading
 
 from etcdmeta.agent.agent import Agent
-from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.server import raise_open_files
 from etcdmeta.agent.systemd import SystemdNotifier
 
@@ -20,17 +19,16 @@ MAX_SHUTDOWN_SECONDS = 4.8
 """The process ends this long after a signal, even if a part of it hangs."""
 
 
-def run(config: AgentConfig) -> None:
+def run(agent: Agent) -> None:
     """Runs an agent until SIGTERM or SIGINT. SIGHUP reloads its certificates.
 
     Must be called in the main thread. Raises the errors of `etcdmeta.agent.Agent.run`.
     """
     raise_open_files()
-    asyncio.run(_run(config))
+    asyncio.run(_run(agent))
 
 
-async def _run(config: AgentConfig) -> None:
-    agent = Agent(config)
+async def _run(agent: Agent) -> None:
     notifier = agent.health.notifier = SystemdNotifier.from_environ()
     loop = asyncio.get_running_loop()
     reload_tasks: set[asyncio.Task[None]] = set()  # keeps references, as asyncio requires

@@ -147,10 +147,11 @@ def run(session: CliSession, options: AgentOptions) -> None:
 
     The agent joins the cluster, reports that the node is live, and serves the metadata to other processes.
     """
-    from etcdmeta.agent import AgentConfig, Rules, ServerTls
+    from etcdmeta.agent import Agent, AgentConfig, Rules, ServerTls
     from etcdmeta.agent.config import REPAIR_SERVICE, parse_services
     from etcdmeta.agent.logs import logging_to
     from etcdmeta.agent.process import run as run_process
+    from etcdmeta.cli.page import page_routes
     from etcdmeta.cli.parse import parse_labels
 
     settings = session.settings
@@ -199,7 +200,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
             sync=settings.sync,
             reconnect_delay=parse_seconds(options.reconnect_delay or "1s", "--reconnect-delay"),
         )
-        run_process(config)
+        run_process(Agent(config, routes=page_routes))
 
 
 def _refuse_flags_for_etcd(session: CliSession, options: AgentOptions) -> None:

@@ -16,6 +16,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from etcdmeta.cli.cluster_document import ClusterDocument
 from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import API_VERSION
+from etcdmeta.cli.page import documents  # noqa: F401 - defines an item that no command prints
 from etcdmeta.cli.tree import COMMANDS
 
 for _command in COMMANDS:

@@ -83,7 +83,7 @@ def test_invalid_table(environ: dict[str, str], text: str, message: str) -> None
 def started_configs(monkeypatch: pytest.MonkeyPatch) -> list[AgentConfig]:
     """The configurations that `agent run` would have started agents with."""
     configs: list[AgentConfig] = []
-    monkeypatch.setattr("etcdmeta.agent.process.run", configs.append)
+    monkeypatch.setattr("etcdmeta.agent.process.run", lambda agent: configs.append(agent.config))
     return configs
 
 

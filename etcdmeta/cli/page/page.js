@@ -1,0 +1,327 @@
+// Follows /api/v1/events and shows its documents. All text enters the page as text nodes, never as HTML.
+
+import { HEALTH_MARKS, colourOf, drawMap, listShards } from "./map.js";
+
+const SILENCE_MS = 10_000; // the agent sends a ping every 2 s
+const RECONNECT_MS = 2_000;
+const MANY_NODES = 12;
+const MAX_COPIES_PER_NODE = 3;
+
+const documents = {};
+const connection = { source: null, timer: 0, problem: "", currentAt: null, version: null };
+const shown = new Map(); // by the id of an element: what `show` last put there
+let shards = [];
+
+// --- Elements and words
+
+const $ = (id) => document.getElementById(id);
+const present = (children) => children.flat(Infinity).filter(Boolean);
+
+function element(tag, { state, ...properties }, ...children) {
+  const result = Object.assign(document.createElement(tag), properties);
+  if (state) result.dataset.state = state;
+  result.append(...present(children));
+  return result;
+}
+
+/** Replaces the content of an element, unless it is the same: then selected text and the focus stay. */
+function show(id, ...children) {
+  const next = element("div", {}, children);
+  if (next.isEqualNode(shown.get(id) ?? null)) return;
+  shown.set(id, next.cloneNode(true));
+  $(id).replaceChildren(...next.childNodes);
+}
+
+const line = (...children) => element("p", {}, children);
+const note = (...children) => element("p", { className: "muted" }, children);
+const item = (...children) => element("li", {}, children);
+const bold = (text) => element("b", {}, text);
+const coloured = (state, text = state) => element("span", { state }, text);
+const number = (value) => value.toLocaleString("en");
+const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+const joined = (...facts) => present(facts).join(" · ");
+const counted = (entries) => entries.map(([name, value]) => value && `${number(value)} ${name}`);
+const shardLink = (id, health) => element("a", { href: `#shard=${id}`, state: health }, `${HEALTH_MARKS[health]} ${id}`);
+
+/** In the viewer's time zone, with the date unless it is today. */
+function formatTime(time) {
+  const date = new Date(time);
+  const isToday = date.toDateString() === new Date().toDateString();
+  return isToday ? date.toLocaleTimeString("sv") : date.toLocaleString("sv"); // Swedish dates are ISO 8601
+}
+
+function formatSeconds(seconds) {
+  const [size, unit] = seconds < 90 ? [1, "s"] : seconds < 5400 ? [60, "min"] : [3600, "h"];
+  return `${Math.round(seconds / size)} ${unit}`;
+}
+
+function groupBy(values, key) {
+  const groups = new Map(values.map((value) => [key(value), []]));
+  for (const value of values) groups.get(key(value)).push(value);
+  return groups;
+}
+
+// --- The sections
+
+function showVerdict() {
+  const { summary, generation } = documents.summary ?? {};
+  const problem = connection.problem || (summary?.cacheProblem && "the agent cannot follow etcd");
+  if (!summary && !problem) return;
+  const state = problem ? "unknown" : summary.verdict;
+  const verdict = problem ? "out of date" : state;
+  const time = connection.currentAt && formatTime(connection.currentAt);
+  const facts = problem ? [`last known ${summary?.verdict}`, time] : [`generation ${generation}`, `live\u00a0${time}`];
+  document.body.classList.toggle("outdated", Boolean(problem));
+  document.title = joined(verdict.toUpperCase(), summary?.cluster, "etcdmeta");
+  show("verdict", element("strong", {}, `${HEALTH_MARKS[state]} ${verdict}`), " ", problem || summary.cause);
+  show("facts", summary && [bold(summary.cluster), ` · ${joined(facts, summary.cacheProblem)}`]);
+  if ($("header").dataset.state !== state) {
+    $("header").dataset.state = state;
+    const icon = element("canvas", { width: 16, height: 16 });
+    Object.assign(icon.getContext("2d"), { fillStyle: colourOf(state) }).fillRect(1, 1, 14, 14);
+    $("icon").href = icon.toDataURL();
+  }
+}
+
+const zones = () =>
+  [...groupBy(documents.nodes.items, (node) => node.labels.zone ?? "")].sort(([a], [b]) => a.localeCompare(b));
+
+function showNodes() {
+  const nodes = documents.nodes.items;
+  const owners = documents.copies.items.flatMap(({ shardId, owners }) => owners.map((owner) => ({ shardId, ...owner })));
+  const copies = groupBy(owners.filter(({ status }) => status === "copying"), ({ nodeId }) => nodeId);
+  const conditions = [...groupBy(nodes, (node) => node.condition)].map(([name, group]) => [name, group.length]);
+  $("nodes").classList.toggle("many", nodes.length > MANY_NODES);
+  show("node-counts", joined(counted(conditions)) || "none yet");
+  show("nodes", zones().map(([zone, members]) => element("div", {},
+    element("h3", {}, zone ? `Zone ${zone}` : "No zone"),
+    element("ul", {}, members.map((node) => nodeCard(node, copies.get(node.id) ?? []))),
+  )));
+}
+
+function nodeCard(node, copies) {
+  const state = node.flapping ? "flapping" : node.condition;
+  return element("li", { className: "node", id: `n${node.id}`, state },
+    line(
+      bold(`n${node.id}`),
+      coloured(state, joined(node.condition, node.flapping && "flapping")),
+      element("small", { className: "host", title: node.host }, node.host),
+      element("small", {}, count(node.owners, "shard")),
+    ),
+    node.downSince && element("small", {}, `since ${formatTime(node.downSince)}`),
+    copies.slice(0, MAX_COPIES_PER_NODE).map(copyProgress),
+    copies.length > MAX_COPIES_PER_NODE && element("small", {}, `and ${copies.length - MAX_COPIES_PER_NODE} more`),
+  );
+}
+
+function copyProgress({ shardId, source, progress }) {
+  const { fraction = null, secondsLeft = null } = progress ?? {};
+  const facts = joined(
+    `from n${source ?? "?"}`,
+    `${fraction === null ? "?" : Math.floor(Math.round(fraction * 1000) / 10)}\u00a0%`,
+    secondsLeft && `${formatSeconds(secondsLeft)} left`,
+  );
+  return element("div", {},
+    element("progress", { value: fraction ?? 0, ariaLabel: `Copy of shard ${shardId}` }),
+    element("small", {}, element("a", { href: `#shard=${shardId}` }, `◐ ${shardId}`), ` ${facts}`),
+  );
+}
+
+let drawn = [];
+function showMap() {
+  const nodeIds = zones().flatMap(([, nodes]) => nodes.map(({ id }) => id));
+  const inputs = [shards, nodeIds.join(), $("main").clientWidth, innerHeight, colourOf("ok")];
+  if (inputs.every((input, position) => input === drawn[position])) return;
+  drawn = inputs;
+  $("map").hidden = $("legend").hidden = !shards.length;
+  if (!shards.length) return;
+  const { legend } = documents.map.summary;
+  const perColumn = drawMap($("map"), shards, nodeIds, legend, selectShards);
+  const used = new Set(documents.map.items.flatMap(({ owners }) => Object.values(owners).flatMap(Object.keys)));
+  show("legend",
+    legend.map(({ condition, mark, name }) =>
+      used.has(condition) && coloured(condition, `${condition === "active" ? "■" : mark} ${name}`)),
+    element("small", {}, joined("oldest first", perColumn > 1 && `a column shows the worst of ${perColumn} shards`)),
+  );
+}
+
+function showSummary() {
+  const { summary, items, warnings } = documents.summary;
+  const healths = Object.entries(summary.byHealth).filter(([, total]) => total);
+  show("shard-counts", !healths.length && "none yet", healths.map(([health, total], position) => [
+    position && " · ",
+    coloured(health, `${HEALTH_MARKS[health]}\u00a0${number(total)}\u00a0${health}`),
+  ]));
+  show("problems",
+    items.length && element("p", { className: "links" }, "Worst shards:", items.map((s) => shardLink(s.shardId, s.health))),
+    summary.problems.map((text) => note(text)),
+  );
+  show("advice", adviceItems([...summary.advice, ...warnings.map((text) => ({ remark: `Warning: ${text}` }))]));
+}
+
+function adviceItems(advice) {
+  if (!advice.length) return item(note("Nothing to do."));
+  return advice.map(({ command, remark }) => item(command ? [remark && note(`${remark}:`), commandBox(command)] : remark));
+}
+
+function commandBox(command) {
+  // The connection flags are the same in all commands. They are folded until the command is copied or clicked.
+  const [, program, flags, rest] = /^(\S+)((?: --(?:endpoints|cluster) \S+)*)(.*)$/s.exec(command);
+  const folded = element("span", { className: "flags folded" }, flags);
+  const code = element("code", { title: command }, program, flags && folded, rest);
+  code.onclick = () => folded.classList.remove("folded");
+  const button = element("button", {}, "Copy");
+  button.onclick = () => {
+    code.click();
+    // navigator.clipboard does not exist on pages that come over plain HTTP from another machine.
+    getSelection().selectAllChildren(code);
+    button.textContent = document.execCommand("copy") ? "Copied" : "Press Ctrl-C";
+    setTimeout(() => (button.textContent = "Copy"), 2000);
+  };
+  return element("div", { className: "command" }, code, button);
+}
+
+function showPlans() {
+  const plans = documents.plans.items.map((plan) => {
+    const { done = 0, ...others } = plan.moveStates;
+    return item(
+      line(bold(`Plan ${plan.id}`), ` ${plan.kind} · `, coloured(plan.state)),
+      element("progress", { max: plan.moves || 1, value: done + (others.void ?? 0), ariaLabel: `Plan ${plan.id}` }),
+      note(joined(`${number(done)} of ${count(plan.moves, "move")} done`, counted(Object.entries(others)))),
+      note(joined(plan.reason, plan.note)),
+    );
+  });
+  show("plans", plans.length ? plans : item(note("No plan is running.")));
+}
+
+function showHistory() {
+  const { items = [], error = "None yet." } = documents.history ?? { error: "Reading …" };
+  show("history", !items.length && item(note(error)), items.map((operation) => item(
+    line(operation.void ? `void: ${operation.command}` : operation.summary),
+    note(joined(formatTime(operation.time), operation.actor)),
+  )));
+}
+
+function render() {
+  showVerdict();
+  if (!documents.plans) return; // it arrives last of the documents of a snapshot
+  $("main").hidden = false;
+  for (const section of [showNodes, showSummary, showMap, showPlans, showHistory, showStory]) section();
+}
+
+// --- The story of a shard. Its id is in the address, so that it can be sent to a colleague.
+
+function selectShards(selected) {
+  show("neighbours", selected.length > 1 && ["In this cell:", selected.map(({ id, health }) => shardLink(id, health))]);
+  location.hash = `shard=${selected[0].id}`;
+}
+
+let told = null;
+async function showStory() {
+  const id = /^#shard=(\d+)$/.exec(location.hash)?.[1];
+  // A story is expensive for etcd. It is read again only if the shard's health or owners have changed.
+  const version = id && JSON.stringify(shards.find((shard) => shard.id === id) ?? id);
+  if (version === told) return;
+  told = version;
+  if (!id) return $("dialog").close();
+  const title = element("h2", {}, `Shard ${id} `);
+  if (!$("dialog").open) {
+    show("story", title, note("Reading …"));
+    $("dialog").showModal();
+  }
+  const { items: [story] = [], asOf, error } = await get(`shards/${id}`);
+  if (version !== told) return;
+  if (error) return show("story", title, line(error));
+  title.append(coloured(story.health), element("small", {}, asOf && `at ${formatTime(asOf)}`));
+  const part = (name, items) => items.length && [element("h3", {}, name), element("ul", {}, items)];
+  show("story",
+    title,
+    story.why.map((text) => line(text)),
+    part("Owners", story.owners.map(ownerStory)),
+    part("Former owners", story.formerOwners.map(ownerStory)),
+    story.gap && note(`The history is incomplete: ${story.gap}.`),
+    part("Plans", story.plans.map((text) => item(text))),
+    part("What to do", [adviceItems(story.advice)]),
+  );
+}
+
+function ownerStory({ nodeId, host, now, history, waitsFor }) {
+  return item(
+    line(bold(`n${nodeId}`), ` ${host}: ${now}`),
+    history.map(({ time, what, actor }) =>
+      element("p", { className: "event" }, `${what} `, element("small", {}, joined(formatTime(time), actor)))),
+    waitsFor.map((text) => line(text)),
+  );
+}
+
+// --- The connection to the agent
+
+const NO_ANSWER = "the agent does not answer";
+
+/** Relative, so that a proxy can serve the page below a path. Keeps `u` and `p` if the page was opened with them. */
+const apiUrl = (path) => new URL(`api/v1/${path}${location.search}`, location.origin + location.pathname);
+
+/** Returns the document, or {error}. */
+async function get(path, timeout = 60_000) {
+  try {
+    return await (await fetch(apiUrl(path), { signal: AbortSignal.timeout(timeout) })).json();
+  } catch {
+    return { error: NO_ANSWER };
+  }
+}
+
+function schedule(action, delay) {
+  clearTimeout(connection.timer);
+  connection.timer = setTimeout(action, delay);
+}
+
+function disconnect(problem) {
+  connection.source.close();
+  connection.problem = problem;
+  showVerdict();
+  schedule(connect, RECONNECT_MS);
+}
+
+function connect() {
+  const source = (connection.source = new EventSource(apiUrl("events")));
+  const expectEvent = () => schedule(() => disconnect(NO_ANSWER), SILENCE_MS);
+  const on = (name, handle) => source.addEventListener(name, ({ data }) => {
+    expectEvent();
+    handle(JSON.parse(data));
+  });
+  expectEvent();
+  for (const name of ["summary", "nodes", "copies", "map", "plans", "history"]) {
+    on(name, (received) => {
+      documents[name] = received;
+      if (name === "map") shards = listShards(received);
+      if (name === "summary") Object.assign(connection, { problem: "", currentAt: received.asOf });
+      render();
+    });
+  }
+  on("ping", ({ version }) => {
+    if ((connection.version ??= version) !== version) location.reload(); // the agent was upgraded
+    if (!connection.problem && !documents.summary?.summary.cacheProblem) connection.currentAt = Date.now();
+    showVerdict();
+  });
+  on("end", ({ error }) => disconnect(error));
+  source.onerror = async () => {
+    // An EventSource does not show why the agent has refused it, so ask again.
+    const wasRefused = source.readyState === EventSource.CLOSED;
+    disconnect(wasRefused ? (await get("events", RECONNECT_MS)).error : NO_ANSWER);
+  };
+}
+
+$("find").onsubmit = (event) => {
+  event.preventDefault();
+  selectShards([{ id: $("shard-id").value }]);
+};
+$("close").onclick = () => $("dialog").close();
+$("dialog").onclose = () => {
+  told = null;
+  show("neighbours");
+  if (location.hash) location.hash = "-"; // an empty one would scroll to the top
+};
+addEventListener("hashchange", showStory);
+addEventListener("resize", render);
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", render);
+connect();

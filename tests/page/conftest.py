@@ -1,0 +1,69 @@
+"""Fixtures: agents that serve the page, clusters to look at, and a browser."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from selenium import webdriver
+
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.cli.page import page_routes
+from etcdmeta.embedded import Cluster
+from etcdmeta.store import MetaStore
+from tests.page.viewers import SECONDS, Page, create_groups
+
+
+@pytest.fixture
+def serve(etcd_cluster: Cluster, etcd_store: MetaStore) -> Iterator[Callable[..., Agent]]:
+    """Starts agents for the cluster of ``etcd_store``. The arguments are those of `AgentConfig`."""
+    with ExitStack() as stack:
+
+        def start(**options: Any) -> Agent:
+            options = {"endpoints": tuple(etcd_cluster.endpoints), "metrics_listen": "127.0.0.1:0", **options}
+            config = AgentConfig(cluster=etcd_store.cluster_name, listen="127.0.0.1:0", timeout=SECONDS, **options)
+            return stack.enter_context(Agent(config, routes=page_routes))
+
+        yield start
+
+
+@pytest.fixture
+def nodes(
+    serve: Callable[..., Agent], etcd_store: MetaStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> dict[int, Agent]:
+    """The agents of four nodes in two zones, by id. They own twelve shards."""
+    monkeypatch.setattr("etcdmeta.model.health.JOINING_TIMEOUT", 0)  # so that a new node can be down
+    agents = {
+        n: serve(data_dir=tmp_path / f"db-{n}", host=f"db-{n}:8088", labels={"zone": zone}, ttl=SECONDS)
+        for n, zone in enumerate("abab", 1)
+    }
+    etcd_store.wait_for(lambda snapshot: all(map(snapshot.is_live, agents)), SECONDS)
+    create_groups(etcd_store, "metrics", 6)
+    return agents
+
+
+@pytest.fixture(scope="module")
+def chromium() -> Iterator[webdriver.Chrome]:
+    program, driver = shutil.which("chromium"), shutil.which("chromedriver")
+    if program is None or driver is None:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("install chromium and chromium-driver")
+    options = webdriver.ChromeOptions()
+    options.binary_location = program
+    # The sandbox does not work as root or in a container. The browser sees only our own page.
+    for flag in ("--headless", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--no-proxy-server"):
+        options.add_argument(flag)
+    with webdriver.Chrome(options, webdriver.ChromeService(driver)) as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(chromium: webdriver.Chrome) -> Iterator[Page]:
+    """The test fails if a script fails, or violates the Content-Security-Policy."""
+    yield Page(chromium)
+    chromium.get("about:blank")
+    assert [entry for entry in chromium.get_log("browser") if entry["source"] != "network"] == []

@@ -1,0 +1,112 @@
+"""The JSON and the events behind the status page."""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import jsonschema
+import pytest
+
+from etcdmeta.agent import Agent
+from etcdmeta.cli.page import documents, server
+from etcdmeta.store import MetaStore
+from tests.docs.pages import ROOT
+from tests.page.viewers import SECONDS, next_event, request, run
+
+Serve = Callable[..., Agent]
+DOCUMENTED = re.findall(r"^\| `(/api/\S+)` \| (?:`(.*)`)?", (ROOT / "etcdmeta/docs/page.md").read_text(), re.MULTILINE)
+"""Each path, and the command that prints the same items, if there is one."""
+
+
+def status(agent: Agent, path: str, method: str = "GET", **headers: str) -> int:
+    with request(agent, path, method, **headers) as response:
+        return response.status
+
+
+def test_documents_have_the_items_of_the_command_line(
+    serve: Serve, etcd_store: MetaStore, nodes: dict[int, Agent]
+) -> None:
+    def without_durations(items: Any) -> str:
+        return re.sub(r"for \d+ s", "", json.dumps(items, indent=1))
+
+    agent, spare = serve(), etcd_store.add_node("db-5:8088")
+    run(agent, "etcdmeta plan rebalance")
+    etcd_store.begin_copy(1, etcd_store.snapshot().shard(1).owners[0].node_id, spare.id)
+    for node in nodes.values():  # their reports would change the items
+        node.stop(SECONDS)
+    agent.store.wait_for(lambda snapshot: not any(map(snapshot.is_live, nodes)))
+    assert len(DOCUMENTED) == 7
+    for path, command in DOCUMENTED:
+        with request(agent, path) as response:
+            document = json.load(response)
+        jsonschema.validate(document, json.loads((ROOT / f"schemas/json/{document['kind']}.json").read_text()))
+        assert document["items"], path
+        if command:
+            flags = f"--endpoints {agent.client_endpoints} --cluster {agent.config.cluster}"
+            printed = json.loads(run(agent, f"{command} -o json {flags}"))
+            assert without_durations(document["items"]) == without_durations(printed["items"])
+
+
+def test_refusals_and_headers(serve: Serve) -> None:
+    agent = serve()
+    assert status(agent, "/api/v1/shards/99") == 404
+    assert status(agent, "/api/v1/shards/x") == 400
+    assert status(agent, "/page/server.py") == 404
+    assert status(agent, "/api/v1/summary", "POST") == 405
+    assert status(agent, "/api/v1/summary", Origin="http://other.example") == 403
+    with request(agent, "/") as response:
+        policy = response.headers["Content-Security-Policy"]
+    assert "default-src 'none'" in policy
+    assert "unsafe" not in policy
+
+
+def test_an_agent_without_etcd_suggests_its_own_address(serve: Serve) -> None:
+    agent = serve(endpoints=(), join=(serve().address,), delegate=True)
+    agent.store.add_node("db-1:8088")
+    agent.store.create_database("metrics")
+    with request(agent, "/api/v1/summary") as response:
+        assert f"--endpoints agent://{agent.address} " in json.load(response)["summary"]["advice"][0]["command"]
+    assert status(agent, "/api/v1/history") == 200
+
+
+def test_only_admins_see_anything_and_only_while_they_are_admins(serve: Serve, etcd_store: MetaStore) -> None:
+    for name, admin in (("root", True), ("ana", True), ("bob", False)):
+        etcd_store.create_user(name, "secret", admin=admin)
+    agent = serve(http_auth=True)
+    for path in ("/", "/api/v1/events", *dict(DOCUMENTED)):
+        assert (status(agent, path), status(agent, path, Authorization="Token bob:secret")) == (401, 403), path
+    with request(agent, "/api/v1/events", Authorization="Token ana:secret") as stream:
+        assert next_event(stream, "summary")["summary"]["verdict"] == "ok"
+        etcd_store.drop_user("ana")
+        assert next_event(stream, "end") == {"error": "authorization failed"}
+        assert not stream.read().strip()
+
+
+def test_viewers_share_one_evaluation_that_does_not_block_the_agent(
+    serve: Serve, etcd_store: MetaStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    readings, may_finish = [], threading.Event()
+
+    def read_slowly(*arguments: Any) -> Any:
+        readings.append(arguments)
+        assert may_finish.wait(SECONDS)
+        return documents.read_state(*arguments)
+
+    monkeypatch.setattr(server, "read_state", read_slowly)
+    monkeypatch.setattr(server, "MAX_STREAMS", 5)
+    agent = serve()
+    with ExitStack() as stack:
+        streams = [stack.enter_context(request(agent, "/api/v1/events")) for _ in range(5)]
+        assert status(agent, "/api/v1/events") == 429
+        assert status(agent, "/health") == 200
+        assert all(next_event(stream, "history")["items"] for stream in streams)
+        assert len(readings) == 1
+        may_finish.set()
+        assert not any(next_event(stream, "nodes")["items"] for stream in streams)
+        etcd_store.add_node("db-1:8088")
+        assert all(next_event(stream, "nodes")["items"] for stream in streams)

@@ -1,0 +1,165 @@
+"""The status page in a real Chromium. No test reloads the page."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from etcdmeta.agent import Agent
+from etcdmeta.embedded import Cluster
+from etcdmeta.services.copying import Copying, CopyJob
+from etcdmeta.store import MetaStore
+from etcdmeta.testing.proxy import Proxy
+from etcdmeta.testing.transfers import DirectoryTransfer
+from tests.docs.pages import CommandLine
+from tests.page.viewers import SECONDS, Page, create_groups, request, run
+
+pytestmark = pytest.mark.xdist_group("chromium")
+
+Serve = Callable[..., Agent]
+Nodes = dict[int, Agent]
+
+
+def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes) -> None:
+    page.open(serve())
+    page.wait_for("#verdict", "OK 12 shards on 4 nodes")
+    page.wait_for("#history", "created shard group 6")
+    page.check_layout("healthy")
+
+    nodes[3].stop(SECONDS)
+    page.wait_for("#verdict", "DEGRADED 6 of 12 shards · node down: n3")
+    page.wait_for("#n3", "down")
+    page.wait_for("#advice", "start its agent")
+    assert page.browser.title.startswith("DEGRADED")
+    page.check_layout("down")
+
+    page.browser.set_permissions("clipboard-read", "granted")
+    page.find("#advice li:last-child button").click()
+    copied = page.script("return navigator.clipboard.readText()")
+    assert copied.startswith("etcdmeta --endpoints ")
+    assert "1 of its 2 owners serves it" in CommandLine({"PAGER": "cat"}).run(copied)
+
+    page.click_on_colour("red")
+    page.wait_for("#story", "n3 db-3:8088: active, node down")
+    page.wait_for("#story", "added, active")
+    page.check_layout("story")
+    nodes[2].stop(SECONDS)
+    nodes[4].stop(SECONDS)
+    page.wait_for("#story h2", "unavailable")
+
+    page.find("#close").click()
+    page.find("#shard-id").send_keys("99\n")
+    page.wait_for("#story p", "shard 99")
+
+
+def test_a_copy_progresses(
+    page: Page, serve: Serve, etcd_store: MetaStore, nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Transfer(DirectoryTransfer):
+        async def copy(self, job: CopyJob) -> None:
+            while percent < 100:
+                await job.report(percent, 100)
+                await asyncio.sleep(0.1)
+
+    monkeypatch.setattr("etcdmeta.services.copy_progress.REPORT_INTERVAL_SECONDS", 0.1)
+    percent, agent = 29, serve(services=("plans",))
+    page.open(agent)
+    copying = Copying(etcd_store, 2, Transfer(tmp_path, lambda _: tmp_path))
+    copying.start()
+    try:
+        run(agent, "etcdmeta node drain n4 --yes --detach")
+        page.wait_for("#n2", "29\xa0%")
+        page.wait_for("#plans", "0 of 6 moves done")
+        percent = 80
+        page.wait_for("#n2", "80\xa0%")
+        page.check_layout("copying")
+        percent = 100
+        page.wait_for("#n4", "0 shards")
+        page.wait_for("#plans", "No plan is running")
+    finally:
+        copying.stop(SECONDS)
+
+
+def test_one_bad_shard_among_10_000_is_seen(page: Page, serve: Serve, etcd_store: MetaStore, nodes: Nodes) -> None:
+    etcd_store.drop_database("metrics")
+    for number in range(5, 51):
+        etcd_store.add_node(f"db-{number}:8088", {"zone": "abc"[number % 3]})
+    for database in ("events", "logs", "metrics", "traces"):
+        create_groups(etcd_store, database, 100)
+    shard = list(etcd_store.snapshot().groups())[250].shards[7]
+    etcd_store.fail_owner(shard.id, shard.owners[0].node_id, "disk full")
+    agent = serve()
+
+    # Processor time of the page's thread, which does not depend on how busy the machine is.
+    page.browser.execute_cdp_cmd("Performance.enable", {"timeDomain": "threadTicks"})
+    page.open(agent)
+    page.wait_for("#verdict", "DEGRADED 1 of 10,000 shards")
+    page.wait_for("#legend", "a column shows the worst of")
+    metrics = page.browser.execute_cdp_cmd("Performance.getMetrics", {})["metrics"]
+    seconds = next(metric["value"] for metric in metrics if metric["name"] == "TaskDuration")
+    print(f"rendered in {seconds:.2f} s")
+    assert 0 < seconds < 1
+
+    page.click_on_colour("red")
+    page.wait_for("#story h2", f"Shard {shard.id} degraded")
+    page.find("#close").click()
+
+    nodes[2].stop(SECONDS)
+    nodes[3].stop(SECONDS)
+    page.wait_for("#verdict", "node down: n2, n3")
+    page.check_layout("large")
+    with request(agent, "/api/v1/summary") as response:
+        size = len(response.read())
+    print(f"the summary has {size} bytes")
+    assert size < 50_000
+
+
+def test_names_are_text(page: Page, serve: Serve, etcd_store: MetaStore) -> None:
+    markup = "<img src=x onerror=alert(1)>" + "W" * 100
+    for host in ("db-1:8088", "db-2:8088"):
+        etcd_store.add_node(host)
+    create_groups(etcd_store, "<script>", 1)
+    etcd_store.fail_owner(1, 1, markup)
+    page.open(serve(), "/#shard=1")
+    for selector in ("#history", "#story"):
+        page.wait_for(selector, "<script>")
+        page.wait_for(selector, markup)
+    assert page.script("return document.querySelectorAll('body script, img').length") == 0
+    page.check_layout("names")
+
+
+@pytest.mark.parametrize(("path", "login"), [("/", "ana:secret@"), ("/?u=ana&p=secret", "")])
+def test_login(page: Page, serve: Serve, etcd_store: MetaStore, path: str, login: str) -> None:
+    etcd_store.create_user("ana", "secret", admin=True)
+    page.open(serve(http_auth=True), path, login)
+    page.wait_for("#advice", "shards need a node")
+    assert "secret" not in page.browser.page_source
+
+
+def test_the_page_says_when_it_is_out_of_date(
+    page: Page, serve: Serve, etcd_cluster: Cluster, etcd_store: MetaStore
+) -> None:
+    etcd_store.add_node("db-1:8088")
+    with Proxy(etcd_cluster.endpoints[0]) as etcd:
+        agent = serve(endpoints=(etcd.address,))
+        with Proxy(f"127.0.0.1:{agent.metrics_port}") as network:
+            page.browser.get(f"http://{network.address}/")
+            page.wait_for("#verdict", "OK")
+
+            etcd.cut()
+            page.wait_for("#verdict", "OUT OF DATE the agent cannot follow etcd")
+            page.wait_for("#advice", "health")
+            page.check_layout("outdated")
+            etcd.heal()
+
+            network.pause()  # the connection stays open
+            page.wait_for("#verdict", "OUT OF DATE the agent does not answer")
+            network.heal()
+            page.wait_for("#verdict", "OK")
+
+            agent.stop()
+            page.wait_for("#verdict", "OUT OF DATE")
+            page.wait_for("#n1", "db-1:8088")
