@@ -49,6 +49,7 @@ def demo(
             return
         for name, value in client_environment(cluster).items():
             session.output.print_lines([f"export {name}={shlex.quote(value)}"])
+        session.output.print_lines(["", f"Status page: {agents[0].page_url}"])
         _print_next_commands(session, _NEXT_COMMANDS_WITH_CLUSTER)
         session.stdout.flush()
         session.note(

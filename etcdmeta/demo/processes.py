@@ -164,9 +164,11 @@ NODE_TTL = "4s"
 class DemoNode:
     """A node: an agent and a database process. It can be killed and started again with the same data directory."""
 
-    def __init__(self, host: str, folder: Path, port: int) -> None:
+    def __init__(self, host: str, folder: Path, port: int, http_port: int) -> None:
         self.host = host
         self.address = f"127.0.0.1:{port}"
+        self.http_port = http_port
+        self.page_url = f"http://127.0.0.1:{http_port}/"
         self.name = host.partition(":")[0]
         self.folder = folder
         self.agent: BackgroundProcess | None = None
@@ -175,6 +177,7 @@ class DemoNode:
     def start(self, transcript: Transcript, options: str) -> None:
         """Start both processes and wait until they are ready. Raises `Defect`."""
         line = f"agent run --data-dir {self.name} --host {self.host} --listen {self.address} --ttl {NODE_TTL} {options}"
+        line += f" --metrics {self.http_port}"
         transcript.show_command(f"etcdmeta {line} &")
         # The user's own endpoints and configuration file must not have an effect.
         hidden = ("ETCDMETA_ENDPOINTS", "ETCDCTL_ENDPOINTS")
@@ -214,9 +217,10 @@ def _parse_log_message(line: str) -> str:
 def demo_nodes(hosts: Sequence[str]) -> Iterator[list[DemoNode]]:
     """Nodes that are not started yet, in one temporary folder. At the end they are stopped, and it is removed."""
     with tempfile.TemporaryDirectory(prefix="etcdmeta-demo-") as folder, ExitStack() as resources:
-        lease = PortLease("127.0.0.1", len(hosts))
+        lease = PortLease("127.0.0.1", 2 * len(hosts))
         resources.callback(lease.release)
-        nodes = [DemoNode(host, Path(folder), port) for host, port in zip(hosts, lease.ports, strict=True)]
+        ports = iter(lease.ports)
+        nodes = [DemoNode(host, Path(folder), next(ports), next(ports)) for host in hosts]
         for node in nodes:
             resources.callback(node.stop)
         yield nodes

@@ -64,6 +64,7 @@ def _join_three_nodes(cluster: Cluster, nodes: list[DemoNode], transcript: Trans
     first, *others = nodes[:3]
     transcript.explain("Each database node runs an agent. The first one gets etcd's endpoints and creates the cluster.")
     first.start(transcript, f"--label zone=a --endpoints {','.join(cluster.endpoints)}")
+    transcript.explain(f"You can follow the demo in a browser: {first.page_url}")
     transcript.explain("The other two get only the address of the first agent. They get everything else from it.")
     for zone, node in zip("bc", others, strict=True):
         node.start(transcript, f"--label zone={zone} --join {first.address}")

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Self
@@ -215,6 +216,8 @@ def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
     )
     assert (done.returncode, done.stdout[:2]) == (0, "OK"), done.stdout + done.stderr
     run.wait_for_text("node drain")
+    with urllib.request.urlopen(re.findall(r"Status page: (\S+)", run.text)[0], timeout=TIMEOUT) as page:
+        assert page.headers.get_content_type() == "text/html"
     suggested = re.findall(r"^  (.* etcdmeta .*)  # ", run.text.partition("Try next:")[2], re.MULTILINE)
     assert len(suggested) == 3
     for command in suggested:
