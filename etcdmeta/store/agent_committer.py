@@ -54,7 +54,7 @@ from etcdmeta.rpc.forwarding import current_forwarded_call
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.position import encode_position
 from etcdmeta.store.commit_thread import LEDGER_RETENTION_NS
-from etcdmeta.store.committer import not_visible, preview_operation
+from etcdmeta.store.committer import TEMPORARY_PROBLEMS, not_visible, preview_operation
 from etcdmeta.store.ledger import PruneResult, to_valid_utf8
 from etcdmeta.store.local_cache import LocalCache
 from etcdmeta.store.operations import Clock, Operation, Outcome, operation_time
@@ -108,7 +108,12 @@ class AgentCommitter:
             once=not any(operation.repeatable for operation in operations),
         )
         command_names = " + ".join(operation.command.NAME for operation in operations)
-        response = self._send(request, command_names, deadline)
+        try:
+            response = self._send(request, command_names, deadline)
+        except TEMPORARY_PROBLEMS as problem:
+            if request.once:
+                raise
+            raise _unknown_outcome(request, command_names, problem) from problem
         outcomes = tuple(map(outcome_from_wire, response.outcomes))
         if not outcomes:
             raise Unavailable(f"the agent's answer to {command_names!r} has no outcomes")
@@ -203,8 +208,6 @@ class AgentCommitter:
                 rule="the deadline had passed",
                 remedy="use a longer timeout (--timeout)",
             )
-        if type(failure) is Unavailable and not request.once:  # another submission may have been committed
-            raise _unknown_outcome(request, command_names, failure) from failure
         # When forwarding, the committer that sent the original call adds that nothing was changed.
         raise failure if is_forwarding else _not_committed(failure)
 

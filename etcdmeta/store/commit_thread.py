@@ -59,7 +59,7 @@ from etcdmeta.store.commit_requests import (
 from etcdmeta.store.ids import IdReserver
 from etcdmeta.store.ledger import HistoryEntry, decode_entry
 from etcdmeta.store.local_cache import LocalCache, is_other_history
-from etcdmeta.store.operations import Clock, Operation, Outcome, operation_time
+from etcdmeta.store.operations import Clock, Operation, Outcome, check_operation_id, operation_time
 from etcdmeta.store.outcome_resolver import OutcomeResolver, is_own_void, unknown_outcome, voided_by_other_submission
 
 log = logging.getLogger("etcdmeta.commit")
@@ -369,6 +369,7 @@ class CommitThread:
                 return True
             request.void_revisions.append(tuple(entry.revision for entry in attempt))
         for operation in request.operations:
+            check_operation_id(operation.id)
             check_within_ledger(operation, self._clock.now())
         return False
 

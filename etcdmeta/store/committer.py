@@ -9,7 +9,15 @@ from etcdmeta.commands.base import IdsNotReserved, PreparedTransaction
 from etcdmeta.commands.cluster import RaiseLedgerFloor
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.consensus.leased_key import Fence
-from etcdmeta.errors import ConflictPersists, EtcdMetaError, OutcomeUnknown, Unavailable, WaitTimedOut
+from etcdmeta.errors import (
+    ClusterRestored,
+    ConflictPersists,
+    EtcdMetaError,
+    LimitReached,
+    OutcomeUnknown,
+    Unavailable,
+    WaitTimedOut,
+)
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_secret
@@ -27,6 +35,9 @@ from etcdmeta.store.passwords import UNKNOWN_USER_HASH, verify_password
 MAX_ANSWER_DELAY_SECONDS = 30.0
 """How long a caller waits after its deadline if its transaction is already on its way. The outcome is resolved within
 `RESOLUTION_GRACE_SECONDS` after the latest deadline of all requests in the transaction."""
+TEMPORARY_PROBLEMS = (Unavailable, LimitReached, ConflictPersists, ClusterRestored)
+"""With these errors, this submission was not committed. They say nothing about another one with the same operation id,
+so the outcome of a repeatable operation is unknown."""
 
 
 class Committer(Protocol):
@@ -83,8 +94,8 @@ class EtcdCommitter:
         result = request.result
         if result is None:
             raise _deadline_passed(request) if is_withdrawn else unknown_outcome(request, None)
-        if type(result) is Unavailable and request.is_repeatable:
-            raise unknown_outcome(request, result)  # another submission may have been committed
+        if isinstance(result, TEMPORARY_PROBLEMS) and request.is_repeatable:
+            raise unknown_outcome(request, result)
         if isinstance(result, BaseException):
             raise result
         if not self._cache.waiters.wait(result[0].revision, deadline):

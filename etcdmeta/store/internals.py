@@ -15,7 +15,7 @@ from etcdmeta.store.committer import Committer
 from etcdmeta.store.ids import accept_restore_command, read_counters
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache
-from etcdmeta.store.operations import Operation, Outcome, check_operation_id
+from etcdmeta.store.operations import Operation, Outcome, check_operation_id, operation_time
 
 
 @dataclass
@@ -52,7 +52,9 @@ class StoreInternals:
         if not operations:
             return ()
         for operation in operations:
-            if operation.external:
+            if operation.repeatable:
+                operation_time(operation.id)  # only the form: its time matters if the ledger has no entry
+            elif operation.external:
                 check_operation_id(operation.id)
         try:
             with self.around_commit(operations):

@@ -205,9 +205,9 @@ def _void_entry(operation: Operation, revision: int) -> HistoryEntry:
 def unknown_outcome(request: CommitRequest, problem: Exception | None) -> OutcomeUnknown:
     """The error for a request that may or may not have been committed."""
     operation_id = request.operations[0].id
-    reason = "" if problem is None else f" ({problem})"
+    reason = "no answer from etcd" if problem is None else problem
     error = OutcomeUnknown(
-        f"it is not known whether {request.command_names!r} was committed: no answer from etcd{reason}",
+        f"it is not known whether {request.command_names!r} was committed: {reason}",
         operation_id=operation_id,
         value=operation_id,
         rule="it may have been committed, or may still be",

@@ -236,7 +236,8 @@ class Checker:
             what = f"{call['who']} at {call['at']:.3f}: {call['what']} {call['ids']}"
             if call["answer"] == "crash":
                 self._find(f"{what} raised an error that it must not raise: {call['error']}")
-            if call.get("expected") and call["answer"] != call["expected"]:
+            is_done = call["answer"] == "done" or any(operation_id in self._commits for operation_id in call["ids"])
+            if {"done": call["answer"] != "done", "refused": is_done}.get(call.get("expected", "")):
                 self._find(f"{what} must be {call['expected']}, but is {call['answer']}: {call.get('error')}")
             if call["answer"] == "refused":
                 self._check_refused(call, what)

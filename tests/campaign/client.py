@@ -158,7 +158,7 @@ class Client:
         ]
 
     def _submit(self, who: str, operations: Sequence[Operation], timeout: float, *, expected: str = "") -> bool:
-        """Returns whether it is certain what became of the operations. ``expected``: the only correct answer."""
+        """Returns whether it is certain what became of the operations. ``expected``: "done" or "refused"."""
         return self._call(
             who,
             [operation.command.NAME for operation in operations],

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -67,6 +68,27 @@ def test_lost_answer_is_found_in_the_ledger(local: World, faulty: tuple[MetaStor
     assert store.snapshot().database("warm").query("q").mod_revision == outcome.revision
     assert not any(entry.void for entry in local.ledger())
     check_ledger(local)
+
+
+@pytest.mark.parametrize("problem", [errors.ClusterRestored, errors.NoSpace, errors.TooManyRequests])
+def test_problem_of_the_cluster_does_not_refuse_a_committed_operation(
+    faulty: tuple[MetaStore, LocalStrategy], problem: type[errors.EtcdMetaError], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, operation_id = faulty[0], new_operation_id()
+    store.execute(query("q"), operation_id=operation_id)
+    method = "call" if isinstance(store.strategy, AgentStrategy) else "read"
+    monkeypatch.setattr(store.strategy, method, Mock(side_effect=problem("not now")))
+    with pytest.raises(errors.OutcomeUnknown):
+        store.execute(query("q"), operation_id=operation_id, timeout=0.2)
+
+
+def test_committed_operation_is_found_after_the_clock_went_back(
+    faulty: tuple[MetaStore, LocalStrategy], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, operation_id = faulty[0], new_operation_id()
+    outcome = store.execute(query("q"), operation_id=operation_id)
+    monkeypatch.setattr(time, "time_ns", Mock(return_value=time.time_ns() - 2 * HOUR))
+    assert store.execute(query("q"), operation_id=operation_id) == outcome
 
 
 def test_workflow_continues_after_a_lost_answer(faulty: tuple[MetaStore, LocalStrategy]) -> None:
