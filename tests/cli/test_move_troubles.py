@@ -96,7 +96,7 @@ def test_node_that_has_just_gone_down(site: Site) -> None:
     site.start(3)
     site.stop(node)
     site.store.wait_for(lambda snapshot: snapshot.node(node).down_since, TIMEOUT)
-    question = site.run("etcdmeta shard repair").err.partition("Continue?")[0]
+    question = " ".join(site.run("etcdmeta shard repair").err.split()).partition("Continue?")[0]
     assert f"node {node} (db-{node}:8088) has been down for only " in question
     assert f"cause: n{node} is down (1)" in question
     assert describe_short_downtimes(site.store.snapshot(), {node}, time.time_ns() + DAY) == []

@@ -103,7 +103,7 @@ def test_the_question_counts_the_copies_to_cancel(cluster: DrainedCluster) -> No
     source = next(o.node_id for o in cluster.store.snapshot().shard(move.shard_id).owners)
     cluster.store.begin_copy(move.shard_id, source, move.to_node)
     asked = cluster.cli("node", "undrain", "1", "--abort", terminal=True, stdin="n\n")
-    assert "1 copy will be cancelled" in asked.err
+    assert "1 copy will be cancelled" in " ".join(asked.err.split())
 
 
 def test_a_proposed_plan_is_not_aborted(cluster: DrainedCluster) -> None:

@@ -359,8 +359,7 @@ def test_source_of_a_copy_is_not_removed_until_the_copy_ends(local: World, end: 
         elif end == "failed":
             store.fail_owner(shard, other, "disk")
         elif end == "cancelled":
-            store.drain_node(other)  # otherwise, the copy starts again
-            store.cancel_copy(shard, other)
+            store.drain_node(other)  # the plan cancels a copy to a node that drains
         else:
             store.abort_plan(plan.id)
         expected = {
