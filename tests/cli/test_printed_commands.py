@@ -79,7 +79,13 @@ def paste(cli: Cli, command: str) -> CliResult:
     if {"agent", "run"} <= set(words):  # would never end; the options are parsed all the same
         words.append("--help")
     may_wait = {"wait", "--watch", "apply", "drain", "repair", "agent"} & set(words) or "agent://" in command
-    return cli(*words, *(["--timeout", "1s"] if may_wait else []), terminal=True, stdin="n\n", env={"PAGER": ""})
+    return cli(
+        *words,
+        *(["--timeout", "1s"] if may_wait else []),
+        terminal=True,
+        stdin="n\n",
+        env={"PAGER": "", "ETCDMETA_USER_PASSWORD": "secret"},
+    )
 
 
 @pytest.fixture
