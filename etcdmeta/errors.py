@@ -8,6 +8,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── InvalidDuration
     │   ├── InvalidTime
     │   ├── InvalidAddress
+    │   ├── InvalidQuery
     │   ├── RecordTooLarge
     │   ├── UnreadableRequest
     │   ├── UnknownCommand
@@ -154,6 +155,10 @@ class InvalidTime(InvalidInput):
 
 class InvalidAddress(InvalidInput):
     """The address of a node, an endpoint or a subscription is malformed."""
+
+
+class InvalidQuery(InvalidInput):
+    """The text is not valid InfluxQL."""
 
 
 class RecordTooLarge(InvalidInput):

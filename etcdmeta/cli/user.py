@@ -72,7 +72,7 @@ def create(
     password = _read_password(session, password_file, repeat=True)
     command = CreateUser(name=name, password_hash=hash_password(password), admin=admin)
     if not session.store().plan(command).changed:
-        check_same_password(session.store(), name, password, session.remaining_seconds())
+        check_same_password(session.store().verify_password, name, password, session.remaining_seconds())
     execute(session, command, show=lambda snap: make_user_listing(snap, [snap.user(name)]))
 
 

@@ -118,6 +118,7 @@ class AsyncMetaStore:
     plan = _awaited(MetaStore.plan)
     outcome = _awaited(MetaStore.outcome)
     verify_password = _awaited(MetaStore.verify_password)
+    query = _awaited(MetaStore.query)
     history = _awaited(MetaStore.history)
     snapshot_at = _awaited(MetaStore.snapshot_at)
     generation_time = _awaited(MetaStore.generation_time)

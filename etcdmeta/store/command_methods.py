@@ -15,7 +15,7 @@ import copy
 import secrets
 import shlex
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from enum import StrEnum
@@ -559,7 +559,7 @@ class CommandMethods(ABC):
             CreateUser(name=name, password_hash=hash_password(password), admin=admin), timeout=timeout
         )
         if not outcome.changed:
-            check_same_password(self, name, password, timeout)
+            check_same_password(self.verify_password, name, password, timeout)
         return _with_notices(self.snapshot().user(name), outcome)
 
     def set_password(self, name: str, password: str, *, timeout: float | None = None) -> Outcome:
@@ -650,9 +650,9 @@ def check_owns_no_shards(snapshot: Snapshot, node_id: int) -> None:
     )
 
 
-def check_same_password(store: CommandMethods, name: str, password: str, timeout: float | None) -> None:
+def check_same_password(verify_password: Callable[..., bool], name: str, password: str, timeout: float | None) -> None:
     """Raises `UserExists` if the existing user has another password. `CreateUser` cannot see that: it has no hashes."""
-    if not store.verify_password(name, password, timeout=timeout):
+    if not verify_password(name, password, timeout=timeout):
         raise UserExists(
             f"user {name!r} already exists with another password",
             value=name,

@@ -15,12 +15,12 @@ from __future__ import annotations
 import getpass
 import os
 import platform
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar
 
 from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.cache.state import FollowerState
@@ -63,6 +63,9 @@ from etcdmeta.store.operations import (
     operation_time,
 )
 from etcdmeta.store.passwords import is_valid_text
+
+if TYPE_CHECKING:
+    from etcdmeta.influxql.results import StatementResult
 
 T = TypeVar("T")
 
@@ -374,6 +377,34 @@ class MetaStore(CommandMethods):
         if not is_valid_text(password):
             return False
         return self._committer.verify_password(name, password, self.internal.deadline(timeout))
+
+    def query(
+        self,
+        text: str,
+        *,
+        database: str = "",
+        parameters: Mapping[str, object] | None = None,
+        timeout: float | None = None,
+    ) -> list[StatementResult]:
+        """Execute InfluxQL statements about metadata, such as ``SHOW DATABASES``, and return a result for each.
+
+        ``database``: for statements that name none. ``parameters``: the values for ``$name``; a name is given as
+        ``{"identifier": name}``. ``timeout``: seconds for each request to etcd.
+
+        Raises `InvalidQuery` before anything is executed, or the error of the first statement that fails. The
+        statements before that one stay committed; a note of the error says which one it was.
+        """
+        from etcdmeta.influxql.parser import parse_query  # noqa: PLC0415 - most processes never need the parser
+        from etcdmeta.store.query import StatementExecutor  # noqa: PLC0415
+
+        executor, results = StatementExecutor(self), []
+        for number, statement in enumerate(parse_query(text, database, parameters), 1):
+            try:
+                results.append(executor.execute(statement, timeout))
+            except EtcdMetaError as error:
+                error.add_note(f"in statement {number}: {statement.text}")
+                raise
+        return results
 
     # --- History.
 

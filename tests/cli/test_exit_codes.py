@@ -23,6 +23,7 @@ CODES = {
     "Fenced": 4, "OperationIdReused": 4, "NodeIdentityRefused": 4, "NodeRemoved": 4, "NodeAlreadyRunning": 4,
     "WrongCluster": 4, "UnsupportedVersion": 4, "AlreadyExists": 4, "Refused": 4, "ClusterProblem": 4, "NotFound": 3,
     "InvalidName": 2, "InvalidDuration": 2, "InvalidTime": 2, "InvalidAddress": 2, "RecordTooLarge": 2,
+    "InvalidQuery": 2,
     "ConfigurationInvalid": 2, "InvalidInput": 2, "UnreadableRequest": 2, "UnknownCommand": 2, "MessageTooLarge": 2,
     "DeadlineInvalid": 2,
     "OperationIdInvalid": 2,

@@ -1,0 +1,206 @@
+"""Splits InfluxQL into tokens, and writes names and values as InfluxDB does."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from decimal import Decimal
+from typing import Final, NamedTuple
+
+from etcdmeta.errors import InvalidDuration, InvalidQuery
+from etcdmeta.model.durations import Duration
+from etcdmeta.model.names import mask_passwords
+
+REDACTED: Final = "[REDACTED]"
+KEYWORDS: Final = frozenset(
+    """ALL ALTER ANALYZE AND ANY AS ASC BEGIN BY CARDINALITY CONTINUOUS CREATE DATABASE DATABASES DEFAULT DELETE DESC
+    DESTINATIONS DIAGNOSTICS DISTINCT DROP DURATION END EVERY EXACT EXPLAIN FALSE FIELD FOR FROM GRANT GRANTS GROUP
+    GROUPS IN INF INSERT INTO KEY KEYS KILL LIMIT MEASUREMENT MEASUREMENTS NAME OFFSET ON OR ORDER PASSWORD POLICIES
+    POLICY PRIVILEGES QUERIES QUERY READ REPLICATION RESAMPLE RETENTION REVOKE SELECT SERIES SET SHARD SHARDS SHOW
+    SLIMIT SOFFSET STATS SUBSCRIPTION SUBSCRIPTIONS TAG TO TRUE USER USERS VALUES WHERE WITH WRITE
+    """.split()
+)
+
+_WORD: Final = "[A-Za-z_][A-Za-z0-9_]*"
+_SPACE: Final = re.compile(r"(?:[ \t\n]+|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
+_TOKEN: Final = re.compile(
+    rf"""(?P<word>{_WORD})
+    | (?P<quoted>(?P<quote>["'])(?P<content>(?:\\[n\\"']|(?!(?P=quote))[^\\\n])*+)(?P<close>(?P=quote)|\\.)?)
+    | (?P<number>[0-9]+\.[0-9]*|\.[0-9]+)
+    | (?P<duration>[0-9]+[A-Za-zµ][A-Za-zµ0-9]*)
+    | (?P<integer>[0-9]+)
+    | (?P<parameter>\$\w+)
+    | (?P<ILLEGAL>/\*)
+    | (?P<EOF>\Z)
+    | =~ | !~ | != | <> | <= | >= | :: | .""",
+    re.VERBOSE,
+)
+_REGEX: Final = re.compile(r"/(?:\\/|[^/\n])*+/")
+
+
+class Token(NamedTuple):
+    """A token. ``offset`` is the position that InfluxDB reports for it, which is not always its first character.
+
+    ``kind`` is a keyword in upper case, a symbol, ``identifier``, ``string``, ``integer``, ``number``, ``duration``,
+    ``EOF`` or ``ILLEGAL``.
+    """
+
+    kind: str
+    value: str
+    offset: int
+
+
+class Scanner:
+    """Reads tokens one by one. ``next`` is the first one that is not consumed yet. Methods raise `InvalidQuery`."""
+
+    def __init__(self, text: str, parameters: Mapping[str, object]) -> None:
+        self.hides_tokens = False
+        """Whether errors must not show the text, because it may be part of a password."""
+        self._text = _check_text(re.sub(r"\r\n?", "\n", text))
+        self._parameters = parameters
+        self._start = self._end = 0
+        self.previous = self.next = self._scan()
+
+    def accept(self, *kinds: str) -> str:
+        """Consumes the next token if it has one of these kinds. Returns its kind, otherwise an empty string."""
+        if self.next.kind not in kinds:
+            return ""
+        self.previous, self.next = self.next, self._scan()
+        return self.previous.kind
+
+    def accept_word(self, word: str) -> bool:
+        """Like `accept`, for a word in upper case that is not reserved."""
+        return self.next.value.upper() == word and bool(self.accept("identifier"))
+
+    def accept_regex(self) -> str:
+        """Consumes ``/…/`` and returns it. Only the parser knows whether a slash can begin one, or is a division."""
+        if self.next.kind != "/":
+            return ""
+        match = _REGEX.match(self._text, self._start)
+        if match is None:
+            raise self.error("bad regex", self.next)
+        self._end = match.end()
+        self.accept("/")
+        return match[0]
+
+    def expect(self, *kinds: str) -> str:
+        """Consumes a token that must have one of these kinds, and returns its value."""
+        if not self.accept(*kinds):
+            raise self.unexpected(*kinds)
+        return self.previous.value
+
+    def after(self, *keywords: str) -> Scanner:
+        """Consumes these keywords in order: ``scanner.after("ON").identifier()``."""
+        for keyword in keywords:
+            self.expect(keyword)
+        return self
+
+    def identifier(self) -> str:
+        return self.expect("identifier")
+
+    def integer(self, low: int = 0, high: int = 2**64 - 1) -> int:
+        digits = self.expect("integer")
+        if len(digits) > 20 or not low <= int(digits) <= high:
+            raise self.error(f"invalid value {digits}: must be {low} <= n <= {high}", self.previous)
+        return int(digits)
+
+    def duration(self) -> Duration:
+        text = self.accept("INF") or self.expect("duration")
+        try:
+            return Duration.parse(text)
+        except InvalidDuration:
+            raise self.error("invalid duration", self.previous) from None
+
+    def unexpected(self, *expected: str, found: Token | None = None) -> InvalidQuery:
+        """The error for a token, by default the next one, that is none of the expected ones."""
+        found = found or self.next
+        shown = REDACTED if self.hides_tokens and found.kind != "EOF" else mask_passwords(found.value[:255])
+        return self.error(f"found {shown}, expected {', '.join(expected)}", found)
+
+    def error(self, problem: str, token: Token | None = None) -> InvalidQuery:
+        if token is not None:
+            line = self._text.count("\n", 0, token.offset) + 1
+            column = token.offset - self._text.rfind("\n", 0, token.offset)
+            problem += f" at line {line}, char {column}"
+        return InvalidQuery(f"error parsing query: {problem}")
+
+    def _scan(self) -> Token:
+        space = _SPACE.match(self._text, self._end)
+        match = space and _TOKEN.match(self._text, space.end())
+        assert match  # both patterns match everywhere
+        last = self._text[self._start : self._end]
+        self._start, self._end = match.span()
+        kind, text, start = match.lastgroup, match[0], self._start
+        match kind:
+            case "word" if text.upper() in KEYWORDS:
+                return Token(text.upper(), text.upper(), start)
+            case "word":
+                return Token("identifier", text, start)
+            case "quoted":
+                return _unquote(match)
+            case "parameter":
+                return self._bind(text[1:], start)
+            case "EOF":  # InfluxDB has read one character too many after a word
+                return Token(kind, kind, start + bool(re.fullmatch(_WORD, last) and self._text.endswith(last)))
+            case "ILLEGAL":
+                return Token(kind, kind, start)
+        return Token(kind or text, text, start)
+
+    def _bind(self, name: str, offset: int) -> Token:
+        match self._parameters.get(name):
+            case bool(value):
+                return Token(str(value).upper(), str(value).upper(), offset)
+            case int(value):
+                return Token("integer", str(value), offset)
+            case float(value) if Decimal(value).is_finite():
+                return Token("number", repr(value), offset)
+            case str(value):
+                return Token("string", _check_text(value), offset)
+            case {"identifier": str(value)}:
+                return Token("identifier", _check_text(value), offset)
+        problem = "unable to bind parameter" if name in self._parameters else "missing parameter"
+        raise self.error(f"{problem}: {REDACTED if self.hides_tokens else name}")
+
+
+def _unquote(match: re.Match[str]) -> Token:
+    value = re.sub(r"\\(.)", lambda escape: "\n" if escape[1] == "n" else escape[1], match["content"])
+    before = max(0, match.start() - 1)
+    match match["close"]:
+        case '"':
+            return Token("identifier", value, match.start())
+        case "'":
+            return Token("string", value, before)
+        case None:
+            return Token("ILLEGAL", value, before)
+    return Token("ILLEGAL", match["close"], match.end() - 1)  # an unknown escape sequence
+
+
+def _check_text(text: str) -> str:
+    if re.search(r"[\0\r\ud800-\udfff]", text):
+        raise InvalidQuery(
+            "error parsing query: invalid character", rule="text is UTF-8 without NUL; a parameter has no CR"
+        )
+    return text
+
+
+def quote_identifier(name: str) -> str:
+    """A name, in double quotes if it needs them."""
+    return name if re.fullmatch(_WORD, name) and name.upper() not in KEYWORDS else _quote(name, '"')
+
+
+def quote_string(text: str) -> str:
+    return _quote(text, "'")
+
+
+def _quote(text: str, quote: str) -> str:
+    return quote + text.replace("\\", "\\\\").replace("\n", "\\n").replace(quote, "\\" + quote) + quote
+
+
+def format_duration(duration: Duration) -> str:
+    return duration.influxql() if duration else "0s"
+
+
+def format_number(text: str) -> str:
+    """With three decimals, as InfluxDB writes it, unless that would change the value."""
+    number = Decimal(text)
+    return f"{number:.3f}" if Decimal(f"{number:.3f}") == number else f"{number:f}"

@@ -1,0 +1,149 @@
+"""Executes InfluxQL statements on a store: for `MetaStore.query`, ``etcdmeta query`` and an agent's ``/query``."""
+
+from __future__ import annotations
+
+import math
+import os
+import platform
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from pydantic.alias_generators import to_camel
+
+from etcdmeta import __version__
+from etcdmeta.commands.base import Command
+from etcdmeta.commands.database import DropDatabase
+from etcdmeta.commands.policy import DropPolicy
+from etcdmeta.commands.query import DropContinuousQuery
+from etcdmeta.commands.subscription import CreateSubscription
+from etcdmeta.commands.user import CreateUser, SetPassword
+from etcdmeta.errors import InvalidInput, NotFound, SubscriptionExists
+from etcdmeta.influxql.results import Series, StatementResult
+from etcdmeta.influxql.show import show_metadata
+from etcdmeta.influxql.statements import DataAccess, DropShard, NewContinuousQuery, NewPassword, Show, Statement
+from etcdmeta.model.entities import User
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.times import format_time
+from etcdmeta.store.command_methods import check_same_password
+from etcdmeta.store.local_cache import Freshness
+from etcdmeta.store.operations import Outcome
+from etcdmeta.store.passwords import hash_password
+
+IDEMPOTENT_DROPS = (DropDatabase, DropPolicy, DropContinuousQuery)
+"""In InfluxQL these succeed if the object does not exist."""
+
+
+class _Store(Protocol):
+    """The methods of `MetaStore` that statements need. That class imports this module."""
+
+    def snapshot(self) -> Snapshot: ...
+    def read_consistent(self, timeout: float | None = None) -> Snapshot: ...
+    def freshness(self) -> Freshness: ...
+    def counters(self) -> dict[str, int]: ...
+    def execute_all(self, commands: Sequence[Command], *, timeout: float | None = None) -> tuple[Outcome, ...]: ...
+    def verify_password(self, name: str, password: str, *, timeout: float | None = None) -> bool: ...
+
+
+@dataclass(frozen=True, slots=True)
+class StatementExecutor:
+    """Executes statements, each in one transaction. It does not check privileges: see `Statement.authorize`."""
+
+    store: _Store
+    user: User | None = None
+    """Limits ``SHOW DATABASES`` to those of this user."""
+    commit: Callable[[Sequence[Command]], tuple[Outcome, ...]] | None = None
+    """Replaces `MetaStore.execute_all`, to commit in somebody else's name."""
+
+    def execute(self, statement: Statement, timeout: float | None = None) -> StatementResult:
+        """Raises the errors of the statement's command. ``timeout``: seconds for each request to etcd."""
+        action = statement.action
+        if isinstance(action, Show):
+            return self._show(action)
+        commands = self.commands(statement, timeout)
+        try:
+            outcomes = self.commit(commands) if self.commit else self.store.execute_all(commands, timeout=timeout)
+        except NotFound as error:
+            if not isinstance(action, IDEMPOTENT_DROPS):
+                raise
+            return StatementResult(summary=error.message)
+        changed = any(outcome.changed for outcome in outcomes)
+        warnings: tuple[str, ...] = ()
+        match action:
+            case NewPassword(creates_user=True) if not changed:
+                check_same_password(self.store.verify_password, action.user, action.password, timeout)
+            case CreateSubscription() if not changed:  # the only CREATE that InfluxDB does not let one repeat
+                raise SubscriptionExists(outcomes[0].summary, value=action.name, remedy="drop it first")
+            case DropShard() if not outcomes:
+                return StatementResult(summary=f"shard {action.shard_id} does not exist or has no owners")
+            case DropShard() if not self.store.snapshot().group_of_shard(action.shard_id).is_deleted:
+                warnings = (
+                    f"shard {action.shard_id} stays in its group, without owners, and takes no points: "
+                    "`etcdmeta shard repair` gives it an empty copy",
+                )
+        return StatementResult((), warnings, changed, "; ".join(outcome.summary for outcome in outcomes))
+
+    def commands(self, statement: Statement, timeout: float | None = None) -> list[Command]:
+        """The commands that a statement would execute now. Raises `InvalidInput` for a statement about data."""
+        match action := statement.action:
+            case Show():
+                return []
+            case DataAccess():
+                raise InvalidInput(
+                    f"{action.name} is a statement for the database",
+                    value=action.name,
+                    rule="etcdmeta keeps only the metadata",
+                    remedy="send it to a database node, or to the HTTP port of an agent that runs with --data-url",
+                )
+            case NewPassword(creates_user=True):
+                return [CreateUser(name=action.user, password_hash=hash_password(action.password), admin=action.admin)]
+            case NewPassword():
+                return [SetPassword(name=action.user, password_hash=hash_password(action.password))]
+            case NewContinuousQuery() | DropShard():
+                return action.commands(self.store.read_consistent(timeout))
+            case _:
+                return [action]
+
+    def _show(self, show: Show) -> StatementResult:
+        snapshot, freshness = self.store.snapshot(), self.store.freshness()
+        if show.subject in ("STATS", "DIAGNOSTICS"):
+            modules = self._stats(snapshot) if show.subject == "STATS" else _diagnostics(snapshot, freshness)
+            series = [module for module in modules if show.argument in ("", module.name)]
+        else:
+            series = show_metadata(show, snapshot, self.user)
+        is_live = freshness.state == "live"
+        return StatementResult(series, () if is_live else ("the metadata may be out of date: no contact to etcd",))
+
+    def _stats(self, snapshot: Snapshot) -> list[Series]:
+        modules = [_module("cache", {to_camel(name): count for name, count in self.store.counters().items()})]
+        for database in snapshot.databases():
+            counts = {
+                "numContinuousQueries": len(database.queries()),
+                "numRetentionPolicies": len(database.policies()),
+                "numShardGroups": sum(policy.group_count() for policy in database.policies()),
+            }
+            modules.append(_module("database", counts, database=database.name))
+        return modules
+
+
+def _diagnostics(snapshot: Snapshot, freshness: Freshness) -> list[Series]:
+    cluster = {
+        "ageSeconds": round(freshness.age, 3) if math.isfinite(freshness.age) else None,
+        "clusterID": None if snapshot.cluster is None else str(snapshot.cluster.cluster_id),
+        "generation": snapshot.generation,
+        "revision": snapshot.revision,
+        "state": str(freshness.state),
+    }
+    return [
+        _module("build", {"Branch": "unknown", "Build Time": "", "Commit": "unknown", "Version": __version__}),
+        _module("cluster", cluster),
+        _module("network", {"hostname": platform.node()}),
+        _module("system", {"PID": os.getpid(), "currentTime": format_time(time.time_ns())}),
+    ]
+
+
+def _module(name: str, values: Mapping[str, object], **tags: str) -> Series:
+    """One row with sorted columns, as InfluxDB reports each of its modules."""
+    columns = sorted(values)
+    return Series(name, columns, [[values[column] for column in columns]], tags)
