@@ -30,6 +30,7 @@ from etcdmeta.agent.datadir import DataDirectory
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.http_auth import Authenticator
+from etcdmeta.agent.http_query import InfluxApi
 from etcdmeta.agent.http_server import HttpServer, monitoring_routes
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
@@ -100,6 +101,7 @@ class Agent:
         self._membership: NodeMembership | None = None
         self._certificates: ServerCertificates | None = None
         self._authenticator = Authenticator(config, lambda: self.store)
+        self._influx_api = InfluxApi(lambda: self.store, self._info, self._authenticator, config.data_url)
         self._http_server: HttpServer | None = None
         self._server: AgentServer | None = None
         self._sources = MetadataSources((), ())
@@ -255,8 +257,10 @@ class Agent:
     async def _start(self) -> None:
         config = self.config
         self._create_task(self.health.run())
+        if config.tls is not None:
+            self._certificates = ServerCertificates(config.tls)
         if config.metrics_listen is not None:
-            server = HttpServer(self._http_routes(), config.host_names)
+            server = HttpServer(self._http_routes(), config.host_names, self._certificates)
             await server.start(*parse_host_port(config.metrics_listen))
             self._http_server = server
             log.info("metrics at port %d", server.port)
@@ -264,8 +268,6 @@ class Agent:
             self._directory = DataDirectory(config.data_dir)
             self._membership = NodeMembership(config, self._directory)
             self._info.node_id = self._membership.identity.node_id
-        if config.tls is not None:
-            self._certificates = ServerCertificates(config.tls)
         self._sources = await self._find_sources()
         self._open_store()
         if self._info.snapshot() is not None:
@@ -293,6 +295,7 @@ class Agent:
         return [
             *monitoring_routes(self._metrics.registry, self.health),
             *(self._routes(self, self._authenticator) if self._routes else ()),
+            *self._influx_api.routes(),
         ]
 
     async def _find_sources(self) -> MetadataSources:
@@ -488,6 +491,7 @@ class Agent:
             await self._run_with_timeout("closing the store", self._info.store.close, CLOSE_TIMEOUT_SECONDS)
         if self._http_server is not None:
             await self._http_server.stop()
+            await self._influx_api.close()
         if self._directory is not None:
             self._directory.close()
         log.info("stopped")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,6 +25,7 @@ from etcdmeta.services.stuck import StuckCopyService
 
 log = logging.getLogger("etcdmeta.agent")
 
+_DATA_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:[0-9]{1,5})?(/[\w./-]*)?")
 _WILDCARD_HOSTS = ("0.0.0.0", "[::]", "")
 """Hosts in `AgentConfig.listen` that mean every address of the machine."""
 
@@ -62,9 +64,11 @@ class AgentConfig:
     max_age: float | None = None
     """Seconds without contact to etcd after which the agent refuses to serve its data. By default it always serves."""
     metrics_listen: str | None = None
-    """Address for ``/metrics``, ``/health`` and ``/ready``. None: they are not served."""
+    """Address of the HTTP port, for monitoring and for clients of InfluxDB. None: there is none."""
     http_auth: bool = False
     """Ask for a user's password at the HTTP port, also on loopback and with TLS; see `etcdmeta.agent.http_auth`."""
+    data_url: str | None = None
+    """The database's HTTP API, such as ``http://127.0.0.1:8086``. The HTTP port forwards requests about data to it."""
     services: tuple[str, ...] = ()
     """Names in `SERVICE_CLASSES`: background jobs of the cluster that this agent may run. An agent without a connection
     to etcd runs none."""
@@ -96,6 +100,16 @@ class AgentConfig:
         CertificateAuthorizer(self.rules, self.tls)  # checks that the rules can have an effect
         if self.metrics_listen is not None:
             parse_host_port(self.metrics_listen)
+        elif self.http_auth or self.data_url is not None:
+            raise ConfigurationInvalid(
+                "--http-auth and --data-url have no effect: the agent has no HTTP port", remedy="add --metrics 9188"
+            )
+        if self.data_url is not None and not _DATA_URL.fullmatch(self.data_url):
+            raise ConfigurationInvalid(
+                "invalid value for --data-url",  # which is not shown, because it may contain a password
+                rule="an http or https URL without credentials and parameters; each client's credentials are passed on",
+                remedy="for example http://127.0.0.1:8086",
+            )
         for address in (*self.join, *([self.advertise] if self.advertise is not None else [])):
             check_node_address(address)
         if self.data_dir is not None:

@@ -1,4 +1,4 @@
-"""The agent's HTTP server. It serves ``/metrics``, ``/health`` and ``/ready``.
+"""The agent's HTTP server, and its routes for monitoring: ``/metrics``, ``/health`` and ``/ready``.
 
 Anybody may be able to connect to the port, so the server protects itself:
 
@@ -22,10 +22,13 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
 from etcdmeta.agent.health import HealthMonitor
+from etcdmeta.agent.http_tls import TlsDetector
+from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import (
     ConfigurationInvalid,
     Defect,
@@ -44,6 +47,8 @@ MAX_CONNECTIONS = 128
 """Open connections. A Prometheus server needs one."""
 IDLE_TIMEOUT_SECONDS = 10.0
 """Time for a request to arrive, from the start of the connection or the end of the previous request."""
+MAX_URL_BYTES = 2**16
+"""Dashboards send long queries in the URL."""
 _SHUTDOWN_TIMEOUT_SECONDS = 0.5
 
 _STATUSES = (
@@ -59,11 +64,29 @@ _STATUSES = (
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
+class _ServerLog(logging.LoggerAdapter[logging.Logger]):
+    """Keeps malformed requests out of the log: aiohttp quotes them, and they may contain a password."""
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        if isinstance(error := kwargs.get("exc_info"), HttpProcessingError | web.RequestPayloadError):
+            self.logger.debug("refused a malformed HTTP request: %s", type(error).__name__)
+        else:
+            super().log(level, msg, *args, **kwargs)
+
+
 class HttpServer:
     """Serves routes on the event loop on which it is started."""
 
-    def __init__(self, routes: Iterable[web.AbstractRouteDef], host_names: Collection[str]) -> None:
-        """``host_names``: names, in lower case, at which clients may reach the server. IP addresses always work."""
+    def __init__(
+        self,
+        routes: Iterable[web.AbstractRouteDef],
+        host_names: Collection[str],
+        certificates: ServerCertificates | None = None,
+    ) -> None:
+        """``host_names``: names, in lower case, at which clients may reach the server. IP addresses always work.
+
+        With ``certificates``, the port accepts HTTPS as well as HTTP.
+        """
         self.port = 0
         """The port on which the server listens. 0 before the start."""
         self._host_names = host_names
@@ -72,18 +95,24 @@ class HttpServer:
         app.add_routes(routes)
         self._runner = web.AppRunner(
             app,
-            logger=log,
+            logger=_ServerLog(log),
+            max_line_size=MAX_URL_BYTES,
             access_log=None,
             keepalive_timeout=IDLE_TIMEOUT_SECONDS,
             shutdown_timeout=_SHUTDOWN_TIMEOUT_SECONDS,
         )
         self._listener: asyncio.Server | None = None
+        self._detector: TlsDetector | None = None
+        if certificates is not None:
+            self._detector = TlsDetector(self._accept, certificates, MAX_CONNECTIONS, IDLE_TIMEOUT_SECONDS)
 
     async def start(self, host: str, port: int) -> None:
         """Starts to listen. An empty host means all addresses, port 0 any free port. Raises `ConfigurationInvalid`."""
         await self._runner.setup()
         try:
-            self._listener = await asyncio.get_running_loop().create_server(self._accept, host or None, port)
+            self._listener = await asyncio.get_running_loop().create_server(
+                lambda: self._detector or self._accept(), host or None, port
+            )
         except OSError as error:
             await self._runner.cleanup()
             raise ConfigurationInvalid(
@@ -97,6 +126,8 @@ class HttpServer:
         """Stops listening and closes all connections. Requests in progress have half a second to finish."""
         if self._listener is not None:
             self._listener.close()
+        if self._detector is not None:
+            self._detector.close()
         await self._runner.cleanup()
 
     def _accept(self) -> asyncio.BaseProtocol:

@@ -80,6 +80,11 @@ class ServerCertificates:
             initial, fetch_changed, require_client_authentication=self.tls.client_ca is not None
         )
 
+    def https_context(self) -> ssl.SSLContext:
+        """The current certificate for the HTTP port. Its clients show none: InfluxDB's clients use passwords."""
+        self.reload(only_changed=True)
+        return self._context
+
     def reload(self, *, only_changed: bool = False) -> bool:
         """Reads the files, even if they have not changed. Returns False if they cannot be used."""
         with self._lock:
@@ -97,7 +102,7 @@ class ServerCertificates:
             return True
 
     def _load(self) -> Any:
-        loaded = _load_certificates(self.tls)
+        loaded, self._context = _load_certificates(self.tls)
         self._own.add(_first_certificate(self.tls.cert.read_bytes()))
         return loaded
 
@@ -107,8 +112,8 @@ def _first_certificate(pem: bytes) -> bytes:
     return b"".join(pem.partition(b"-----BEGIN CERTIFICATE-----")[2].partition(b"-----END")[0].split())
 
 
-def _load_certificates(tls: ServerTls) -> Any:
-    """Loads the files into gRPC's configuration object.
+def _load_certificates(tls: ServerTls) -> tuple[Any, ssl.SSLContext]:
+    """Loads the files into gRPC's configuration object, and into a context for HTTPS.
 
     Loads them with OpenSSL first, because gRPC does not report what is wrong with a file.
     """
@@ -138,7 +143,7 @@ def _load_certificates(tls: ServerTls) -> Any:
             rule="only the agent's user and group may have access to a private key",
             remedy=f"chmod 600 {tls.key}",
         )
-    return grpc.ssl_server_certificate_configuration([pair], authority)
+    return grpc.ssl_server_certificate_configuration([pair], authority), context
 
 
 def _refuse_encrypted_key() -> NoReturn:

@@ -30,7 +30,7 @@ Other agents need only the address of one that is running:
   etcdmeta agent run --data-dir /var/lib/etcdmeta --host db-2:8088 \\
     --join db-1:8188
 
-All options except --insecure and --delegate can also be set in the table [agent] of the configuration file, without the
+All options that take a value can also be set in the table [agent] of the configuration file, without the
 leading hyphens. --user, --cacert, --cert and --key are for connections to etcd. Connections to other agents use the
 same certificates, unless --tls-client-ca is set: then they use those of this agent.
 
@@ -92,8 +92,22 @@ class AgentOptions:
     metrics: Annotated[
         str | None,
         typer.Option(
-            metavar="[HOST:]PORT", help="Serve /metrics, /health and /ready over HTTP; only on loopback without HOST."
+            metavar="[HOST:]PORT",
+            help="The HTTP port: /metrics, /health, /ready, and /query for clients of InfluxDB; only on loopback "
+            "without HOST.",
         ),
+    ] = None
+    http_auth: Annotated[
+        bool,
+        typer.Option(
+            "--http-auth",
+            help="Users log in at the HTTP port with their passwords. Without TLS, that is the default if other "
+            "machines can reach it. With TLS, the port otherwise serves only monitoring.",
+        ),
+    ] = False
+    data_url: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="The database, to which the HTTP port forwards /write, SELECT and the like."),
     ] = None
     delegate: Annotated[
         bool,
@@ -185,6 +199,8 @@ def run(session: CliSession, options: AgentOptions) -> None:
             max_age=None if options.max_age is None else parse_seconds(options.max_age, "--max-age"),
             metrics_listen=f"{metrics_host or '127.0.0.1'}:{metrics_port}" if options.metrics else None,
             services=tuple(dict.fromkeys((*services, REPAIR_SERVICE))) if options.auto_repair else services,
+            http_auth=options.http_auth,
+            data_url=options.data_url,
             delegate=options.delegate,
             tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca),
             insecure=options.insecure,

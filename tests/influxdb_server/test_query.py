@@ -1,0 +1,155 @@
+"""An agent answers as a real InfluxDB does, and forwards to it what is about data."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.agent.http_client import StartAgent, ask, http_agent
+from tests.influxdb_server.server import HOST, TIMEOUT, InfluxServer
+
+__all__ = ["http_agent"]
+
+pytestmark = pytest.mark.xdist_group("influxdb-server")
+
+StartServer = Callable[..., InfluxServer]
+LINES = (Path(__file__).parent / "queries.txt").read_text().splitlines()
+QUERIES = [line.replace("⏎", "\n") for line in LINES if line and not line.startswith("#")]
+ADMIN = "CREATE USER admin WITH PASSWORD 'pw' WITH ALL PRIVILEGES"
+USERS = """CREATE DATABASE d; CREATE DATABASE e; CREATE USER nobody WITH PASSWORD 'pw';
+    CREATE USER reader WITH PASSWORD 'pw'; GRANT READ ON d TO reader;
+    CREATE USER writer WITH PASSWORD 'pw'; GRANT WRITE ON d TO writer"""
+
+
+def assert_same_answers(server: InfluxServer, port: int, requests: list[dict[str, Any]]) -> None:
+    differences = []
+    for request in requests:
+        answers = (ask(server.http_port, **request), ask(port, **request))
+        theirs, ours = ((answer.status, answer.headers["Content-Type"], answer.text) for answer in answers)
+        if ours != theirs:
+            differences.append(f"{request}\n  InfluxDB: {theirs}\n  etcdmeta: {ours}")
+    if differences:
+        pytest.fail("\n".join(differences))
+
+
+@pytest.mark.parametrize("method", ["POST", "GET"])
+def test_statements(start_server: StartServer, http_agent: StartAgent, method: str) -> None:
+    """With GET, each change has a warning that contains the statement's canonical form."""
+    queries = [query for query in QUERIES if method == "POST" or "CREATE CONTINUOUS" not in query.upper()]
+    assert_same_answers(start_server(), http_agent()[1], [{"request": f"{method} /query", "q": q} for q in queries])
+
+
+def test_formats_and_shards(start_server: StartServer, http_agent: StartAgent) -> None:
+    server, (store, port) = start_server(), http_agent()
+    store.add_node("one:8088")
+    assert_same_answers(server, port, [{"q": f"{ADMIN}; CREATE DATABASE d WITH DURATION 5200w; CREATE DATABASE e"}])
+    for time in (1_700_000_000 * 10**9, 1_600_000_000 * 10**9):
+        server.write("d", "autogen", f"m v=1 {time}")
+        store.create_shard_group("d", "autogen", time)
+    # A single InfluxDB has no owners.
+    assert ask(port, q="SHOW SHARDS").text == ask(server.http_port, q="SHOW SHARDS").text.replace('""]', '"1"]')
+    shows = "SHOW SHARD GROUPS; CREATE DATABASE e; SHOW USERS; SHOW DATABASES; SHOW CONTINUOUS QUERIES"
+    options: list[dict[str, Any]] = [
+        {"epoch": "ms"},
+        {"pretty": "true"},
+        {"chunked": "true", "chunk_size": 1},
+        {"headers": {"Accept": "application/csv"}},
+        {"headers": {"Accept": "text/csv"}, "chunked": "true"},
+    ]
+    requests = [{"q": q, "db": "d", **option} for option in options for q in (shows, "x", "")]
+    assert_same_answers(server, port, [*requests, {"q": "DROP SHARD 1; DROP SHARD 1; SHOW SHARD GROUPS"}])
+
+
+def test_privileges(start_server: StartServer, http_agent: StartAgent) -> None:
+    server, (store, port) = start_server(auth=True), http_agent(http_auth=True)
+    server.query(ADMIN)
+    store.query(ADMIN)
+    queries = """SHOW DATABASES; SHOW RETENTION POLICIES; SHOW RETENTION POLICIES ON e; SHOW CONTINUOUS QUERIES;
+        SHOW USERS; SHOW GRANTS FOR reader; SHOW SHARDS; SHOW SHARD GROUPS; SHOW SUBSCRIPTIONS; SHOW STATS FOR 'x';
+        SHOW DIAGNOSTICS; CREATE DATABASE x; DROP DATABASE d; CREATE RETENTION POLICY p ON d DURATION 1d REPLICATION 1;
+        ALTER RETENTION POLICY p ON d DEFAULT; DROP RETENTION POLICY p ON d; DROP RETENTION POLICY p ON e;
+        CREATE CONTINUOUS QUERY q ON d BEGIN SELECT v INTO t FROM m END; DROP CONTINUOUS QUERY q ON d;
+        CREATE CONTINUOUS QUERY r ON d BEGIN SELECT v INTO e..t FROM m END; DROP SHARD 1;
+        CREATE USER x WITH PASSWORD 'y'; SET PASSWORD FOR reader = 'y'; DROP USER admin; GRANT ALL TO reader;
+        GRANT READ ON e TO reader; REVOKE ALL FROM admin; REVOKE READ ON d FROM reader;
+        CREATE SUBSCRIPTION s ON d.p DESTINATIONS ALL 'udp://h:1'; DROP SUBSCRIPTION s ON d.p;
+        SELECT v FROM e..m; SHOW MEASUREMENTS ON e; DROP MEASUREMENT m; KILL QUERY 1""".split(";")
+    logins: list[dict[str, Any]] = [{}, {"u": "admin"}, {"u": "admin", "p": "x"}, {"u": "x", "p": "pw"}]
+    logins += [{"headers": {"Authorization": f"Basic {text}"}} for text in ("YWRtaW46cHc=", "OnB3", "!")]
+    requests = [
+        {"q": USERS, "u": "admin", "p": "pw"},
+        *({"q": q, "db": "d", "u": user, "p": "pw"} for user in ("nobody", "reader", "writer") for q in queries),
+        *({"q": "SHOW USERS", **login} for login in logins),
+    ]
+    assert_same_answers(server, port, requests)
+
+
+def test_the_influx_shell(start_server: StartServer, http_agent: StartAgent, tmp_path: Path) -> None:
+    server, (store, port) = start_server(auth=True), http_agent(http_auth=True)
+    server.query(ADMIN)
+    store.query(ADMIN)
+    lines = ["CREATE DATABASE d", "use d", "SHOW RETENTION POLICIES", "use no", "use d.autogen", "SHOW DATABASES"]
+    lines += ["format csv", "SHOW USERS", "format column", "DROP USER no"]
+    env = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "INFLUX_USERNAME": "admin", "INFLUX_PASSWORD": "pw"}
+
+    def run(port: int) -> tuple[int, str, str]:
+        command = ["influx", "-host", HOST, "-port", str(port), "-execute", "\n".join(lines)]
+        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+        return done.returncode, done.stdout, done.stderr
+
+    ours = run(port)
+    assert ours == run(server.http_port)
+    assert "ERR: user not found" in ours[1]
+
+
+def test_data_is_forwarded(start_server: StartServer, http_agent: StartAgent) -> None:
+    """This InfluxDB has no authentication, so only the agent protects it."""
+    server = start_server()
+    store, port = http_agent(http_auth=True, data_url=f"http://{HOST}:{server.http_port}")
+    store.query(f"{ADMIN}; {USERS}")
+    server.query("CREATE DATABASE d; CREATE DATABASE e")
+    reader, writer = ({"u": user, "p": "pw", "db": "d"} for user in ("reader", "writer"))
+    points = {"body": gzip.compress(b"m,h=a v=0.0004 1\nm,h=b v=4 2"), "headers": {"Content-Encoding": "gzip"}}
+    assert ask(port, "POST /write", **points, **reader).status == 403
+    assert ask(port, "POST /write", **points, precision="s", x="1;db=e", **writer).status == 204
+    assert ask(port, "POST /write", body=b"bad", **writer).status == 400
+    assert len(ask(port, q="SELECT v FROM m", **reader).results[0]["series"][0]["values"]) == 2
+    queries = """SHOW measurements; SHOW MEASUREMENTS WITH MEASUREMENT =~ /(?i)M/ LIMIT 100; SHOW TAG KEYS FROM "m";
+        SHOW TAG VALUES FROM "m" WITH KEY = "h"; SHOW TAG VALUES ON d WITH KEY IN (h, i) WHERE h != 'a';
+        SHOW FIELD KEYS FROM "autogen"."m"; SHOW SERIES; SHOW SERIES EXACT CARDINALITY ON d;
+        SELECT 8 / -v, -v, 1 - -2 + v FROM m WHERE v < 0.00045 OR h = $h; EXPLAIN SELECT v FROM m;
+        SELECT mean("v") FROM "m" WHERE ("h"::tag =~ /^a$/) AND time >= 0ms and time <= 3000ms
+        GROUP BY time(1s), "h"::tag fill(null) ORDER BY time ASC""".split(";")
+    parameters = {"request": "GET /query", "epoch": "ms", "params": json.dumps({"h": "x' OR h='b"}), **reader}
+    assert_same_answers(server, port, [{"q": q, **parameters} for q in queries])
+    for query in (
+        "SELECT v FROM (SELECT v FROM e..m)",
+        "SELECT v INTO t FROM m",
+        "DELETE FROM m",
+        "SHOW SERIES FROM e..m",
+    ):
+        assert ask(port, q=query, **reader).status == 403
+    server.write("e", "autogen", "m,secret=secret secret=1\nsecret,h=secret v=1")
+    for subject in (
+        "SERIES",
+        "MEASUREMENTS",
+        "TAG KEYS",
+        "FIELD KEYS",
+        "SERIES EXACT CARDINALITY",
+        "TAG KEY CARDINALITY",
+        "FIELD KEY CARDINALITY",
+    ):
+        for sources in ("", "FROM /./"):
+            assert "secret" not in ask(port, q=f"SHOW {subject} ON d {sources}", **reader | {"db": "e"}).text, subject
+    assert "separately" in ask(port, q="SHOW SERIES; SHOW DATABASES", **reader).text
+    assert ask(port, q="DELETE FROM m WHERE h = 'a'; DROP SERIES FROM m", **writer).results[1] == {"statement_id": 1}
+    server.stop()
+    answer = ask(port, q="SHOW SERIES", **reader)
+    assert (answer.status, "--data-url" in answer.text, "pw" in answer.text) == (503, True, False)
