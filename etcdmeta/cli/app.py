@@ -285,13 +285,34 @@ def _describe_unknown_command(ctx: Any, arguments: list[str]) -> str:
     words[-1] = words[-1].removesuffix(";")
     # The message names only the first word, because the others may contain a password.
     unknown = f"no command {' '.join([*group, words[0]])!r}"
+    as_query = "" if group else _suggest_query(" ".join([first, *more]))
     for name, rest in translate_command([*group, *words]):
         noun, verb, *_ = name.split()
         if command := ctx.find_root().command.get_command(ctx, noun).commands.get(verb):
-            return f"{unknown}; use `{shlex.join([PROGRAM, *name.split(), *_translate_arguments(command, rest)])}`"
+            suggestion = shlex.join([PROGRAM, *name.split(), *_translate_arguments(command, rest)])
+            return f"{unknown}; use `{suggestion}`" + (as_query and f" or `{as_query}`")
+    if as_query:
+        return f"{unknown}; use `{as_query}`"
     known = ctx.command.list_commands(ctx)
     similar = get_close_matches(words[0].lower(), known)
     return f"{unknown}; " + (f"did you mean {' or '.join(similar)}?" if similar else f"available: {' '.join(known)}")
+
+
+def _suggest_query(text: str) -> str:
+    """Return the command that executes the text, if that is InfluxQL about metadata without a password. Else ""."""
+    if " " not in text or "://" in text:
+        return ""
+    from etcdmeta.errors import InvalidQuery
+    from etcdmeta.influxql.parser import parse_query
+    from etcdmeta.influxql.statements import DataAccess, NewPassword
+
+    try:
+        statements = parse_query(text.replace("--", "?"))  # here it begins an option, not a comment
+    except InvalidQuery:
+        return ""
+    if not statements or any(isinstance(statement.action, DataAccess | NewPassword) for statement in statements):
+        return ""
+    return shlex.join([PROGRAM, "query", text])
 
 
 def _translate_arguments(command: Any, words: Sequence[str]) -> Sequence[str]:

@@ -44,6 +44,7 @@ COMMANDS: tuple[TopLevelCommand, ...] = (
     TopLevelCommand("check", "The same check for monitoring systems: one line, exit codes 0–3."),
     TopLevelCommand("watch", "Print changes to the metadata as they happen."),
     TopLevelCommand("history", "Show who changed what, and when."),
+    TopLevelCommand("query", "Execute InfluxQL statements about metadata."),
     TopLevelCommand("export", "Write the metadata to a file, for InfluxDB or as JSON."),
     TopLevelCommand("import", "Import metadata from InfluxDB, an export or a backup.", ("import_",)),
     TopLevelCommand("backup", "Back up the metadata of the cluster to one file."),

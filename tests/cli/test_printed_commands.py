@@ -179,7 +179,10 @@ def find_texts(node: ast.AST) -> Iterator[str]:
                 yield from find_texts(child)
 
 
-def test_every_command_in_the_source_runs(cli: Cli, etcd_cli: Cli, flags: dict[str, str]) -> None:
+def test_every_command_in_the_source_runs(
+    cli: Cli, etcd_cli: Cli, flags: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("etcdmeta.cli.passwords.getpass", lambda *_, **__: "typed password")
     for line in ("node join db-1:1", "db create 1", "group create 1 --at now"):
         assert etcd_cli(*line.split()).code == 0
     commands = {

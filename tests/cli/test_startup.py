@@ -32,7 +32,7 @@ def test_shard_status_imports_only_what_it_uses(
     etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, environ: dict[str, str]
 ) -> None:
     etcd_cli("cluster", "init")
-    unused = {"etcd3.client", "rich", "yaml", "aiohttp", "prometheus_client", "grpc_status"}
+    unused = {"etcd3.client", "rich", "yaml", "aiohttp", "prometheus_client", "grpc_status", "etcdmeta.influxql"}
     unused |= {f"etcdmeta.{name}" for name in ("agent", "services", "embedded", "influxdb", "rpc", "cli.shard_owners")}
     flags = ("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix)
     assert imported_by("shard", "status", *flags, env=environ) & unused == set()

@@ -80,12 +80,16 @@ def test_privileges(start_server: StartServer, http_agent: StartAgent) -> None:
         CREATE USER x WITH PASSWORD 'y'; SET PASSWORD FOR reader = 'y'; DROP USER admin; GRANT ALL TO reader;
         GRANT READ ON e TO reader; REVOKE ALL FROM admin; REVOKE READ ON d FROM reader;
         CREATE SUBSCRIPTION s ON d.p DESTINATIONS ALL 'udp://h:1'; DROP SUBSCRIPTION s ON d.p;
-        SELECT v FROM e..m; SHOW MEASUREMENTS ON e; DROP MEASUREMENT m; KILL QUERY 1""".split(";")
+        SELECT v FROM e..m; SHOW MEASUREMENTS ON e; DROP MEASUREMENT m; KILL QUERY 1"""
     logins: list[dict[str, Any]] = [{}, {"u": "admin"}, {"u": "admin", "p": "x"}, {"u": "x", "p": "pw"}]
     logins += [{"headers": {"Authorization": f"Basic {text}"}} for text in ("YWRtaW46cHc=", "OnB3", "!")]
     requests = [
         {"q": USERS, "u": "admin", "p": "pw"},
-        *({"q": q, "db": "d", "u": user, "p": "pw"} for user in ("nobody", "reader", "writer") for q in queries),
+        *(
+            {"q": q, "db": "d", "u": user, "p": "pw"}
+            for user in ("nobody", "reader", "writer")
+            for q in queries.split(";")
+        ),
         *({"q": "SHOW USERS", **login} for login in logins),
     ]
     assert_same_answers(server, port, requests)
@@ -126,9 +130,9 @@ def test_data_is_forwarded(start_server: StartServer, http_agent: StartAgent) ->
         SHOW FIELD KEYS FROM "autogen"."m"; SHOW SERIES; SHOW SERIES EXACT CARDINALITY ON d;
         SELECT 8 / -v, -v, 1 - -2 + v FROM m WHERE v < 0.00045 OR h = $h; EXPLAIN SELECT v FROM m;
         SELECT mean("v") FROM "m" WHERE ("h"::tag =~ /^a$/) AND time >= 0ms and time <= 3000ms
-        GROUP BY time(1s), "h"::tag fill(null) ORDER BY time ASC""".split(";")
+        GROUP BY time(1s), "h"::tag fill(null) ORDER BY time ASC"""
     parameters = {"request": "GET /query", "epoch": "ms", "params": json.dumps({"h": "x' OR h='b"}), **reader}
-    assert_same_answers(server, port, [{"q": q, **parameters} for q in queries])
+    assert_same_answers(server, port, [{"q": q, **parameters} for q in queries.split(";")])
     for query in (
         "SELECT v FROM (SELECT v FROM e..m)",
         "SELECT v INTO t FROM m",

@@ -1,0 +1,49 @@
+"""``etcdmeta query``."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cli.conftest import Cli
+
+
+@pytest.fixture
+def query(etcd_cli: Cli) -> Cli:
+    etcd_cli("node", "join", "one:8088")
+    assert "created database 'd'" in etcd_cli("query", "CREATE DATABASE d").out
+    etcd_cli("group", "create", "d.autogen", "--at", "2020-01-01")
+    return lambda *arguments, **more: etcd_cli("query", *arguments, **more)
+
+
+def test_formats(query: Cli) -> None:
+    assert query("SHOW DATABASES; SHOW USERS").lines == ["name: databases", "name", "d", "", "user  admin"]
+    assert query("SHOW DATABASES", "-o", "csv").lines == ["name,tags,name", "databases,,d"]
+    assert query("SHOW RETENTION POLICIES", "--db", "d", "-o", "name").lines == ["autogen"]
+    (item,) = query("show databases", "-o", "json").items
+    assert (item["statement"], item["series"][0]["values"]) == ("SHOW DATABASES", [["d"]])
+
+
+def test_deleting_needs_confirmation(query: Cli) -> None:
+    for statement, extent in {
+        "DROP DATABASE d": "1 shard group",
+        "DROP RETENTION POLICY autogen ON d": "1 shard group",
+        "ALTER RETENTION POLICY autogen ON d DURATION 2w": "1 shard group",
+        "DROP SHARD 1": "1 node",
+    }.items():
+        refused = query(f"CREATE DATABASE e; {statement}")
+        assert (refused.code, extent in refused.err) == (2, True)
+    assert "would be: dropped" in query("DROP DATABASE no; DROP DATABASE d", "--dry-run").out
+    assert query("SHOW DATABASES", "-o", "name").lines == ["d"]
+    assert "dropped" in query("DROP DATABASE d", "--yes").out
+
+
+def test_exit_codes(query: Cli) -> None:
+    codes = {"": 2, "SHOW": 2, "SHOW SERIES": 2, "SHOW GRANTS FOR u": 3, "CREATE DATABASE e; SHOW GRANTS FOR u": 8}
+    assert {text: query(text).code for text in codes} == codes
+
+
+def test_passwords_come_from_stdin(query: Cli) -> None:
+    text = "CREATE USER u WITH PASSWORD 'hunter2'"
+    refused, created = query(text), query("-", "-o", "json", stdin=text)
+    assert (refused.code, created.items[0]["changed"]) == (2, True)
+    assert "hunter2" not in refused.err + created.out
