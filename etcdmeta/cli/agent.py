@@ -93,8 +93,8 @@ class AgentOptions:
         str | None,
         typer.Option(
             metavar="[HOST:]PORT",
-            help="The HTTP port: /metrics, /health, /ready, and /query for clients of InfluxDB; only on loopback "
-            "without HOST.",
+            help="The HTTP port: the status page, /query for clients of InfluxDB, /metrics, /health and /ready; only "
+            "on loopback without HOST.",
         ),
     ] = None
     http_auth: Annotated[
