@@ -10,9 +10,9 @@ import pytest
 from etcdmeta.cli.plan_review import describe_short_downtimes, describe_stalled_copy
 from etcdmeta.errors import NodeNotFound, NodeRemoved
 from etcdmeta.model.durations import DAY, HOUR
-from tests.cli.test_troubles import TIMEOUT, Site, site
+from tests.cli.test_troubles import TIMEOUT, Site, _nodes_are_not_new, site
 
-__all__ = ["site"]
+__all__ = ["_nodes_are_not_new", "site"]
 
 
 def owners(site: Site, shard_id: int = 1) -> set[int]:
