@@ -46,6 +46,7 @@ class ChangeListeners:
         self._taps: tuple[Callable[[Publication], None], ...] = ()
         self._streams: WeakSet[ChangeStream] = WeakSet()  # a reader may just stop reading
         self._current: Snapshot | None = None
+        self._closed = False
 
     def notify(
         self, snapshot: Snapshot, changes: Sequence[Change], joined: bool = False, events: Sequence[RawEvent] = ()
@@ -86,6 +87,7 @@ class ChangeListeners:
         stream = ChangeStream(timeout)
         with self._mutex:
             self._streams.add(stream)
+            stream.closed = self._closed
             current = self._current
         if since is not None and current is not None and since.position != current.position:
             stream.missed = iter(_without_indexes(diff_snapshots(since, current)))
@@ -93,6 +95,7 @@ class ChangeListeners:
 
     def close(self) -> None:
         with self._mutex:
+            self._closed = True
             for stream in self._streams:
                 stream.close()
 

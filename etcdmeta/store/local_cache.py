@@ -48,7 +48,7 @@ from etcdmeta.model.tables import GenerationRecord
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.cache_file import load_snapshot, save_snapshot
-from etcdmeta.store.listeners import ChangeListeners, RevisionWaiters, Signal, seconds_until
+from etcdmeta.store.listeners import ChangeListeners, ChangeStream, RevisionWaiters, Signal, seconds_until
 
 log = logging.getLogger("etcdmeta.follower")
 
@@ -166,6 +166,15 @@ class LocalCache:
     @property
     def has_snapshot(self) -> bool:
         return self._snapshot is not None
+
+    def subscribe(self, since: Snapshot | None, timeout: float | None) -> ChangeStream:
+        """See `MetaStore.changes`. Raises `StoreClosed`, `ForkedProcess`."""
+        self.check_open()
+        if since is not None:
+            # Readers see a snapshot just before the listeners do. Until then, the difference would lead backwards.
+            with self._mutex:
+                pass
+        return self.listeners.subscribe(since, timeout)
 
     def read_consistent(self, deadline: float) -> Snapshot:
         """A snapshot with everything that was committed before this call.

@@ -300,8 +300,7 @@ class MetaStore(CommandMethods):
         difference of two snapshots, because the cache had to read all records again. `Change.is_hidden` marks records
         that an import has loaded, but not published yet. Any thread can end the iteration with `ChangeStream.close`.
         """
-        self._cache.check_open()
-        return self._cache.listeners.subscribe(since, timeout)
+        return self._cache.subscribe(since, timeout)
 
     # --- Writing. The methods for the single commands are in `CommandMethods`.
 

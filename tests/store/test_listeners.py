@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Any
+
+import pytest
+
+from etcdmeta import MetaStore
 from etcdmeta.model.entities import Node
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -28,3 +34,28 @@ def test_new_listener_gets_the_difference_to_its_snapshot_and_later_changes() ->
         ("node", "created", snapshots[-2], True)
     ]
     assert repr(item) == repr(next(change for change in changes if not change.is_index))
+
+
+def test_changes_since_a_snapshot_that_is_just_being_published(
+    meta_store: MetaStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The difference to the snapshot before would report the new node as deleted."""
+    listeners, streams = meta_store._cache.listeners, []
+    notify = listeners.notify
+
+    def notify_late(*arguments: Any) -> None:
+        streams.append(pool.submit(meta_store.changes, meta_store.latest()))
+        wait(streams, timeout=0.2)
+        notify(*arguments)
+
+    with ThreadPoolExecutor(1) as pool:
+        monkeypatch.setattr(listeners, "notify", notify_late)
+        meta_store.add_node("a:1")
+        monkeypatch.undo()
+    assert streams[-1].result().poll() is None
+
+
+def test_stream_ends_if_the_store_was_closed_just_before() -> None:
+    listeners = ChangeListeners()
+    listeners.close()
+    assert listeners.subscribe(None).closed
