@@ -45,6 +45,9 @@ class RetentionService(ClusterService):
     def __init__(self, *, interval: float = 1800.0, grace_seconds: int = GRACE_SECONDS) -> None:
         self.interval = interval
         self._grace_seconds = grace_seconds
+        self._marked_in_interval = 0
+        self._interval_end = 0.0
+        """In seconds of ``time.monotonic()``. Passes that are repeated before, after a failure, share one cap."""
 
     def run(self, context: PassContext) -> str:
         marked = self._mark_expired(context)
@@ -55,23 +58,24 @@ class RetentionService(ClusterService):
 
     def _mark_expired(self, context: PassContext) -> int:
         """Mark expired groups as deleted, up to the cap. Returns their number."""
-        now, marked, left = context.now(), 0, 0
+        if time.monotonic() >= self._interval_end:
+            self._marked_in_interval, self._interval_end = 0, time.monotonic() + self.interval
+        now, marked_before = context.now(), self._marked_in_interval
         cap = max_groups_per_pass(context.store.latest())
-        while marked < cap and not context.stopping.is_set():
-            command = ExpireShardGroups(now=now, most=cap - marked)
+        while self._marked_in_interval < cap and not context.stopping.is_set():
+            command = ExpireShardGroups(now=now, most=cap - self._marked_in_interval)
             outcome = context.store.execute(command, fence=context.require_fence())
-            marked += len(outcome.result["group_ids"])
-            left = outcome.result["left"]
-            if not left:
+            self._marked_in_interval += len(outcome.result["group_ids"])
+            if not outcome.result["left"]:
                 break
+        left = sum(1 for _ in expired_groups(context.store.latest(), now)) if self._marked_in_interval >= cap else 0
         if left and not context.stopping.is_set():
-            # Outdated only if none is left: an early pass must not get around the cap.
             note = ServiceNote(
                 cap_reached_message(left, cap), left, lambda: not any(expired_groups(context.store.latest(), now))
             )
             context.notes.append(note)
             log.warning("%s", note.text)
-        return marked
+        return self._marked_in_interval - marked_before
 
     def _remove_deleted(self, context: PassContext) -> int:
         """Remove the groups whose grace period is over. Returns their number."""

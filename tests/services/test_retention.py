@@ -62,6 +62,17 @@ def test_cap(local: World, new_context: PassContexts) -> None:
     assert len(deleted_groups(store)) == 20
 
 
+def test_early_pass_does_not_get_around_the_cap(local: World, new_context: PassContexts) -> None:
+    """The runner repeats a pass within seconds if it failed, or if the leader lock was lost."""
+    store = local.open(clock=WrongClock())
+    create_groups(store, 40)
+    context, service = new_context(store, "retention"), RetentionService()
+    service.run(context)
+    service.run(context)
+    assert len(deleted_groups(store)) == 10
+    assert [note.things for note in context.notes] == [28, 28]
+
+
 def test_policy_is_extended_before_the_commit(
     local: World, new_context: PassContexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
