@@ -18,6 +18,7 @@ from etcdmeta.cli.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.text import format_age, list_some, pluralize
 from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, SchemaTooNew, Unavailable
 from etcdmeta.model.health import Health, NodeCondition, condition_of
+from etcdmeta.model.states import SERVING_STATUSES
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
@@ -60,6 +61,7 @@ class ClusterHealth:
       etcd, ``alarms`` are sentences about problems with its data, and ``version`` is that of etcdmeta.
     - ``quarantined``: number of records that cannot be decoded.
     - ``warnings`` do not affect the verdict.
+    - ``unavailable_shards``: number of shards that no owner serves.
     """
 
     members: Mapping[str, MemberStatus | EtcdMetaError]
@@ -68,6 +70,7 @@ class ClusterHealth:
     quarantined: int = 0
     are_agents: bool = False
     warnings: Sequence[str] = field(default_factory=list)
+    unavailable_shards: int = 0
 
     @property
     def answering(self) -> list[MemberStatus]:
@@ -119,7 +122,8 @@ def collect_health(session: CliSession, *, quota: int, any_version: bool = False
     except EtcdMetaError:  # `cache.problem` has the reason
         return ClusterHealth(members, cache, are_agents=are_agents, warnings=warnings)
     warnings += find_snapshot_warnings(snapshot)
-    return ClusterHealth(members, cache, count_nodes(snapshot), len(snapshot.unreadable), are_agents, warnings)
+    nodes, unavailable = count_nodes(snapshot), count_unavailable_shards(snapshot)
+    return ClusterHealth(members, cache, nodes, len(snapshot.unreadable), are_agents, warnings, unavailable)
 
 
 def _wait_for_cache(store: MetaStore, seconds: float) -> None:
@@ -150,12 +154,24 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
     return NodeCounts(total, live, down, flapping)
 
 
+def count_unavailable_shards(snapshot: Snapshot) -> int:
+    """Count the shards that no owner serves. Reads only the owners of each group, because monitoring asks often."""
+    up = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is not False}
+    return sum(
+        not any(node_id in up and status in SERVING_STATUSES for node_id, status in owners.items())
+        for row in snapshot.tables.groups.values()
+        for _, owners in snapshot.decoder.group_placements(row[0])
+    )
+
+
 # --- Judging
 
 
 def judge_health(found: ClusterHealth) -> tuple[Health, list[str]]:
     """Return the verdict and its reasons, the worst first."""
     findings = [*_judge_endpoints(found), *_judge_cache(found), *_judge_nodes(found.nodes)]
+    if found.unavailable_shards:  # only degraded, because the metadata can still be read and changed
+        findings.append((Health.DEGRADED, f"{pluralize(found.unavailable_shards, 'shard')} unavailable"))
     findings.sort(key=lambda finding: finding[0].severity)
     return (findings[0][0] if findings else Health.OK), [reason for _, reason in findings]
 

@@ -92,6 +92,8 @@ def _advise(session: CliSession, found: ClusterHealth) -> list[Advice]:
         advice += [Advice(remark=step) for step in steps]
     if found.nodes.down:
         advice += advise_on_down_nodes(session.store().snapshot(), found.nodes.down, time.time_ns())
+    if found.unavailable_shards:
+        advice.append(Advice("etcdmeta shard status", "shows the unavailable shards"))
     return advice
 
 
@@ -134,6 +136,7 @@ def make_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> L
                 "down": list(map(str, nodes.down)),
                 "flapping": list(map(str, nodes.flapping)),
             },
+            "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
         },
         warnings=[*found.warnings, *found.unchecked],
     )

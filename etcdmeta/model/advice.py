@@ -23,6 +23,7 @@ from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import format_time
 
 _UNREACHABLE = (NodeAvailability.DOWN, NodeAvailability.GONE)
+_INCOMPLETE = (OwnerStatus.FAILED, OwnerStatus.COPYING)
 
 
 class Advice(NamedTuple):
@@ -125,6 +126,8 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
             advice.append(Advice(f"etcdmeta shard copy {shard} --from {source} --to {owner.node_id}", "then try again"))
     if status.ready and status.missing_nodes:
         advice += _add_node_or_lower_replicas(status)
+    if status.owners and all(owner.status in _INCOMPLETE for owner in status.owners):
+        return advice + _give_up_data(status, plans)
     if active:
         advice += [
             Advice(f"etcdmeta plan {'apply' if s == PlanState.PAUSED else 'show'} {n}") for n, s in active.items()
@@ -160,6 +163,16 @@ def _cancel_copy(status: ShardStatus, owner: OwnerDetails, plans: Iterable[Plann
         if plan.state == PlanState.RUNNING and move.to_node == owner.node_id:
             return Advice(f"{command} --force", f"{why}; plan {plan.id} starts it again")
     return Advice(command, why)
+
+
+def _give_up_data(status: ShardStatus, plans: Sequence[PlannedMove]) -> list[Advice]:
+    """For a shard of which no owner has a complete copy. Only a shard without owners can get an empty one."""
+    return [
+        Advice(f"etcdmeta shard timeline {status.shard_id}", "shows which nodes had the data"),
+        Advice(remark="No owner has a complete copy. Save the files that are left, then give the data up:"),
+        *(Advice(_cancel_copy(status, owner, plans).command) for owner in status.owners),
+        Advice(f"etcdmeta shard repair {status.shard_id}", "assigns an empty owner"),
+    ]
 
 
 def _add_node_or_lower_replicas(status: ShardStatus) -> list[Advice]:

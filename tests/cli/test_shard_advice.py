@@ -43,6 +43,7 @@ REPAIR = "shard repair 1"
 BY_HAND = "(by hand)"
 START_2 = (BY_HAND, "node show 2")
 COPY_AGAIN = ("shard cancel 1 2", "shard copy 1 --from 1 --to 2")
+GIVE_UP = ("shard timeline 1", BY_HAND, "shard cancel 1 1", "shard cancel 1 2", REPAIR)
 TABLE = {
     "ok": (build_cluster(owner(1), owner(2)), ()),
     "failed": (build_cluster(owner(1), owner(2, "failed")), (REPAIR,)),
@@ -51,7 +52,8 @@ TABLE = {
     "gone": (build_cluster(owner(1), owner(2), gone=2), (REPAIR,)),
     "gone, enough others": (build_cluster(owner(1), owner(2), owner(3), gone=2), (REPAIR,)),
     "leaving, and a node is down": (build_cluster(owner(1), owner(2, "leaving"), owner(3), down=2), START_2),
-    "all failed, nodes live": (build_cluster(owner(1, "failed"), owner(2, "failed")), ("shard timeline 1",)),
+    "all failed, nodes live": (build_cluster(owner(1, "failed"), owner(2, "failed")), GIVE_UP),
+    "the only source has failed": (build_cluster(owner(1, "failed"), copying(1)), GIVE_UP),
     "no owners": (build_cluster(), (REPAIR,)),
     "copying": (build_cluster(owner(1), copying(1)), (WAIT,)),
     "copying, no progress": (build_cluster(owner(1), copying(1, NOW - DAY)), COPY_AGAIN),

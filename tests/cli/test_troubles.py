@@ -101,13 +101,13 @@ class Site:
         env |= {"ETCDMETA_TIMEOUT": timeout, "PAGER": "", "NO_COLOR": "1"}
         return self._cli(*arguments, env=env, stdin="y\n", terminal=True)
 
-    def follow(self, screen: CliResult | str, words: str) -> CliResult:
-        """Run the first command on the screen that contains these words. It must succeed."""
+    def follow(self, screen: CliResult | str, words: str, *, code: int = 0) -> CliResult:
+        """Run the first command on the screen that contains these words. It must exit with ``code``."""
         text = screen if isinstance(screen, str) else screen.out + screen.err
         commands = [line for line in re.findall(r"etcdmeta [^`#\n]+", text) if words in line]
         assert commands, f"no command with {words!r} in:\n{text}"
         result = self.run(commands[0])
-        assert result.code == 0, f"$ {commands[0]}\n{result.out}{result.err}"
+        assert result.code == code, f"$ {commands[0]}\n{result.out}{result.err}"
         return result
 
     def check_row(self, trouble: str, *, node: int, shard: int = 1, timeout: str = "60s") -> CliResult:
@@ -230,4 +230,17 @@ def test_lost_copy(site: Site) -> None:
     site.store.fail_owner(1, node, "checksum error")
     status = site.check_row("A copy is lost or has failed", node=node)
     site.follow(site.follow(status, "shard explain"), "shard repair")
+    site.check_healthy()
+
+
+def test_all_owners_failed(site: Site) -> None:
+    nodes = site.create(nodes=2)
+    for node in nodes:
+        assert site.run(f"etcdmeta shard set-status 1 {node} failed --force --reason 'disk error'").code == 0
+    site.check_row("All owners of a shard have failed", node=1)
+    status = site.follow(site.run("etcdmeta health"), "shard status", code=11)
+    steps = site.follow(status, "shard explain")
+    for node in nodes:
+        site.follow(steps, f"shard cancel 1 {node}")
+    assert "this data is lost" in site.follow(steps, "shard repair").err
     site.check_healthy()
