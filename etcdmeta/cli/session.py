@@ -201,7 +201,9 @@ class CliSession:
 
     def _open_store(self, *, wait: bool, or_agents: bool, sync: bool) -> MetaStore:
         settings = self.settings
-        password = self.read_etcd_password()
+        # A user from the file or the environment is meant for etcd, and must not stand in the way of asking an agent.
+        user = None if settings.uses_agents and not self.flags.get("user") else settings.user
+        password = None if user is None else self.read_etcd_password()
         self.trace(f"trying {settings.describe('endpoints', 'cluster', 'user', 'cacert', 'cert', 'key')}")
         if password is not None:
             self.trace(f"password from {password[0]}")
@@ -219,7 +221,7 @@ class CliSession:
                     settings.endpoints,
                     cluster=settings.cluster,
                     timeout=timeout,
-                    user=settings.user,
+                    user=user,
                     password=password[1] if password else None,
                     cacert=settings.get("cacert"),
                     cert=settings.get("cert"),
@@ -230,6 +232,9 @@ class CliSession:
             except Unavailable as error:
                 fallback = agents.open_store(timeout) if has_fallback else None
                 if fallback is None:
+                    if or_agents and not settings.uses_agents:
+                        hint = "an agent answers without etcd: name one with --endpoints agent://HOST:8188"
+                        error.remedy = f"{error.remedy}; {hint}" if error.remedy else hint
                     raise
                 self.note(f"{error.message}; showing what the agents know", level="warning")
                 store = fallback

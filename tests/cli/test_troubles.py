@@ -17,6 +17,7 @@ import pytest
 
 from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.cli.known_agents import KnownAgents
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import NodeExists
 from etcdmeta.model import health
@@ -211,7 +212,12 @@ def test_too_few_nodes(site: Site, add_node: bool) -> None:
     site.check_healthy()
 
 
-def test_etcd_without_majority(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
+def test_etcd_without_majority(
+    cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The short timeout below ends the wait for etcd. The agent may take as long as a busy machine needs.
+    open_store = KnownAgents.open_store
+    monkeypatch.setattr(KnownAgents, "open_store", lambda agents, _: open_store(agents, TIMEOUT))
     etcd = etcd_cluster_factory(2)
     with closing(Site(cli, etcd, "prod", tmp_path)) as site:
         site.create(nodes=1, replicas=1)
@@ -219,8 +225,15 @@ def test_etcd_without_majority(cli: Cli, etcd_cluster_factory: ClusterFactory, t
         agent = site.store.snapshot().liveness(1).agent_address
         etcd.kill(1)
         wait_until(lambda: not cli("agent", "status", agent, "-o", "json").items[0]["live"], "the agent has noticed")
-        status = site.check_row("etcd has no majority", node=1, timeout="4s")
+        status = site.check_row("etcd has no majority", node=1, timeout="2s")
         assert "metrics.autogen" in status.out
+        env = {"ETCDMETA_ENDPOINTS": ",".join(etcd.endpoints), "ETCDMETA_CLUSTER": "prod", "ETCDCTL_USER": "ann:secret"}
+        assert "metrics.autogen" in cli("shard", "status", "--timeout", "2s", env=env).out
+        elsewhere = env | {"HOME": str(tmp_path / "another machine")}
+        assert "--endpoints agent://" in cli("shard", "status", "--timeout", "1s", env=elsewhere).err
+        by_agent = ("shard", "status", "--endpoints", f"agent://{agent}", "--timeout", "60s")
+        assert "metrics.autogen" in cli(*by_agent, env=elsewhere).out
+        assert "etcd user cannot be used" in cli(*by_agent, "--user", "ann", env={"ETCDMETA_PASSWORD": "secret"}).err
         etcd.restart(1)
         site.check_healthy()
 
