@@ -6,8 +6,10 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-from etcdmeta.cli.session import CliSession, confirm
+from etcdmeta.cli.plan_screen import resume_command
+from etcdmeta.cli.session import CONNECT_SECONDS, CliSession, confirm
 from etcdmeta.cli.text import format_period, format_size, list_some, pluralize
+from etcdmeta.errors import EtcdMetaError, Unavailable
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
 from etcdmeta.model.moves import find_silent_targets, needs_new_target
@@ -137,6 +139,29 @@ def describe_missing_agents(snapshot: Snapshot, targets: Collection[int]) -> lis
     if not named:
         return []
     return [f"no agent runs on {list_some(named)}: nothing is copied until you start the agent and the database there"]
+
+
+def describe_missing_service(session: CliSession, plan: MovePlan) -> str:
+    """Return a warning if no process runs the service ``plans``, or if etcd cannot be asked; otherwise ""."""
+    from etcdmeta.cli.agent_status import find_agent_nodes
+    from etcdmeta.services.election import has_leader
+    from etcdmeta.store.agent_status import read_agent_statuses
+
+    store, timeout = session.store(), max(1.0, min(CONNECT_SECONDS, session.remaining_seconds(CONNECT_SECONDS)))
+    warning = f"no agent runs the service 'plans', so nothing carries out plan {plan.id}: start one, or"
+    if session.settings.uses_agents:  # they do not forward leader locks; one that does not answer may be the leader
+        ca, cert, key = map(session.settings.get, ("cacert", "cert", "key"))
+        answers = read_agent_statuses(
+            list(find_agent_nodes(store.latest())), timeout=timeout, ca=ca, cert=cert, key=key
+        )
+        for answer in answers.values():
+            if isinstance(answer, EtcdMetaError) or any(service.name == "plans" for service in answer.services):
+                return ""
+        return f"{warning} apply the plan with the endpoints of etcd"
+    try:
+        return "" if has_leader(store, "plans", timeout) else f"{warning} run `{resume_command(plan)}`"
+    except Unavailable as error:  # the plan has started all the same
+        return f"cannot check whether an agent carries out plan {plan.id}: {error.message}"
 
 
 def find_plan_obstacles(snapshot: Snapshot, plan: MovePlan) -> list[str]:

@@ -22,7 +22,7 @@ import typer
 from etcdmeta.cli import exit_codes
 from etcdmeta.cli.app import Reason
 from etcdmeta.cli.execute import format_dry_run, make_item
-from etcdmeta.cli.plan_review import confirm_plan, describe_stalled_copy, find_plan_obstacles
+from etcdmeta.cli.plan_review import confirm_plan, describe_missing_service, describe_stalled_copy, find_plan_obstacles
 from etcdmeta.cli.plan_screen import plan_lines, resume_command
 from etcdmeta.cli.plan_view import (
     MoveCondition,
@@ -235,20 +235,21 @@ def run_plan(session: CliSession, plan_id: int, options: PlanOptions, *, abortin
         ]
     _print_result(session, plans, count_moves=is_watched)
     if options.detach:
-        _warn_unattended(session, plans[0])
+        _note_detached(session, plans[0])
         return 0
     _warn_remaining_shards(session, plans[0])
     expected = PlanState.ABORTED if aborting else PlanState.DONE
     return 0 if all(plan.state == expected for plan in plans) else exit_codes.PARTLY_DONE
 
 
-def _warn_unattended(session: CliSession, plan: MovePlan) -> None:
-    """Warn if a plan that this process does not wait for will not continue by itself."""
-    snapshot = session.store().latest()
-    if plan.state in RUNNING_STATES and not snapshot.tables.liveness:
-        text = f"no agent runs, so nothing carries out plan {plan.id}: start one, or run `{resume_command(plan)}`"
-        session.note(text, level="warning")
-    for obstacle in find_plan_obstacles(snapshot, plan):
+def _note_detached(session: CliSession, plan: MovePlan) -> None:
+    """Say whether a plan that this process does not wait for will continue by itself."""
+    if plan.state in RUNNING_STATES:
+        if warning := describe_missing_service(session, plan):
+            session.note(warning, level="warning")
+        elif session.output.is_table:
+            session.note(f"an agent carries it out; `{resume_command(plan)}` shows the progress")
+    for obstacle in find_plan_obstacles(session.store().latest(), plan):
         session.note(obstacle, level="warning")
 
 
@@ -279,10 +280,7 @@ def _print_result(session: CliSession, plans: Sequence[MovePlan], *, count_moves
         session.output.print_message(
             f"plan {plan.id} ({plan.kind}) is {plan.state}{note}; {', '.join(facts)} (generation {snapshot.generation})"
         )
-        if plan.state in RUNNING_STATES:
-            if snapshot.tables.liveness:
-                session.note(f"an agent carries it out; `{resume_command(plan)}` shows the progress")
-        elif not plan.has_ended:
+        if plan.state not in RUNNING_STATES and not plan.has_ended:
             session.note(f"to continue it: `{resume_command(plan)}`")
 
 
@@ -374,6 +372,8 @@ class PlanWatcher:
             self._session.note(
                 f"connected through agents: this command only watches plan {self._plan.id}, and an agent carries it out"
             )
+            if warning := describe_missing_service(self._session, self._plan):
+                self._session.note(warning, level="warning")
         else:
             self._executor.start()
         try:

@@ -43,6 +43,12 @@ def decode_leader(value: bytes) -> LeaderRecord | None:
     return LeaderRecord(message.who, message.since)
 
 
+def has_leader(store: MetaStore, service: str, timeout: float) -> bool:
+    """Ask etcd whether a process holds the service's leader lock. Raises `Unavailable` after ``timeout`` seconds."""
+    key = store.keyspace.absolute(keys.leader(service))
+    return bool(store.strategy.read(key, deadline=time.monotonic() + timeout).kvs)
+
+
 class LeaderLock:
     """The leader lock of one service. It can be acquired and released repeatedly, from any thread.
 

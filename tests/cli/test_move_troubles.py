@@ -11,6 +11,7 @@ from etcdmeta.cli.plan_review import describe_short_downtimes, describe_stalled_
 from etcdmeta.errors import NodeNotFound, NodeRemoved
 from etcdmeta.model.durations import DAY, HOUR
 from tests.cli.test_troubles import TIMEOUT, Site, _nodes_are_not_new, site
+from tests.store.worlds import wait_until
 
 __all__ = ["_nodes_are_not_new", "site"]
 
@@ -102,3 +103,17 @@ def test_node_that_has_just_gone_down(site: Site) -> None:
     assert describe_short_downtimes(site.store.snapshot(), {node}, time.time_ns() + DAY) == []
     refused = site.run(f"etcdmeta shard copy 1 --from {source} --to {node}")
     assert (refused.code, "is down" in refused.err, owners(site)) == (4, True, {source, 3})
+
+
+@pytest.mark.parametrize("through_agent", [False, True])
+def test_no_agent_runs_the_service_plans(site: Site, through_agent: bool) -> None:
+    site.create(nodes=1, replicas=1)
+    site.start(2)
+    site.transfer.hanging.add((1, 1))
+    flags = f"--endpoints agent://{site.store.snapshot().liveness(1).agent_address}" if through_agent else ""
+    started = site.run(f"etcdmeta node drain 1 --detach {flags}")
+    assert "no agent runs the service 'plans'" in started.err
+    assert "an agent carries it out" not in started.err
+    site.start(3, services=("plans",))
+    again = f"etcdmeta plan apply 1 --detach {flags}"
+    wait_until(lambda: "an agent carries it out" in site.run(again).err, "the new agent runs the service")
