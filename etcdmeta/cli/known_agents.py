@@ -7,18 +7,22 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import time
 from collections.abc import Mapping
 from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
 from etcdmeta.cli.settings import CliSettings
-from etcdmeta.errors import EtcdMetaError
+from etcdmeta.errors import EtcdMetaError, LimitReached, Unavailable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store import MetaStore
 from etcdmeta.store.cache_file import replace_file
 
 log = logging.getLogger(__name__)
+
+_FAILOVER_SECONDS = 2.0
+"""How long to look for an agent with current data before old data is accepted."""
 
 
 class _AgentsFile(BaseModel):
@@ -66,8 +70,9 @@ class KnownAgents:
         endpoints = ("agents://" if cacert or cert else "agent://") + ",".join(self.addresses)
         try:
             store = MetaStore.open(
-                endpoints, cluster=settings.cluster, timeout=timeout, cacert=cacert, cert=cert, key=key
+                endpoints, cluster=settings.cluster, timeout=timeout, cacert=cacert, cert=cert, key=key, wait=False
             )
+            wait_for_agent_data(store, timeout)
         except EtcdMetaError as error:
             log.warning("cannot use the agents instead of etcd: %s", error.message)
             return None
@@ -76,6 +81,24 @@ class KnownAgents:
         store.close()
         log.warning("cannot use the agents instead of etcd: %s belongs to another cluster now", endpoints)
         return None
+
+
+def wait_for_agent_data(store: MetaStore, timeout: float) -> None:
+    """Wait until an agent has sent its data, even old data. `MetaStore.open` would wait all of ``timeout`` for newer.
+
+    ``timeout`` is in seconds. Without data, closes the store and raises what `MetaStore.wait_live` raises.
+    """
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            return store.wait_live(max(0.0, min(_FAILOVER_SECONDS, deadline - time.monotonic())))
+        except BaseException as error:
+            is_temporary = isinstance(error, Unavailable | LimitReached)
+            if is_temporary and store.freshness().cluster_id is not None:
+                return None
+            if not is_temporary or time.monotonic() >= deadline:
+                store.close()
+                raise
 
 
 def _configured_agents(settings: CliSettings) -> list[str]:

@@ -209,11 +209,12 @@ class CliSession:
             self.trace(f"password from {password[0]}")
         self._show_log()
         with self.show_progress(f"connecting to {settings.endpoints}"):
-            from etcdmeta.cli.known_agents import KnownAgents
+            from etcdmeta.cli.known_agents import KnownAgents, wait_for_agent_data
             from etcdmeta.model.health import format_seconds
             from etcdmeta.store import MetaStore
 
             agents = KnownAgents(settings, self.environ)
+            accepts_old_data = wait and or_agents and settings.uses_agents
             has_fallback = or_agents and bool(agents.addresses)
             timeout = self.remaining_seconds(CONNECT_SECONDS) / (2 if has_fallback and settings.timeout else 1)
             try:
@@ -226,9 +227,11 @@ class CliSession:
                     cacert=settings.get("cacert"),
                     cert=settings.get("cert"),
                     key=settings.get("key"),
-                    wait=wait,
+                    wait=wait and not accepts_old_data,
                     sync=sync and settings.sync,
                 )
+                if accepts_old_data:
+                    wait_for_agent_data(store, timeout)
             except Unavailable as error:
                 fallback = agents.open_store(timeout) if has_fallback else None
                 if fallback is None:
