@@ -16,8 +16,9 @@ from etcdmeta.cli.items import NULL_IF_EMPTY, Item, OptionalId, OptionalTime
 from etcdmeta.cli.output import Listing, Output
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.table import MIN_REASON_WIDTH, RED, Column, problem_column
-from etcdmeta.cli.text import format_age, format_time_to_second, list_some, pluralize
+from etcdmeta.cli.text import format_age, format_time_to_second, list_some
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, LimitReached
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import format_time
 
 if TYPE_CHECKING:

@@ -15,8 +15,9 @@ from etcdmeta.cli.app import YES, single_command, subcommand
 from etcdmeta.cli.items import Id, Item, Time
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CliSession, confirm
-from etcdmeta.cli.text import format_size, pluralize
+from etcdmeta.cli.text import format_size
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import format_time
 
 

@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession
-from etcdmeta.cli.text import format_age, list_some, pluralize
+from etcdmeta.cli.text import format_age, list_some
 from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, SchemaTooNew, Unavailable
 from etcdmeta.model.health import Health, NodeCondition, condition_of
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.states import SERVING_STATUSES
 
 if TYPE_CHECKING:

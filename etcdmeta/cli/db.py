@@ -14,9 +14,8 @@ from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column, format_fields
 from etcdmeta.cli.terminal import print_screens
-from etcdmeta.cli.text import pluralize
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
-from etcdmeta.model.names import quote_name
+from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.snapshot import DatabaseView
 from etcdmeta.model.states import Privilege
 

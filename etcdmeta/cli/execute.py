@@ -13,8 +13,8 @@ from etcdmeta.cli.exit_codes import PartlyDone
 from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CliSession, confirm
-from etcdmeta.cli.text import pluralize
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.names import pluralize
 from etcdmeta.records.transaction import Compare, CompareTarget, Delete, DeleteRange, Put, Write
 
 if TYPE_CHECKING:

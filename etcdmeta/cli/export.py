@@ -18,9 +18,10 @@ from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing, SnapshotInfo
 from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.table import Column, RenderOptions, render_table
-from etcdmeta.cli.text import format_size, pluralize
+from etcdmeta.cli.text import format_size
 from etcdmeta.errors import InvalidInput, Refused
 from etcdmeta.influxdb import Dialect, Loss, export_data
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 
 

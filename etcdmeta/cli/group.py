@@ -18,7 +18,6 @@ from etcdmeta.cli.parse import parse_id, parse_policy, parse_time_argument, sele
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column, format_fields
 from etcdmeta.cli.terminal import print_screens
-from etcdmeta.cli.text import pluralize
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import (
@@ -30,7 +29,7 @@ from etcdmeta.commands.group_maintenance import (
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Shard, ShardGroup
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MAX_TIME, format_time
 

@@ -23,11 +23,12 @@ from etcdmeta.cli.output import Listing
 from etcdmeta.cli.parse import parse_id
 from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.table import Column, format_fields
-from etcdmeta.cli.text import escape_unprintable, fit_to_terminal, format_time_to_second, list_some, pluralize
+from etcdmeta.cli.text import escape_unprintable, fit_to_terminal, format_time_to_second, list_some
 from etcdmeta.commands.imports import PRESERVED_ID_KINDS, count_loaded, count_published
 from etcdmeta.errors import ImportConflict, InvalidInput
 from etcdmeta.influxdb.rules import ProblemList, Rule
 from etcdmeta.model.entities import Import
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.importer import (
     NO_OWNER,

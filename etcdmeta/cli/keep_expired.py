@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.text import pluralize
 from etcdmeta.commands.group_maintenance import expired_groups
 from etcdmeta.model.entities import RetentionPolicy
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.retention import FOREVER
 from etcdmeta.model.snapshot import Snapshot
 

@@ -22,14 +22,14 @@ from etcdmeta.cli.parse import new_random_id, parse_labels
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import MAGENTA, RED, Column, format_fields
 from etcdmeta.cli.terminal import print_screens
-from etcdmeta.cli.text import format_time_to_second, pluralize
+from etcdmeta.cli.text import format_time_to_second
 from etcdmeta.commands.node import AddNode, LabelNode
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.advice import advise_on_lost_node
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.health import NodeCondition, condition_of
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
 

@@ -28,12 +28,12 @@ from etcdmeta.cli.plan_run import (
     resume_plan,
 )
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession, confirm
-from etcdmeta.cli.text import pluralize
 from etcdmeta.commands.node import BeginNodeRemoval, DrainNode, UndrainNode
 from etcdmeta.commands.plan import AbortPlan
 from etcdmeta.errors import EtcdMetaError, InvalidInput, NodeOwnsShards, NodeUnavailable
 from etcdmeta.model.entities import Node
 from etcdmeta.model.moves import find_active_moves
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState

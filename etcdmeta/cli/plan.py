@@ -43,13 +43,14 @@ from etcdmeta.cli.plan_view import (
 from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.table import HEALTH_COLOURS, RenderOptions
 from etcdmeta.cli.terminal import print_screens
-from etcdmeta.cli.text import list_some, pluralize, to_ascii, wrap_text
+from etcdmeta.cli.text import list_some, to_ascii, wrap_text
 from etcdmeta.commands.plan import AbortPlan, PausePlan, StartPlan
 from etcdmeta.errors import PlanConflict
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import Health, format_seconds
 from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import ENDED_PLAN_STATES, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication, plan_undo

@@ -8,12 +8,12 @@ from collections.abc import Collection, Iterable, Sequence
 
 from etcdmeta.cli.plan_screen import resume_command
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession, confirm
-from etcdmeta.cli.text import format_period, format_size, list_some, pluralize
+from etcdmeta.cli.text import format_period, format_size, list_some
 from etcdmeta.errors import EtcdMetaError, Unavailable
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
 from etcdmeta.model.moves import find_silent_targets, needs_new_target
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus

@@ -35,11 +35,12 @@ from etcdmeta.cli.plan_view import (
     make_plan_listing,
 )
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.text import list_some, pluralize
+from etcdmeta.cli.text import list_some
 from etcdmeta.errors import EtcdMetaError, InvalidInput, Refused, WaitTimedOut
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import format_seconds
 from etcdmeta.model.moves import MoveState, move_state
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_replacement

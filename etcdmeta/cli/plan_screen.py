@@ -27,11 +27,11 @@ from etcdmeta.cli.text import (
     format_size,
     format_time_to_second,
     list_some,
-    pluralize,
     to_ascii,
     to_percent,
     wrap_text,
 )
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import ENDED_PLAN_STATES, MovePlan, PlanKind, PlanState
 
 MAX_ROWS = 20

@@ -15,7 +15,7 @@ from typing import Any
 from etcdmeta.cli.items import Id, Item, OptionalId, OptionalTime
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.table import Column
-from etcdmeta.cli.text import describe_copy, format_time_to_second, pluralize
+from etcdmeta.cli.text import describe_copy, format_time_to_second
 from etcdmeta.model.entities import ZONE_LABEL, Shard
 from etcdmeta.model.health import TotalCopyProgress
 from etcdmeta.model.moves import (
@@ -28,7 +28,7 @@ from etcdmeta.model.moves import (
     limit_reason,
     move_state,
 )
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import LeftOutShard, PlanDraft, measure_balance

@@ -17,7 +17,7 @@ from etcdmeta.cli.items import Item
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.table import Column
-from etcdmeta.cli.text import escape_unprintable, pluralize
+from etcdmeta.cli.text import escape_unprintable
 from etcdmeta.commands.database import DropDatabase
 from etcdmeta.commands.policy import AlterPolicy, DropPolicy
 from etcdmeta.commands.query import DropContinuousQuery
@@ -26,6 +26,7 @@ from etcdmeta.commands.user import DropUser
 from etcdmeta.errors import EtcdMetaError, InvalidInput, NotFound
 from etcdmeta.influxql.results import StatementResult, format_cell, format_csv
 from etcdmeta.influxql.statements import DropShard, NewPassword, Statement
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import Snapshot
 

@@ -18,8 +18,8 @@ from etcdmeta.cli.items import Id, Item
 from etcdmeta.cli.keep_expired import KeepExpired, find_expired
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CliSession, confirm
-from etcdmeta.cli.text import pluralize
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import format_time
 
 

@@ -15,11 +15,11 @@ from etcdmeta.cli.output import Listing
 from etcdmeta.cli.parse import parse_full_policy
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column
-from etcdmeta.cli.text import format_period, pluralize
+from etcdmeta.cli.text import format_period
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import Duration
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView
 

@@ -25,12 +25,12 @@ from etcdmeta.cli.shard_screen import status_screen
 from etcdmeta.cli.shard_status import ShardFilter, StatusView, make_status_view, parse_shard_id
 from etcdmeta.cli.table import format_fields
 from etcdmeta.cli.terminal import live_screen, print_screens, print_via_pager
-from etcdmeta.cli.text import describe_copy, format_optional_time, format_size, pluralize
+from etcdmeta.cli.text import describe_copy, format_optional_time, format_size
 from etcdmeta.errors import GroupNotFound
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 

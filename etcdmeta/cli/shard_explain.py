@@ -22,7 +22,6 @@ from etcdmeta.cli.text import (
     escape_unprintable,
     format_period,
     format_time_to_second,
-    pluralize,
     to_ascii,
     wrap_text,
 )
@@ -40,7 +39,7 @@ from etcdmeta.model.health import (
     format_seconds,
 )
 from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus

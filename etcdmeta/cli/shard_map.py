@@ -24,16 +24,10 @@ from etcdmeta.cli.shard_status import ShardFilter, StatusView, make_status_view
 from etcdmeta.cli.table import COLUMN_GAP as _GAP
 from etcdmeta.cli.table import HEALTH_COLOURS, RenderOptions
 from etcdmeta.cli.terminal import print_screens
-from etcdmeta.cli.text import (
-    display_width,
-    escape_unprintable,
-    format_time_to_second,
-    pluralize,
-    to_ascii,
-    wrap_text,
-)
+from etcdmeta.cli.text import display_width, escape_unprintable, format_time_to_second, to_ascii, wrap_text
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import Health, NodeAvailability, ShardStatus
+from etcdmeta.model.names import pluralize
 
 if TYPE_CHECKING:
     from etcdmeta.store import HistoryEntry

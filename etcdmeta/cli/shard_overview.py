@@ -13,9 +13,8 @@ from typing import Any
 
 from etcdmeta.cli.plan_view import MOVE_STATE_ORDER, PlanProgress
 from etcdmeta.cli.shard_status import StatusView
-from etcdmeta.cli.text import pluralize
 from etcdmeta.model.health import Health, ShardStatus
-from etcdmeta.model.names import quote_name
+from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus

@@ -30,11 +30,12 @@ from etcdmeta.cli.shard_status import (
     make_status_view,
     parse_shard_id,
 )
-from etcdmeta.cli.text import describe_copy, pluralize
+from etcdmeta.cli.text import describe_copy
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import CopyCancelled, MoveBlocked, NodeUnavailable, Refused
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import find_active_moves
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus

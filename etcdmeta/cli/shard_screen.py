@@ -37,12 +37,11 @@ from etcdmeta.cli.text import (
     format_period_start,
     format_rate,
     format_size,
-    pluralize,
     to_ascii,
 )
 from etcdmeta.model.advice import Advice
 from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
 from etcdmeta.model.times import format_time
 

@@ -19,7 +19,6 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress
 from etcdmeta.model.health import TotalCopyProgress, format_seconds
-from etcdmeta.model.names import pluralize as pluralize  # noqa: PLC0414
 from etcdmeta.model.times import format_time
 
 # Characters that are one cell wide. A set comparison is fast, and nearly all cells of a large table pass it.

@@ -14,10 +14,10 @@ from etcdmeta.cli.output import Listing
 from etcdmeta.cli.passwords import read_user_password
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column
-from etcdmeta.cli.text import pluralize
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetPassword
 from etcdmeta.errors import InvalidInput, Refused
 from etcdmeta.model.entities import User
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import Privilege
 from etcdmeta.store.command_methods import check_same_password

@@ -96,8 +96,3 @@ def require_leader(service: str, fence: Fence | None) -> Fence:
             remedy="nothing needs to be done: the new leader continues",
         )
     return fence
-
-
-def format_count(count: int, noun: str) -> str:
-    """``1 shard``, ``2 shards``."""
-    return f"{count} {noun}{'' if count == 1 else 's'}"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from etcdmeta.services.base import ClusterService, PassContext, ServiceNote, format_count
+from etcdmeta.model.names import pluralize
+from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 from etcdmeta.store.ledger import PruneResult
 
 log = logging.getLogger(__name__)
@@ -23,7 +24,7 @@ class LedgerService(ClusterService):
         if pruned.unreadable_count:
             context.notes.append(_unreadable_note(pruned))
             log.warning("%s", context.notes[-1].text)
-        return f"deleted {format_count(pruned.forgotten, 'old operation')}" if pruned.forgotten else ""
+        return f"deleted {pluralize(pruned.forgotten, 'old operation')}" if pruned.forgotten else ""
 
 
 def _unreadable_note(pruned: PruneResult) -> ServiceNote:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import threading
 
+from etcdmeta.model.names import pluralize
 from etcdmeta.services.applier import PlanApplier
-from etcdmeta.services.base import ClusterService, PassContext, format_count
+from etcdmeta.services.base import ClusterService, PassContext
 
 
 class PlanService(ClusterService):
@@ -42,4 +43,4 @@ class PlanService(ClusterService):
 
 
 def _describe_steps(applier: PlanApplier) -> str:
-    return f"{format_count(applier.steps, 'step')} of plans" if applier.steps else ""
+    return f"{pluralize(applier.steps, 'step')} of plans" if applier.steps else ""

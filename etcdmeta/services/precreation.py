@@ -9,7 +9,8 @@ from __future__ import annotations
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.group_maintenance import PrecreateShardGroups
 from etcdmeta.model.durations import MINUTE
-from etcdmeta.services.base import ClusterService, PassContext, format_count
+from etcdmeta.model.names import pluralize
+from etcdmeta.services.base import ClusterService, PassContext
 
 PRECREATION_PERIOD = 30 * MINUTE
 
@@ -32,4 +33,4 @@ class PrecreationService(ClusterService):
             if not outcome.more:
                 break
             command = command.next_step(outcome.result)
-        return f"created {format_count(created, 'shard group')} in advance" if created else ""
+        return f"created {pluralize(created, 'shard group')} in advance" if created else ""

@@ -19,9 +19,10 @@ import time
 from collections.abc import Callable
 
 from etcdmeta.commands.plan import StartPlan
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import ACTIVE_PLAN_STATES, PlanKind
 from etcdmeta.placement import plan_repair
-from etcdmeta.services.base import ClusterService, PassContext, ServiceNote, format_count
+from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 from etcdmeta.store.command_methods import proposal_command
 
 log = logging.getLogger(__name__)
@@ -85,5 +86,5 @@ class RepairService(ClusterService):
         create = proposal_command(draft, context.store.actor, reason="lost owners (automatic repair)")
         plan_id = int(context.store.execute(create, fence=context.require_fence()).result["plan_id"])
         context.store.execute(StartPlan(plan_id=plan_id), fence=context.require_fence())
-        moves, shards = format_count(len(draft.moves), "move"), format_count(len(due), "shard")
+        moves, shards = pluralize(len(draft.moves), "move"), pluralize(len(due), "shard")
         return f"started plan {plan_id}: {moves} to repair {shards}"

@@ -23,11 +23,12 @@ from typing import NamedTuple
 from etcdmeta.commands.group_maintenance import ExpireShardGroups, PruneShardGroups, expired_groups
 from etcdmeta.consensus.base import Ambiguous
 from etcdmeta.errors import Unavailable
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Compare, Put, Transaction
-from etcdmeta.services.base import ClusterService, PassContext, ServiceNote, format_count
+from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 
 log = logging.getLogger(__name__)
 
@@ -52,8 +53,8 @@ class RetentionService(ClusterService):
     def run(self, context: PassContext) -> str:
         marked = self._mark_expired(context)
         removed = self._remove_deleted(context)
-        done = [f"marked {format_count(marked, 'expired shard group')} as deleted"] if marked else []
-        done += [f"removed {format_count(removed, 'shard group')} after the grace period"] if removed else []
+        done = [f"marked {pluralize(marked, 'expired shard group')} as deleted"] if marked else []
+        done += [f"removed {pluralize(removed, 'shard group')} after the grace period"] if removed else []
         return "; ".join(done)
 
     def _mark_expired(self, context: PassContext) -> int:
@@ -97,7 +98,7 @@ class RetentionService(ClusterService):
 def cap_reached_message(left: int, cap: int) -> str:
     """The message for the operator if ``left`` expired groups exceed the cap."""
     return (
-        f"retention has not deleted {format_count(left, 'expired shard group')} yet, because one pass deletes at most "
+        f"retention has not deleted {pluralize(left, 'expired shard group')} yet, because one pass deletes at most "
         f"{cap}; if they should be deleted, `etcdmeta group delete --expired` does so now"
     )
 

@@ -24,8 +24,9 @@ from etcdmeta.cli.shard_json import make_status_listing
 from etcdmeta.cli.shard_overview import PROBLEM_NAMES, ShardProblem, describe_problem, find_problems
 from etcdmeta.cli.shard_screen import CONDITION_NAMES, OWNER_SYMBOLS
 from etcdmeta.cli.shard_status import ShardFilter, StatusView, evaluate_current_shards
-from etcdmeta.cli.text import list_some, pluralize
+from etcdmeta.cli.text import list_some
 from etcdmeta.model.health import Health, HealthSummary
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.store import MetaStore
 
