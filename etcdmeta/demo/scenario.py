@@ -34,7 +34,8 @@ def client_environment(cluster: Cluster) -> dict[str, str]:
 def run_demo(cluster: Cluster, nodes: list[DemoNode], out: IO[str]) -> None:
     """Run all steps, in less than two minutes. Raises `Defect` if a result is not as expected."""
     started_at = time.monotonic()
-    transcript = Transcript(client_environment(cluster), out)
+    # The commands remember the agents, which must not outlive the demo's temporary folder.
+    transcript = Transcript(client_environment(cluster) | {"XDG_CACHE_HOME": str(nodes[0].folder / "cache")}, out)
     transcript.show(f"etcd {cluster.binaries.version_text} with three members: {', '.join(cluster.endpoints)}")
     _join_three_nodes(cluster, nodes, transcript)
 

@@ -26,7 +26,7 @@ class Process:
     """A running command. ``terminal``: (columns, lines) of the terminal on stdout; None: stdout is a pipe."""
 
     def __init__(self, *arguments: str, env: Mapping[str, str], terminal: tuple[int, int] | None = None) -> None:
-        environ = {"PATH": os.environ["PATH"], "HOME": "/nonexistent", "LANG": "C.UTF-8", "TERM": "xterm", **env}
+        environ = {"PATH": os.environ["PATH"], "HOME": os.devnull, "LANG": "C.UTF-8", "TERM": "xterm", **env}
         if terminal is None:
             self._reader, writer = os.pipe()
         else:

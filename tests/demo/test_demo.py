@@ -199,6 +199,7 @@ def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
     run.wait_for_text("the cluster is still running")
     run.wait_for_text("export ETCDMETA_CLUSTER=demo")  # from another pipe, so it may arrive later
     check_output(run)
+    assert not (run.temporary.parent / ".cache").exists(), "the demo has written to the home folder"
     exports = dict(
         shlex.split(line.removeprefix("export "))[0].split("=", 1)
         for line in run.text.splitlines()
@@ -208,7 +209,7 @@ def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
     # With these variables, another process can use the cluster.
     done = subprocess.run(
         [sys.executable, "-m", "etcdmeta", "shard", "status"],
-        env={"HOME": os.environ.get("HOME", "/"), "PATH": os.environ.get("PATH", ""), **exports},
+        env={"HOME": str(run.temporary.parent), "PATH": os.environ.get("PATH", ""), **exports},
         capture_output=True,
         text=True,
         check=False,
