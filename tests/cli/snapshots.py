@@ -55,9 +55,11 @@ class ClusterBuilder:
     def put(self, key: bytes, record: Record) -> None:
         self._kvs[key] = encode_record(record)
 
-    def node(self, node_id: int, *, live: bool | None = True, state: str = "joined", down_since: int = 0) -> None:
+    def node(
+        self, node_id: int, *, live: bool | None = True, state: str = "joined", down_since: int = 0, host: str = ""
+    ) -> None:
         """Add a node. ``live`` None: it never reported."""
-        host = f"h{node_id}:8088"
+        host = host or f"h{node_id}:8088"
         record = Node(
             id=node_id, host=host, labels={}, state=state, reports_liveness=live is not None, down_since=down_since
         )

@@ -140,3 +140,26 @@ def test_nothing_is_cut_in_a_pipe() -> None:
 def test_health_counts_the_same_unavailable_shards(name: str) -> None:
     view = VIEWS[name]()
     assert count_unavailable_shards(view.snapshot) == sum(status.health == "unavailable" for status in view.statuses)
+
+
+def test_screen_in_the_readme() -> None:
+    cluster, metrics, logs = ClusterBuilder(), ("metrics", "autogen"), ("logs", "autogen")
+    cluster.node(1)
+    cluster.node(2)
+    cluster.node(3, live=False, down_since=NOW - 360 * 10**9, host="db-3:8088")
+    cluster.policy(*metrics)
+    cluster.policy(*logs)
+    cluster.group(1, metrics, "2026-11-09", {1: [owner(1), owner(2)]})
+    cluster.group(2, metrics, "2026-11-16", {2: [owner(2, "failed", reason="disk full"), owner(3)]})
+    cluster.group(3, metrics, "2026-11-23", {3: [owner(3), owner(1)]})
+    cluster.group(4, logs, "2026-11-16", {4: [owner(2), owner(3), owner(1, "copying", source=2, attempt=2)]})
+    cluster.group(5, logs, "2026-11-23", {5: [owner(2), owner(1)]})
+    cluster.progress(logs, 4, 1, attempt=2, done=610 << 20, total=1000 << 20, rate=12 << 20, updated=NOW)
+    view = evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW)
+    drawn = "\n".join(status_screen(view, TERMINALS["utf8-80"])) + "\n"
+    path = Path(__file__).parents[2] / "README.md"
+    shown = path.read_text().split("$ etcdmeta shard status\n")[1].partition("```")[0]
+    if os.environ.get("ETCDMETA_GOLDEN") == "write":
+        path.write_text(path.read_text().replace(shown, drawn))
+    else:
+        assert shown == drawn
