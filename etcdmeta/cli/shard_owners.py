@@ -20,7 +20,7 @@ from etcdmeta.cli.plan_run import (
     read_current_snapshot,
     resume_plan,
 )
-from etcdmeta.cli.session import CliSession, confirm
+from etcdmeta.cli.session import CliSession, Declined, confirm
 from etcdmeta.cli.shard import app
 from etcdmeta.cli.shard_json import ShardStatusItem, make_status_listing
 from etcdmeta.cli.shard_status import (
@@ -232,7 +232,14 @@ def repair(
         if not assigned:
             session.output.print_message("no shard can be repaired" if draft.left_out else "nothing to repair")
     else:
-        code = process_draft(session, draft, options)
+        try:
+            code = process_draft(session, draft, options)
+        except Declined:
+            if not assigned:
+                raise
+            command = " ".join(["etcdmeta shard repair", *map(str, ids or ())])
+            session.note(f"the new owners stay, but nothing is copied; to continue: `{command}`")
+            return exit_codes.PARTLY_DONE
     if not draft.left_out:
         return code
     if not draft.moves and not assigned and not session.dry_run:

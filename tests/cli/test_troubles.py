@@ -255,5 +255,7 @@ def test_all_owners_failed(site: Site) -> None:
     steps = site.follow(status, "shard explain")
     for node in nodes:
         site.follow(steps, f"shard cancel 1 {node}")
-    assert "this data is lost" in site.follow(steps, "shard repair").err
+    repaired = site.follow(steps, "shard repair", code=8)  # its second question, about the copy, gets no yes
+    assert "this data is lost" in repaired.err
+    site.follow(repaired, "shard repair")
     site.check_healthy()
