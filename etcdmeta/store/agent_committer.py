@@ -62,6 +62,8 @@ from etcdmeta.store.outcome_resolver import RESOLUTION_GRACE_SECONDS
 
 CALL_TIME_SHARE = 0.6
 """Part of the remaining time that one call may take if there are other agents, in case this one does not answer."""
+MIN_RETRY_SECONDS = 0.5
+"""With less time left, a refused command is not sent again: a late answer would make a certain outcome unknown."""
 MAX_SENT_ACTOR_LENGTH = 200
 """Agents refuse a longer author. They add how they know the caller."""
 
@@ -197,6 +199,8 @@ class AgentCommitter:
                     break
                 rounds += 1
                 delay = backoff_delay(rounds, random.random(), first=0.02, maximum=0.5)
+                if lost is None and time.monotonic() + delay + MIN_RETRY_SECONDS > end:
+                    break
                 self._closing.wait(min(delay, max(0.0, end - time.monotonic())))
         if lost is not None:
             raise _unknown_outcome(request, command_names, lost) from lost

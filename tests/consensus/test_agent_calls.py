@@ -113,7 +113,7 @@ def test_busy_agent_is_skipped(one_agent: Agents, monkeypatch: pytest.MonkeyPatc
     ended = in_thread(lambda: only.execute(query("held")))
     assert one_agent.strategies[full].reached.wait(TIMEOUT)
     with pytest.raises(errors.TooManyRequests):
-        only.execute(query("q"), timeout=0.5)
+        only.execute(query("q"), timeout=2)
     store = one_agent.open(full, 0)
     for number in range(3):
         assert store.execute(query(f"q{number}")).changed
