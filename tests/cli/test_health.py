@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 import subprocess
 import time
 from dataclasses import dataclass
@@ -20,7 +21,6 @@ from etcdmeta.cli.cluster_health import (
     find_member_warnings,
     judge_health,
 )
-from etcdmeta.cli.session import CONNECT_SECONDS
 from etcdmeta.cli.text import parse_size
 from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, NotInitialised, Unavailable
 from etcdmeta.model.entities import Liveness, Node
@@ -277,12 +277,12 @@ def test_unreachable_member(etcd_cli: Cli, etcd_cluster: object) -> None:
 
 
 @pytest.mark.parametrize("command", [("health",), ("check",), ("agent", "status", "192.0.2.1:1")])
-def test_used_up_timeout_does_not_wait(cli: Cli, command: tuple[str, ...]) -> None:
-    """The packets to this address are lost, so that only the timeout ends the command."""
-    started_at = time.monotonic()
-    result = cli(*command, "--timeout", "1ns", "--endpoints", "192.0.2.1:2379")
+def test_used_up_timeout_does_not_wait(cli: Cli, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server never answers. With the default timeout, the command would outlast the test."""
+    monkeypatch.setattr("etcdmeta.cli.session.CONNECT_SECONDS", 3600)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        result = cli(*command, "--timeout", "1ns", "--endpoints", f"127.0.0.1:{silent.getsockname()[1]}")
     assert result.code == (2 if command == ("check",) else 11)
-    assert time.monotonic() - started_at < CONNECT_SECONDS
 
 
 @pytest.mark.slow
