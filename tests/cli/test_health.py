@@ -276,10 +276,11 @@ def test_unreachable_member(etcd_cli: Cli, etcd_cluster: object) -> None:
     assert "127.0.0.1:1" in result.lines[1]
 
 
-@pytest.mark.parametrize("command", [("health",), ("check",), ("agent", "status", "192.0.2.1:1")])
+@pytest.mark.parametrize("command", [("health",), ("check",), ("agent", "status", "127.0.0.1:1")])
 def test_used_up_timeout_does_not_wait(cli: Cli, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     """The server never answers. With the default timeout, the command would outlast the test."""
-    monkeypatch.setattr("etcdmeta.cli.session.CONNECT_SECONDS", 3600)
+    for module in ("cluster_health", "agent_status", "session"):
+        monkeypatch.setattr(f"etcdmeta.cli.{module}.CONNECT_SECONDS", 3600)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         result = cli(*command, "--timeout", "1ns", "--endpoints", f"127.0.0.1:{silent.getsockname()[1]}")
     assert result.code == (2 if command == ("check",) else 11)
