@@ -192,14 +192,16 @@ def test_close_ends_members_and_removes_data(etcd_binaries: Binaries) -> None:
 
 
 OWNER = """
-import json, sys, time
+import json, select, sys
 from etcdmeta.embedded import Cluster
 cluster = Cluster(1, unsafe_no_fsync=True)
 cluster.start()
 print(json.dumps([str(cluster.directory), cluster.members[0].pid]), flush=True)
 cluster.freeze(0)  # otherwise it would end by itself when its data is deleted
 print("frozen", flush=True)
-sys.stdin.read()
+# In steps, because Python does not notice a signal that arrives just before a blocking call.
+while not select.select([sys.stdin], [], [], 0.1)[0]:
+    pass
 """
 
 
