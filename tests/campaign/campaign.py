@@ -271,7 +271,11 @@ class Round:
         backup = self._directory / "backup"
         backup.unlink(missing_ok=True)
         self._cluster.snapshot(backup)
-        self._pause(1.5, 4)
+        # A store that has seen nothing after the backup cannot notice the restore ("Limits" in schemas/README.md).
+        self._instruct(OPERATOR, "commit")
+        for name in self._processes:
+            self._instruct(name, "catch-up")
+        self._pause(1, 3)
         late = self._rng.choice([name for name in self._links if name not in {"agents", OPERATOR}] + [""])
         for proxies in self._links.values():
             for proxy in proxies:

@@ -113,6 +113,10 @@ class Client:
                     set_clock(float(seconds))
                 case ["accept"]:
                     self._accept_restore()
+                case ["commit"]:
+                    self._commit_something()
+                case ["catch-up"]:
+                    catch_up(self._store)
                 case ["create-groups"]:
                     self._create_groups()
                 case ["remove-nodes"]:
@@ -208,6 +212,16 @@ class Client:
     def _execute(self, *commands: Command) -> None:
         self._submit(f"{self._name}/operator", self._new_operations(commands), TIMEOUT)
 
+    def _commit_something(self) -> None:
+        name = new_operation_id()
+
+        def create_user() -> bool:
+            self._execute(CreateUser(name=name, password_hash=HASH))
+            return self._store.latest().find_user(name) is not None
+
+        with contextlib.suppress(AssertionError):  # the checker reports a store that cannot commit any more
+            wait_until(create_user, "a command is committed", RECOVERY_TIMEOUT)
+
     def _create_groups(self) -> None:
         self._execute(CreateDatabase(name="race", replicas=3))
         for week in range(20):
@@ -288,6 +302,16 @@ class Client:
             )
 
 
+def catch_up(store: MetaStore) -> None:
+    """Wait until the store has everything that was committed so far."""
+    deadline = time.monotonic() + RECOVERY_TIMEOUT
+    while time.monotonic() < deadline:
+        with contextlib.suppress(errors.EtcdMetaError):  # it has not recovered from the last fault yet
+            store.read_consistent(TIMEOUT)
+            return
+        time.sleep(0.1)
+
+
 def summarise(snapshot: Snapshot) -> dict[str, list[int]]:
     """For each key its mod revision, create revision and a checksum of its value."""
     return {
@@ -312,6 +336,8 @@ def serve(store: MetaStore) -> None:
             match line.split():
                 case ["clock", seconds]:
                     set_clock(float(seconds))
+                case ["catch-up"]:
+                    catch_up(store)
                 case ["end"]:
                     return
             print("done", flush=True)
