@@ -8,15 +8,22 @@ from __future__ import annotations
 
 import io
 import select
+from contextlib import suppress
 from typing import Any, TextIO
 
 
-class _Pipe(io.FileIO):
+class _Pipe(io.BufferedWriter):
+    """Not a raw stream: Ctrl-C in its Python code would hide a completed write, and the buffer would repeat it."""
+
     def write(self, data: Any) -> int:
         try:
             return super().write(data)
         except BrokenPipeError:
             return len(data)
+
+    def flush(self) -> None:
+        with suppress(BrokenPipeError):
+            super().flush()
 
 
 def ignore_broken_pipe(stream: TextIO) -> TextIO:
@@ -24,7 +31,7 @@ def ignore_broken_pipe(stream: TextIO) -> TextIO:
     if not isinstance(stream, io.TextIOWrapper) or stream.isatty() or stream.seekable():
         return stream
     return io.TextIOWrapper(
-        io.BufferedWriter(_Pipe(stream.fileno(), "w", closefd=False)),
+        _Pipe(io.FileIO(stream.fileno(), "w", closefd=False)),
         encoding=stream.encoding,
         errors=stream.errors,
         line_buffering=stream.line_buffering or stream.write_through,
