@@ -46,6 +46,11 @@ class CliResult:
         return list(self.json["items"])
 
     @property
+    def messages(self) -> str:
+        """stderr in one line, because a terminal gets it wrapped."""
+        return " ".join(self.err.split())
+
+    @property
     def lines(self) -> list[str]:
         return self.out.splitlines()
 

@@ -24,9 +24,9 @@ def test_shard_without_owners(site: Site) -> None:
     (node,) = site.create(nodes=2, replicas=1)
     site.store.remove_owner(1, node, force=True, reason="a mistake", allow_last=True)
     status = site.check_row("A shard has lost its last owner", node=node)
-    assert "`etcdmeta shard repair 1`" in site.run("etcdmeta group create metrics --at now").err
+    assert "`etcdmeta shard repair 1`" in site.run("etcdmeta group create metrics --at now").messages
     repaired = site.follow(site.follow(status, "shard explain"), "shard repair")
-    assert "no node owns shard 1 (metrics.autogen, " in repaired.err
+    assert "no node owns shard 1 (metrics.autogen, " in repaired.messages
     site.check_healthy()
 
 
@@ -34,7 +34,7 @@ def test_forced_removal_names_the_lost_data_and_assigns_empty_owners(site: Site)
     (node,) = site.create(nodes=2, replicas=1)
     site.stop(node)
     removed = site.run(f"etcdmeta node remove {node} --force --allow-last --reason mistake")
-    assert "no other node has the data of shard 1 (metrics.autogen, " in removed.err
+    assert "no other node has the data of shard 1 (metrics.autogen, " in removed.messages
     site.check_healthy()
 
 
@@ -66,7 +66,7 @@ def test_overlapping_drains_without_a_free_node(site: Site) -> None:
     site.run("etcdmeta node drain 2 --detach")
     site.store.wait_for(lambda snapshot: not snapshot.shard(1).owner(2), TIMEOUT)
     status = site.check_row("Two drains overlap, and no node is free", node=1)
-    assert "add a node" in site.follow(status, "plan show").err
+    assert "add a node" in site.follow(status, "plan show").messages
     site.start(3)
     site.follow(started, "plan apply")
     assert owners(site) == {3}
@@ -78,7 +78,7 @@ def test_nobody_can_copy(site: Site, give_up: bool) -> None:
     site.create(nodes=1, replicas=1, services=("plans",))
     site.store.add_node("db-2:8088")
     started = site.run("etcdmeta node drain 1 --detach --yes")
-    assert "no agent runs on n2 (db-2:8088): nothing is copied" in started.err
+    assert "no agent runs on n2 (db-2:8088): nothing is copied" in started.messages
     site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
     snapshot = site.store.snapshot()
     assert "n2 reports no progress" in describe_stalled_copy(snapshot, snapshot.plan_moves(1), time.time_ns() + HOUR)[0]
@@ -97,12 +97,12 @@ def test_node_that_has_just_gone_down(site: Site) -> None:
     site.start(3)
     site.stop(node)
     site.store.wait_for(lambda snapshot: snapshot.node(node).down_since, TIMEOUT)
-    question = " ".join(site.run("etcdmeta shard repair").err.split()).partition("Continue?")[0]
+    question = site.run("etcdmeta shard repair").messages.partition("Continue?")[0]
     assert f"node {node} (db-{node}:8088) has been down for only " in question
     assert f"cause: n{node} is down (1)" in question
     assert describe_short_downtimes(site.store.snapshot(), {node}, time.time_ns() + DAY) == []
     refused = site.run(f"etcdmeta shard copy 1 --from {source} --to {node}")
-    assert (refused.code, "is down" in refused.err, owners(site)) == (4, True, {source, 3})
+    assert (refused.code, "is down" in refused.messages, owners(site)) == (4, True, {source, 3})
 
 
 @pytest.mark.parametrize("through_agent", [False, True])
@@ -112,8 +112,8 @@ def test_no_agent_runs_the_service_plans(site: Site, through_agent: bool) -> Non
     site.transfer.hanging.add((1, 1))
     flags = f"--endpoints agent://{site.store.snapshot().liveness(1).agent_address}" if through_agent else ""
     started = site.run(f"etcdmeta node drain 1 --detach {flags}")
-    assert "no agent runs the service 'plans'" in started.err
-    assert "an agent carries it out" not in started.err
+    assert "no agent runs the service 'plans'" in started.messages
+    assert "an agent carries it out" not in started.messages
     site.start(3, services=("plans",))
     again = f"etcdmeta plan apply 1 --detach {flags}"
-    wait_until(lambda: "an agent carries it out" in site.run(again).err, "the new agent runs the service")
+    wait_until(lambda: "an agent carries it out" in site.run(again).messages, "the new agent runs the service")

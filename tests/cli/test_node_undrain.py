@@ -74,8 +74,8 @@ def test_refused_while_a_plan_drains_the_node(cluster: DrainedCluster) -> None:
     cluster.store.drain_node(3)
     result = cluster.cli("node", "undrain", "3", "1")
     assert (result.code, result.out) == (4, "")
-    assert f"plan {plan} (decommission) is running and moves everything away from node 1" in result.err
-    assert "etcdmeta node undrain 1 --abort" in result.err
+    assert f"plan {plan} (decommission) is running and moves everything away from node 1" in result.messages
+    assert "etcdmeta node undrain 1 --abort" in result.messages
     assert cluster.states() == ["draining", "draining", "draining", "joined"], "no node was undrained"
 
 
@@ -83,7 +83,7 @@ def test_abort_option_aborts_the_plan(cluster: DrainedCluster) -> None:
     plan = cluster.propose_drain(1, 2)
     undrain = ("node", "undrain", "1", "--abort", "--reason", "it works again")
     asked = cluster.cli(*undrain)
-    assert (asked.code, "add --yes" in asked.err) == (2, True)
+    assert (asked.code, "add --yes" in asked.messages) == (2, True)
     total = cluster.store.snapshot().plan(plan).moves
     text = f"this aborts plan {plan} (decommission of nodes 1, 2): 0 of {total} moves done"
     declined = cluster.cli(*undrain, terminal=True, stdin="n\n")
@@ -92,7 +92,7 @@ def test_abort_option_aborts_the_plan(cluster: DrainedCluster) -> None:
     result = cluster.cli(*undrain, "--yes")
     assert result.code == 0
     assert f"plan {plan} (decommission) is aborting; it was running: it works again" in result.out
-    assert f"to watch it: `etcdmeta plan abort {plan}`" in result.err
+    assert f"to watch it: `etcdmeta plan abort {plan}`" in result.messages
     assert cluster.store.read_consistent().plan(plan).state == "aborting"
     assert cluster.states() == ["joined"] * 4
 
@@ -103,7 +103,7 @@ def test_the_question_counts_the_copies_to_cancel(cluster: DrainedCluster) -> No
     source = next(o.node_id for o in cluster.store.snapshot().shard(move.shard_id).owners)
     cluster.store.begin_copy(move.shard_id, source, move.to_node)
     asked = cluster.cli("node", "undrain", "1", "--abort", terminal=True, stdin="n\n")
-    assert "1 copy will be cancelled" in " ".join(asked.err.split())
+    assert "1 copy will be cancelled" in asked.messages
 
 
 def test_a_proposed_plan_is_not_aborted(cluster: DrainedCluster) -> None:

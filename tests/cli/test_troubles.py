@@ -203,7 +203,7 @@ def test_too_few_nodes(site: Site, add_node: bool) -> None:
     site.create(nodes=1, replicas=2)
     status = site.check_row("Too few nodes for the replication factor", node=1)
     assert "shard repair" not in site.follow(status, "shard explain").out
-    assert "add a node or lower --replicas" in site.run("etcdmeta shard repair").err
+    assert "add a node or lower --replicas" in site.run("etcdmeta shard repair").messages
     if add_node:
         site.start(2)
         site.follow(site.follow(site.run("etcdmeta shard status"), "shard explain"), "shard repair")
@@ -230,10 +230,12 @@ def test_etcd_without_majority(
         env = {"ETCDMETA_ENDPOINTS": ",".join(etcd.endpoints), "ETCDMETA_CLUSTER": "prod", "ETCDCTL_USER": "ann:secret"}
         assert "metrics.autogen" in cli("shard", "status", "--timeout", "2s", env=env).out
         elsewhere = env | {"HOME": str(tmp_path / "another machine")}
-        assert "--endpoints agent://" in cli("shard", "status", "--timeout", "1s", env=elsewhere).err
+        assert "--endpoints agent://" in cli("shard", "status", "--timeout", "1s", env=elsewhere).messages
         by_agent = ("shard", "status", "--endpoints", f"agent://{agent}", "--timeout", "60s")
         assert "metrics.autogen" in cli(*by_agent, env=elsewhere).out
-        assert "etcd user cannot be used" in cli(*by_agent, "--user", "ann", env={"ETCDMETA_PASSWORD": "secret"}).err
+        assert (
+            "etcd user cannot be used" in cli(*by_agent, "--user", "ann", env={"ETCDMETA_PASSWORD": "secret"}).messages
+        )
         etcd.restart(1)
         site.check_healthy()
 
@@ -256,6 +258,6 @@ def test_all_owners_failed(site: Site) -> None:
     for node in nodes:
         site.follow(steps, f"shard cancel 1 {node}")
     repaired = site.follow(steps, "shard repair", code=8)  # its second question, about the copy, gets no yes
-    assert "this data is lost" in repaired.err
+    assert "this data is lost" in repaired.messages
     site.follow(repaired, "shard repair")
     site.check_healthy()
