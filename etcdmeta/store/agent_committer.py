@@ -71,16 +71,10 @@ _NOT_COMMITTED = (Unavailable, LimitReached, ConflictPersists)
 """With these errors the agent certainly committed nothing. Another agent may be able to."""
 _CONCLUSIVE = (InvalidInput, NotFound, Refused, OperationIdReused, Fenced)
 """Refusals that an agent gives only after it has ruled out that an earlier message was committed."""
-_INCONCLUSIVE = (
-    UnreadableRequest,
-    UnknownCommand,
-    MessageTooLarge,
-    DeadlineInvalid,
-    CommandTooLarge,
-    OperationIdInvalid,
-    ReadOnly,
-)
+_INVALID_CALLS = (UnreadableRequest, UnknownCommand, MessageTooLarge, DeadlineInvalid)
 """Subclasses of `_CONCLUSIVE` that an agent raises without looking into the ledger."""
+_INCONCLUSIVE = (*_INVALID_CALLS, CommandTooLarge, OperationIdInvalid, ReadOnly)
+"""After these subclasses of `_CONCLUSIVE`, a message that is still on its way can be committed."""
 
 
 class AgentCommitter:
@@ -112,8 +106,8 @@ class AgentCommitter:
         command_names = " + ".join(operation.command.NAME for operation in operations)
         try:
             response = self._send(request, command_names, deadline)
-        except TEMPORARY_PROBLEMS as problem:
-            if request.once:
+        except EtcdMetaError as problem:
+            if request.once or not isinstance(problem, (*TEMPORARY_PROBLEMS, *_INVALID_CALLS)):
                 raise
             raise _unknown_outcome(request, command_names, problem) from problem
         outcomes = tuple(map(outcome_from_wire, response.outcomes))

@@ -82,6 +82,17 @@ def test_problem_of_the_cluster_does_not_refuse_a_committed_operation(
         store.execute(query("q"), operation_id=operation_id, timeout=0.2)
 
 
+@pytest.mark.parametrize("faulty", ["agent"], indirect=True)
+def test_invalid_call_does_not_refuse_a_committed_operation(
+    faulty: tuple[MetaStore, LocalStrategy], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, operation_id = faulty[0], new_operation_id()
+    store.execute(query("q"), operation_id=operation_id)
+    monkeypatch.setattr(store.strategy, "call", Mock(side_effect=errors.DeadlineInvalid("the clock has jumped")))
+    with pytest.raises(errors.OutcomeUnknown):
+        store.execute(query("q"), operation_id=operation_id)
+
+
 def test_committed_operation_is_found_after_the_clock_went_back(
     faulty: tuple[MetaStore, LocalStrategy], monkeypatch: pytest.MonkeyPatch
 ) -> None:
