@@ -239,7 +239,9 @@ class Checker:
             is_done = call["answer"] == "done" or any(operation_id in self._commits for operation_id in call["ids"])
             if {"done": call["answer"] != "done", "refused": is_done}.get(call.get("expected", "")):
                 self._find(f"{what} must be {call['expected']}, but is {call['answer']}: {call.get('error')}")
-            if call["answer"] == "refused":
+            # `MetaStore.outcome` reports "never committed" by returning None. An error only means that it cannot tell.
+            is_failed_question = call["what"] == "outcome" and "error" in call
+            if call["answer"] == "refused" and not is_failed_question:
                 self._check_refused(call, what)
             for outcome in call.get("outcomes", ()):
                 self._check_done(call, what, *outcome)
