@@ -63,8 +63,9 @@ def test_store_continues_from_the_cache_file(
     with MetaStore(LocalStrategy(cluster), cluster="prod") as other:
         other.wait_live(10)
         other.create_database("meanwhile")
-    with open_store(cluster, path) as store:
+    with open_store(cluster, path, etcd_away=True) as store:  # otherwise it could catch up before the next line
         since = store.snapshot()
+        store.strategy.reconnect()
         store.wait_live(10)
         assert store.read_consistent().find_database("meanwhile") is not None
         names = [change.where for change in store.changes(since=since, timeout=0) if change.kind == "database"]
