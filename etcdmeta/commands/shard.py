@@ -19,7 +19,7 @@ from etcdmeta.commands.base import (
     check_reason,
     unchanged,
 )
-from etcdmeta.commands.group import require_node_unchanged, update_group
+from etcdmeta.commands.group import require_node_unchanged
 from etcdmeta.errors import (
     InvalidInput,
     NodeUnavailable,
@@ -29,11 +29,12 @@ from etcdmeta.errors import (
     StaleAttempt,
     TransitionRefused,
 )
-from etcdmeta.model.entities import CopyProgress, Shard, ShardGroup, ShardOwner
+from etcdmeta.model.entities import CopyProgress, ShardOwner
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus, check_owner_transition
 from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
+from etcdmeta.records.codec import decode_owner, encode_message, parse_group, set_fields
 
 DEFAULT_FAILURE_REASON = "set by hand"
 """Stored if an operator sets an owner to failed and gives no reason."""
@@ -87,7 +88,7 @@ class FinishCopy(Command):
         edit = ShardEdit(context, self.shard_id)
         if self.attempt < 1:
             raise InvalidInput(f"invalid attempt: {self.attempt}", value=self.attempt, rule="attempts count from 1")
-        if edit.shard.owner(self.node_id) is None and self.attempt <= edit.shard.last_attempt:
+        if edit.find_owner(self.node_id) is None and self.attempt <= edit.shard.last_attempt:
             raise _stale_attempt(edit, self.node_id, self.attempt, "the copy was cancelled")
         owner = edit.owner(self.node_id)
         check_attempt(edit, owner, self.attempt)
@@ -144,7 +145,7 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
             value=target,
             rule="source and target are different nodes",
         )
-    existing = shard.owner(target)
+    existing = edit.find_owner(target)
     if existing is not None and existing.status == OwnerStatus.COPYING and existing.source == source:
         return edit.unchanged(f"node {target} is already copying shard {shard.id} from node {source}", existing)
     if existing is not None and existing.status in {*SERVING_STATUSES, OwnerStatus.COPYING}:
@@ -166,20 +167,21 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
         )
     require_node_unchanged(edit.builder, edit.context.snapshot, source)
     _require_takes_shards(edit, target, rule)
-    attempt, now, group = shard.last_attempt + 1, edit.context.now, edit.group
-    update = {"status": OwnerStatus.COPYING, "source": source, "attempt": attempt, "since": now, "reason": ""}
-    owner = (existing or ShardOwner(node_id=target)).model_copy(update=update)
-    edit.put_owner(owner, last_attempt=attempt)
+    shard.last_attempt += 1
+    attempt, now = shard.last_attempt, edit.context.now
+    edit.put_owner(target, status=OwnerStatus.COPYING, source=source, attempt=attempt, since=now, reason="")
     progress = CopyProgress(
-        database_id=group.database_id,
-        policy_id=group.policy_id,
+        database_id=edit.database_id,
+        policy_id=edit.policy_id,
         shard_id=shard.id,
         node_id=target,
         attempt=attempt,
         updated=now,
     )
     edit.builder.create(progress)
-    return edit.build(f"node {target} copies shard {shard.id} from node {source}, attempt {attempt}", owner)
+    return edit.build(
+        f"node {target} copies shard {shard.id} from node {source}, attempt {attempt}", edit.owner(target)
+    )
 
 
 def _require_takes_shards(edit: ShardEdit, node_id: int, rule: str) -> None:
@@ -351,8 +353,8 @@ class RemoveOwner(Command):
         edit.require_policy_unchanged()
         edit.remove_owner(owner.node_id)
         notices = []
-        if not any(shard.owners for shard in edit.updated_group.shards):
-            edit.group = edit.group.model_copy(update={"deleted_at": context.now})
+        if not any(shard.owners for shard in edit.group.shards):
+            edit.group.deleted_at = context.now
             notices.append(f"no shard of group {edit.group.id} has an owner any more: the group is marked as deleted")
         elif not edit.shard.owners:
             notices.append(f"shard {edit.shard.id} has no owners any more")
@@ -411,8 +413,8 @@ class AssignOwner(Command):
                 remedy=f"`etcdmeta shard explain {self.shard_id}` shows what it needs",
             )
         _require_takes_shards(edit, self.node_id, "only a joined node takes shards")
-        owner = ShardOwner(node_id=self.node_id, since=context.now)
-        edit.put_owner(owner)
+        edit.put_owner(self.node_id, since=context.now)
+        owner = edit.owner(self.node_id)
         return edit.build(f"shard {self.shard_id} had no owners; node {self.node_id} owns it without a copy", owner)
 
 
@@ -442,18 +444,19 @@ def _fail_owner(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: bool)
 class ShardEdit:
     """Changes the owners of one shard, and builds the transaction.
 
-    ``shard`` is the shard with all changes so far; ``group`` is its group without these changes. The transaction
-    compares ``mod(group)`` and writes the group.
+    ``group`` and ``shard`` are protobuf messages, which are changed in place. Models would have to be decoded, copied
+    and encoded for all shards of the group. The transaction compares ``mod(group)`` and writes the group.
 
     Raises `ShardNotFound`, and `TransitionRefused` if the group is deleted, since its files will be deleted soon.
     """
 
     def __init__(self, context: CommandContext, shard_id: int) -> None:
         self.context = context
-        self.group: ShardGroup = context.snapshot.group_of_shard(shard_id)
-        self.shard: Shard = next(shard for shard in self.group.shards if shard.id == shard_id)
+        value, self._mod_revision, _, self.database_id, self.policy_id = context.snapshot.row_of_shard(shard_id)
+        self.group = parse_group(value)
+        self.shard = next(shard for shard in self.group.shards if shard.id == shard_id)
         self.builder = TransactionBuilder()
-        if self.group.deleted_at is not None:
+        if self.group.HasField("deleted_at"):
             when = format_time(self.group.deleted_at)
             raise TransitionRefused(
                 f"shard {shard_id} belongs to group {self.group.id}, which was deleted at {when}",
@@ -464,17 +467,15 @@ class ShardEdit:
     @property
     def policy(self) -> PolicyView:
         """The retention policy of the shard."""
-        group = self.group
-        return self.context.snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id)
+        return self.context.snapshot.database_by_id(self.database_id).policy_by_id(self.policy_id)
 
-    @property
-    def updated_group(self) -> ShardGroup:
-        """The group with all changes so far."""
-        return self.group.with_shard(self.shard)
+    def find_owner(self, node_id: int) -> ShardOwner | None:
+        index = self._index_of(node_id)
+        return None if index is None else decode_owner(self.shard.owners[index])
 
     def owner(self, node_id: int) -> ShardOwner:
         """Raises `OwnerNotFound`."""
-        owner = self.shard.owner(node_id)
+        owner = self.find_owner(node_id)
         if owner is None:
             raise OwnerNotFound(
                 f"node {node_id} does not own shard {self.shard.id}",
@@ -485,32 +486,26 @@ class ShardEdit:
 
     def other_owners(self, node_id: int) -> tuple[ShardOwner, ...]:
         """Returns all owners except this node."""
-        return tuple(owner for owner in self.shard.owners if owner.node_id != node_id)
+        return tuple(decode_owner(owner) for owner in self.shard.owners if owner.node_id != node_id)
 
-    def put_owner(self, owner: ShardOwner, **shard_fields: int) -> None:
-        """Adds an owner, or replaces the one of the same node. ``shard_fields``: other changes of the shard."""
-        owners = self.shard.owners
-        if self.shard.owner(owner.node_id) is None:
-            owners = (*owners, owner)
-        else:
-            owners = tuple(owner if old.node_id == owner.node_id else old for old in owners)
-        self.shard = self.shard.model_copy(update={"owners": owners, **shard_fields})
+    def put_owner(self, node_id: int, **fields: Any) -> None:
+        """Sets fields of `ShardOwner`. Adds the node if it is not an owner yet."""
+        index, owners = self._index_of(node_id), self.shard.owners
+        set_fields(owners.add(node_id=node_id) if index is None else owners[index], ShardOwner, fields)
 
     def set_status(self, owner: ShardOwner, status: OwnerStatus, reason: str = "") -> None:
         """Changes the status of an owner. Only a failed owner keeps its source."""
-        source = {} if status == OwnerStatus.FAILED else {"source": None}
-        changed = owner.model_copy(update={"status": status, "since": self.context.now, "reason": reason, **source})
-        self.put_owner(changed)
+        source = owner.source if status == OwnerStatus.FAILED else None
+        self.put_owner(owner.node_id, status=status, source=source, since=self.context.now, reason=reason)
 
     def remove_owner(self, node_id: int) -> None:
-        self.shard = self.shard.model_copy(update={"owners": self.other_owners(node_id)})
+        while (index := self._index_of(node_id)) is not None:
+            del self.shard.owners[index]
 
     def delete_progress(self, owner: ShardOwner) -> None:
         """Deletes the progress of a copy that ends, for whatever reason. That tells the node to stop copying."""
         if owner.status == OwnerStatus.COPYING:
-            self.builder.delete(
-                keys.progress(self.group.database_id, self.group.policy_id, self.shard.id, owner.node_id)
-            )
+            self.builder.delete(keys.progress(self.database_id, self.policy_id, self.shard.id, owner.node_id))
 
     def require_policy_unchanged(self) -> None:
         """Compares ``mod(rp/P/info)``. For the removal of an owner, which depends on the number of copies wanted."""
@@ -519,12 +514,19 @@ class ShardEdit:
 
     def build(self, summary: str, owner: ShardOwner, notices: Sequence[str] = (), **more: Any) -> PreparedTransaction:
         """Returns the transaction of a command that concerns this owner. ``more``: further values of its result."""
-        update_group(self.builder, self.updated_group)
+        key = keys.group(self.database_id, self.policy_id, self.group.start, self.group.id)
+        self.builder.require_mod_revision(key, self._mod_revision).put(key, encode_message(self.group))
         return self.builder.build(summary, self._result(owner) | more, notices=notices)
 
     def unchanged(self, summary: str, owner: ShardOwner) -> PreparedTransaction:
         """Returns an empty transaction, for an owner that already is as requested."""
         return unchanged(summary, self._result(owner))
+
+    def _index_of(self, node_id: int) -> int | None:
+        for index, owner in enumerate(self.shard.owners):
+            if owner.node_id == node_id:
+                return index
+        return None
 
     def _result(self, owner: ShardOwner) -> dict[str, Any]:
         return {"shard_id": self.shard.id, "node_id": owner.node_id, "attempt": owner.attempt}

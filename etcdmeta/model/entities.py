@@ -240,10 +240,6 @@ class ShardGroup(Record):
     def shard(self, shard_id: int) -> Shard | None:
         return next((shard for shard in self.shards if shard.id == shard_id), None)
 
-    def with_shard(self, shard: Shard) -> ShardGroup:
-        """A copy of the group in which ``shard`` replaces the shard with the same id."""
-        return self.model_copy(update={"shards": tuple(shard if s.id == shard.id else s for s in self.shards)})
-
 
 class CopyProgress(Record):
     """The progress of copying a shard to a node. None means unknown.

@@ -275,14 +275,7 @@ class Snapshot:
 
     def group_of_shard(self, shard_id: int) -> ShardGroup:
         """Raises `ShardNotFound`."""
-        group = self.find_group_of_shard(shard_id)
-        if group is None:
-            raise ShardNotFound(
-                f"there is no shard {shard_id}",
-                value=shard_id,
-                remedy="`etcdmeta shard status --all` shows the shards",
-            )
-        return group
+        return self.decode_group(self.row_of_shard(shard_id))
 
     def find_group_of_shard(self, shard_id: int) -> ShardGroup | None:
         group_id = self.tables.shards.get(shard_id)
@@ -530,6 +523,18 @@ class Snapshot:
         """The record of a row, from the cache if possible. ``ids``: those in its key."""
         record: R = self._cache.get((model, ids), row, self.decoder.record, model, row, ids)
         return record
+
+    def row_of_shard(self, shard_id: int) -> PolicyChildRow:
+        """The stored group of a shard. Raises `ShardNotFound`."""
+        group_id = self.tables.shards.get(shard_id)
+        row = None if group_id is None else self.tables.groups.get(group_id)
+        if row is None or self.tables.policy(row[3], row[4]) is None:
+            raise ShardNotFound(
+                f"there is no shard {shard_id}",
+                value=shard_id,
+                remedy="`etcdmeta shard status --all` shows the shards",
+            )
+        return row
 
     def decode_group(self, row: PolicyChildRow) -> ShardGroup:
         # The value identifies the group, because it contains the id.

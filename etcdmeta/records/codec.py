@@ -9,7 +9,7 @@ instead of the models.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple, TypeVar
 
@@ -30,6 +30,7 @@ from etcdmeta.model.entities import (
     Record,
     RetentionPolicy,
     ShardGroup,
+    ShardOwner,
     Subscription,
     User,
 )
@@ -88,11 +89,18 @@ RECORD_TYPES: dict[RecordKind, type[Record]] = {format_.kind: model for model, f
 def encode_record(record: Record) -> bytes:
     """The record as it is stored in etcd. Raises `RecordTooLarge`."""
     message = parse_message(_FORMATS[type(record)].message, record.stored)
-    _fill(message, record)
+    set_fields(message, type(record), vars(record))
+    if isinstance(record, MovePlan):
+        set_fields(message, PlanLimits, vars(record.limits))
+    return encode_message(message)
+
+
+def encode_message(message: Message) -> bytes:
+    """The message of a record as it is stored in etcd. Raises `RecordTooLarge`."""
     value: bytes = message.SerializeToString(deterministic=True)
     if len(value) > MAX_VALUE_BYTES:
         raise RecordTooLarge(
-            f"the {type(record).__name__} record would be {len(value)} bytes",
+            f"the {message.DESCRIPTOR.name} record would be {len(value)} bytes",
             value=len(value),
             rule=f"one record holds at most {MAX_VALUE_BYTES} bytes",
             remedy="store fewer or shorter values in it",
@@ -128,10 +136,11 @@ def _common_fields(model: type[FrozenModel], message: Descriptor) -> tuple[_Fiel
     )
 
 
-def _fill(message: Message, model: FrozenModel) -> None:
-    """Copies the fields of the model. The message keeps its other fields."""
-    values = vars(model)
-    for name, is_list, _, is_name, default in _common_fields(type(model), message.DESCRIPTOR):
+def set_fields(message: Message, model: type[FrozenModel], values: Mapping[str, Any]) -> None:
+    """Stores values of some or all fields of a model in its message. The message keeps its other fields."""
+    for name, is_list, _, is_name, default in _common_fields(model, message.DESCRIPTOR):
+        if name not in values:
+            continue
         value = values[name]
         if value is None:
             message.ClearField(name)
@@ -142,17 +151,15 @@ def _fill(message: Message, model: FrozenModel) -> None:
         elif isinstance(value, str):
             setattr(message, name, "" if value == default else value)
         elif is_list:
-            _fill_list(getattr(message, name), value)
+            _set_list(getattr(message, name), value)
         elif isinstance(value, tuple):
             getattr(message, name)[:] = value
         else:
             getattr(message, name).clear()
             getattr(message, name).update(value)
-    if type(model) is MovePlan:
-        _fill(message, model.limits)
 
 
-def _fill_list(messages: Any, models: tuple[FrozenModel, ...]) -> None:
+def _set_list(messages: Any, models: tuple[FrozenModel, ...]) -> None:
     """The messages are matched with the models by their first field, the id, so that they keep unknown fields."""
     ids = [next(iter(vars(model).values())) for model in models]
     old_ids = [getattr(message, message.DESCRIPTOR.fields[0].name) for message in messages]
@@ -163,7 +170,7 @@ def _fill_list(messages: Any, models: tuple[FrozenModel, ...]) -> None:
         for model_id in ids:
             messages.add().MergeFromString(old.get(model_id, b""))
     for message, model in zip(messages, models, strict=True):
-        _fill(message, model)
+        set_fields(message, type(model), vars(model))
 
 
 def decode_record(model: type[R], row: Row | PolicyChildRow, ids: Iterable[int | str] = ()) -> R:
@@ -213,6 +220,10 @@ def _read_group(m: pb.ShardGroup) -> dict[str, Any]:
             ]
         ),
     }
+
+
+def decode_owner(message: pb.ShardOwner) -> ShardOwner:
+    return ShardOwner(**_read_owner(message))
 
 
 def _read_owner(o: pb.ShardOwner) -> dict[str, Any]:

@@ -53,7 +53,8 @@ def test_owners_that_do_not_serve_are_left_out(world: SimulatedCluster) -> None:
     (group,) = world.snapshot.groups()
     shard = group.shards[0]
     owners = (*shard.owners[:1], ShardOwner(node_id=3, status=OwnerStatus.COPYING, source=1, attempt=1))
-    world.put_group(group.with_shard(shard.model_copy(update={"owners": owners})))
+    shards = (shard.model_copy(update={"owners": owners}), *group.shards[1:])
+    world.put_group(group.model_copy(update={"shards": shards}))
     data, losses = export_data(metadata_of(world), Dialect.V0_9_6)
     (exported,) = data.Databases[0].RetentionPolicies[0].ShardGroups
     assert [owner.NodeID for owner in exported.Shards[0].Owners] == [shard.owners[0].node_id]

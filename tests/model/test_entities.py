@@ -87,15 +87,6 @@ def test_group_contains(deleted_at: int | None, truncated_at: int | None, time: 
 def test_shard_for_a_point_hash(point_hash: int, count: int) -> None:
     group = make_group(1, 0, 10, 7, shards=count)
     assert group.shard_for(point_hash) is group.shards[point_hash % count]
-
-
-def test_with_shard_replaces_one_shard() -> None:
-    group = make_group(1, 0, 10, 7, shards=3)
-    changed = group.with_shard(Shard(id=11, last_attempt=5))
-    assert [s.id for s in changed.shards] == [10, 11, 12]
-    assert changed.shard(11) == Shard(id=11, last_attempt=5)
-    assert (changed.shards[0], changed.shards[2]) == (group.shards[0], group.shards[2])
-    assert group.shards[1].owners, "the original group is unchanged"
     assert group.shard(99) is None
 
 

@@ -103,17 +103,13 @@ def test_changed_group_keeps_later_fields_in_all_parts(later_messages: dict[str,
     owner = group.shards[0].owners[0]
     assert owner.status == "resting"
     assert not owner.serves, "an unknown status does not count as serving"
-    changed = group.with_shard(
-        group.shards[0].model_copy(
-            update={
-                "owners": (
-                    owner.model_copy(update={"reason": "why", "since": 5}),
-                    group.shards[0].owners[1],
-                    ShardOwner(node_id=3, status=OwnerStatus.COPYING),
-                )
-            }
-        )
-    ).model_copy(update={"deleted_at": 7, "truncated_at": None})
+    owners = (
+        owner.model_copy(update={"reason": "why", "since": 5}),
+        group.shards[0].owners[1],
+        ShardOwner(node_id=3, status=OwnerStatus.COPYING),
+    )
+    shards = (group.shards[0].model_copy(update={"owners": owners}), group.shards[1])
+    changed = group.model_copy(update={"shards": shards, "deleted_at": 7, "truncated_at": None})
     found = later_messages["ShardGroup"].FromString(encode_record(changed))
     assert has_later_fields(found, "group")
     assert (found.deleted_at, found.HasField("truncated_at")) == (7, False)
