@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import re
 import secrets
+import time
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta.consensus.base import MemberStatus, Strategy
@@ -16,7 +19,7 @@ from etcdmeta.errors import ConfigurationInvalid, Fenced, PermissionDenied, Reco
 from etcdmeta.records.transaction import CompareTarget, Delete, Put, ReadResult, Transaction, TxnResult
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
 
 # --- Converting transactions and results to and from etcd's messages
@@ -208,6 +211,35 @@ class EtcdStrategy(Strategy):
         """
         request = rpc.RangeRequest(key=key, range_end=range_end, revision=revision, limit=limit, keys_only=keys_only)
         return decode_range(self._call("range", request, deadline, endpoint, small=range_end is None))
+
+    def list(
+        self,
+        start: bytes,
+        end: bytes,
+        *,
+        deadline: float,
+        page_timeout: float = math.inf,
+        revision: int = 0,
+        page: int = 10_000,
+        endpoint: str | None = None,
+    ) -> Iterator[ReadResult]:
+        """See `Strategy.list`. With ``endpoint``, etcd 3.7 streams what follows the first page, in pages of its choice.
+
+        That is faster, because for each ordinary page etcd counts all keys that are left. The first and the last page
+        are always ordinary ones: one chooses the revision, the other shows that nothing is missing.
+        """
+        pages = partial(super().list, deadline=deadline, page_timeout=page_timeout, page=page, endpoint=endpoint)
+        first = next(pages(start, end, revision=revision))
+        yield first
+        if not first.more:
+            return
+        start, revision = first.kvs[-1].key + b"\0", revision or first.header.revision
+        if endpoint is not None:
+            request = rpc.RangeRequest(key=start, range_end=end, revision=revision)
+            for kvs in self._transport.stream_range(endpoint, request, min(deadline, time.monotonic() + page_timeout)):
+                yield ReadResult(first.header, kvs, more=True)
+                start = kvs[-1].key + b"\0"
+        yield from pages(start, end, revision=revision)
 
     def watch(self, start: bytes, end: bytes, *, from_revision: int, endpoint: str) -> EtcdWatchStream:
         """A watch that starts when it is iterated. Raises `InvalidAddress` for an unknown endpoint."""

@@ -47,6 +47,7 @@ _ADDED_FIELDS = (
     ("StatusResponse", "downgradeInfo", 13, ".etcdserverpb.DowngradeInfo"),
     ("DowngradeInfo", "enabled", 1, _Field.TYPE_BOOL),
     ("DowngradeInfo", "targetVersion", 2, _Field.TYPE_STRING),
+    ("RangeStreamResponse", "range_response", 1, ".etcdserverpb.RangeResponse"),
 )
 """Fields of etcd 3.4 and later that etcd3's schema lacks (message, field, number, type), from etcd's rpc.proto."""
 _REPEATED = {"errors"}
@@ -72,7 +73,7 @@ def _read_schemas(folder: Path) -> Iterator[tuple[str, descriptor_pb2.FileDescri
 def _add_missing_fields(schema: descriptor_pb2.FileDescriptorProto) -> None:
     if schema.name != "rpc.proto":
         return
-    for name in ("WatchProgressRequest", "DowngradeInfo"):
+    for name in ("WatchProgressRequest", "DowngradeInfo", "RangeStreamResponse"):
         schema.message_type.add(name=name)
     messages = {message.name: message for message in schema.message_type}
     for message, name, number, kind in _ADDED_FIELDS:

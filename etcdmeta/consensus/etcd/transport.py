@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from contextlib import suppress
@@ -14,11 +15,14 @@ import grpc
 from etcdmeta.consensus.channels import ClientTls, Endpoint, code_and_message, drop_traceback
 from etcdmeta.consensus.etcd import errors
 from etcdmeta.consensus.etcd.messages import rpc
+from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.transport import Metadata, Transport
 from etcdmeta.errors import PermissionDenied, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+
+log = logging.getLogger("etcdmeta.follower")
 
 _HAS_LEADER = ("hasleader", "true")
 """Metadata that makes a member refuse the call if it has no leader. Otherwise it might never answer."""
@@ -50,6 +54,9 @@ class EtcdTransport(Transport):
         lease = rpc.LeaseStub(channel)
         return SimpleNamespace(
             range=rpc.KVStub(channel).Range,
+            range_stream=channel.unary_stream(
+                "/etcdserverpb.KV/RangeStream", rpc.RangeRequest.SerializeToString, rpc.RangeStreamResponse.FromString
+            ),
             # Takes a serialized request, because the size of the request was checked before.
             txn=channel.unary_unary("/etcdserverpb.KV/Txn", None, rpc.TxnResponse.FromString),
             authenticate=rpc.AuthStub(channel).Authenticate,
@@ -113,6 +120,24 @@ class EtcdTransport(Transport):
             return self._token
         finally:
             self._sign_in_lock.release()
+
+    def stream_range(self, endpoint: str, request: Any, deadline: float) -> Iterator[Any]:
+        """The key-values of a range in chunks, none of them empty. They may end at any key, without an error.
+
+        Members before etcd 3.7 and etcd's gRPC proxy send nothing. The caller reads the rest with ``range``, and learns
+        of a lasting error there.
+        """
+        call = self.start_call(endpoint, "range_stream", request, deadline)
+        receive = uninterrupted(lambda: next(call, None))
+        try:
+            while (chunk := receive()) is not None:
+                if chunk.range_response.kvs:
+                    yield chunk.range_response.kvs
+        except grpc.RpcError as error:
+            drop_traceback(error)
+            log.debug("RangeStream at %s ended early: %s", endpoint, code_and_message(error)[1])
+        finally:
+            uninterrupted(call.cancel)()
 
     def ready_member(self, deadline: float) -> str:
         """A member to send a transaction to: one that has answered just now, or in the last seconds.
