@@ -340,12 +340,14 @@ class StartPlan(Command):
         else:
             states = node_states_while_active(snapshot, plan)
         _check_conflicts(snapshot, plan, moves, states.keys())
-        if plan.replacement and not snapshot.node(plan.replacement).takes_shards:
+        # A paused plan continues, as a running one would: its moves get other targets.
+        if plan.replacement and not plan.is_active and not snapshot.node(plan.replacement).takes_shards:
             node = snapshot.node(plan.replacement)
             raise NodeUnavailable(
                 f"node {node.id} cannot be the replacement: it is {node.state}",
                 value=str(node.state),
                 rule="only a joined node accepts shards",
+                remedy="make a new plan with another node",
             )
         builder = TransactionBuilder().require_unchanged_range(*keys.PLANS_RANGE, snapshot.revision)
         prior = dict(plan.prior_states)

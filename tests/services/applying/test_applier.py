@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from etcdmeta.commands.node import DrainNode
 from etcdmeta.commands.plan import AdvanceMove
-from etcdmeta.errors import Fenced, InvalidInput, MoveBlocked, PlanConflict
+from etcdmeta.errors import Fenced, InvalidInput, MoveBlocked, NodeUnavailable, PlanConflict
 from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.plans import Move, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.states import NodeState
@@ -294,6 +295,19 @@ def test_node_state_follows_the_plan(local: World) -> None:
     assert apply_plan(store, replacement.id).state == PlanState.DONE
     assert store.snapshot().node(1).state == NodeState.REMOVED
     check_snapshot(store.snapshot())
+
+
+def test_paused_replacement_continues_with_another_node_if_its_target_drains(local: World) -> None:
+    store = local.open()
+    shard = create_shards(store, 1)[0]
+    new = add_nodes(store, 2)[0]
+    draft = make_draft(Move(shard, 1, new), kind=PlanKind.REPLACE, subjects=(1,), replacement=new)
+    proposed, paused = store.propose(draft), store.pause_plan(start_plan(store, draft).id)
+    store.execute(DrainNode(node_id=new))
+    assert apply_plan(store, store.start_plan(paused.id).id).state == PlanState.DONE
+    assert owner_statuses(store.snapshot(), shard).keys().isdisjoint({1, new})
+    with pytest.raises(NodeUnavailable, match="cannot be the replacement"):
+        store.start_plan(proposed.id)
 
 
 def test_node_that_still_owns_a_shard_is_not_removed(local: World) -> None:
