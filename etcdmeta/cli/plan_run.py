@@ -22,11 +22,11 @@ import typer
 from etcdmeta.cli import exit_codes
 from etcdmeta.cli.app import Reason
 from etcdmeta.cli.execute import format_dry_run, make_item
+from etcdmeta.cli.plan_progress import PlanProgress
 from etcdmeta.cli.plan_review import confirm_plan, describe_missing_service, describe_stalled_copy, find_plan_obstacles
 from etcdmeta.cli.plan_screen import plan_lines, resume_command
 from etcdmeta.cli.plan_view import (
     MoveCondition,
-    PlanProgress,
     describe_draft,
     describe_move_counts,
     describe_other_plans,

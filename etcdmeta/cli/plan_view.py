@@ -2,7 +2,7 @@
 
 A plan moves shards between nodes, or adds and removes owners. It is described by a `MovePlanItem` with a `MoveItem` for
 each move. All output is made from these: the JSON, the lists, and the screens (`etcdmeta.cli.plan_screen`).
-`PlanProgress` only counts the moves.
+`etcdmeta.cli.plan_progress` only counts the moves.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Any
 
 from etcdmeta.cli.items import Id, Item, OptionalId, OptionalTime
 from etcdmeta.cli.output import Listing
+from etcdmeta.cli.plan_progress import MOVE_STATE_ORDER
 from etcdmeta.cli.table import Column
-from etcdmeta.cli.text import describe_copy, format_time_to_second
+from etcdmeta.cli.text import format_time_to_second
 from etcdmeta.model.entities import ZONE_LABEL, Shard
-from etcdmeta.model.health import TotalCopyProgress
 from etcdmeta.model.moves import (
     SETTLED_MOVE_STATES,
     CopyLoad,
@@ -459,16 +459,6 @@ def _describe_plan(snapshot: Snapshot, plan_id: int) -> str:
 
 # --- Progress
 
-MOVE_STATE_ORDER = (
-    MoveState.DONE,
-    MoveState.VOID,
-    MoveState.LEAVING,
-    MoveState.COPIED,
-    MoveState.COPYING,
-    MoveState.FAILED,
-    MoveState.WAITING,
-)
-"""The order in which the counts are shown: from done to not begun."""
 
 _GIVEN_UP_STATES = frozenset({PlanState.ABORTED, PlanState.UNDONE})
 
@@ -480,35 +470,3 @@ def describe_move_counts(plan: MovePlan | MovePlanItem, counts: Mapping[str, int
     texts = [f"{counts[state]:,} {state}" for state in (MoveState.DONE, MoveState.VOID) if counts.get(state)]
     left = sum(count for state, count in counts.items() if state not in SETTLED_MOVE_STATES)
     return [*texts, f"{left:,} {MoveCondition.LEFT}"] if left else texts
-
-
-class PlanProgress:
-    """How far a plan is: the state of each of its moves in one snapshot."""
-
-    def __init__(self, snapshot: Snapshot, plan: MovePlan) -> None:
-        self.plan = plan
-        self.moves = snapshot.plan_moves(plan.id)
-        self.states = [move_state(snapshot, move) for move in self.moves]
-        self.counts = Counter(self.states)
-        copying = (self.moves[number] for number in self.moves_in_state(MoveState.COPYING))
-        copies = (snapshot.progress(move.shard_id, move.to_node) for move in copying)
-        self.copies = TotalCopyProgress.of(copy for copy in copies if copy is not None)
-
-    @property
-    def settled_count(self) -> int:
-        """Number of moves that are done or void."""
-        return self.counts[MoveState.DONE] + self.counts[MoveState.VOID]
-
-    def moves_in_state(self, *states: MoveState) -> list[int]:
-        """Return the numbers of the moves that are in one of these states."""
-        return [number for number, state in enumerate(self.states) if state in states]
-
-    def describe(self) -> str:
-        """``12 of 40 moves done, 4 copying (43 %, 12 MiB/s), 24 waiting``."""
-        parts = [f"{self.counts[MoveState.DONE]:,} of {pluralize(len(self.moves), 'move')} done"]
-        for state in MOVE_STATE_ORDER[1:]:
-            if self.counts[state]:
-                parts.append(f"{self.counts[state]:,} {state}")
-                if state is MoveState.COPYING and (details := describe_copy(self.copies._replace(seconds_left=None))):
-                    parts[-1] += f" ({', '.join(details)})"
-        return ", ".join(parts)

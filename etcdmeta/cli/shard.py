@@ -1,7 +1,7 @@
-"""``etcdmeta shard status``, ``show``, ``explain`` and ``wait``: the health of shards.
+"""``etcdmeta shard status``, ``show`` and ``wait``: the health of shards.
 
-The other subcommands are in modules of their own: `map` and `timeline` in `etcdmeta.cli.shard_map`, and those that
-change owners in `etcdmeta.cli.shard_owners`.
+The other subcommands are in modules of their own: `explain` in `etcdmeta.cli.shard_explain`, `map` and `timeline` in
+`etcdmeta.cli.shard_map`, and those that change owners in `etcdmeta.cli.shard_owners`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from etcdmeta.cli.output import Output, check_streaming_format, print_streamed_i
 from etcdmeta.cli.pipes import has_reader
 from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.shard_explain import explain_from_store, explanation_lines, make_explanation_listing
 from etcdmeta.cli.shard_json import ShardStatusChangeItem, make_status_listing
 from etcdmeta.cli.shard_screen import status_screen
 from etcdmeta.cli.shard_status import ShardFilter, StatusView, make_status_view, parse_shard_id
@@ -208,30 +207,6 @@ def _format_owner_details(owner: OwnerDetails, nodes: Mapping[int, Node]) -> str
     if record.reason:
         facts.append(f"reason: {record.reason}")
     return ", ".join(facts)
-
-
-# --- ``shard explain``
-
-
-@subcommand(
-    app,
-    "explain",
-    epilog="The history goes back as far as the ledger is kept and etcd is not compacted.",
-)
-def explain_shards(session: CliSession, ids: ShardIds) -> None:
-    """Explain the health of shards, and what to do.
-
-    Shows the rule behind the health, the history of each owner, what a copy waits for, and the commands that help.
-    """
-    session.store(or_agents=True)
-    view = make_status_view(session, ShardFilter(shards=ids))
-    explanations = [
-        explain_from_store(session.store(), view, status, session.remaining_seconds()) for status in view.select(ids)
-    ]
-    listing = make_explanation_listing(view, explanations, session.flags)
-    options = session.output.render_options()
-    screens = (explanation_lines(explanation, options) for explanation in explanations)
-    print_screens(session, screens, listing, view.snapshot_info)
 
 
 # --- ``shard wait``

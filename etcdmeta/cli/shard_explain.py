@@ -10,13 +10,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from etcdmeta.cli.app import subcommand
 from etcdmeta.cli.items import Id, Item, Time
 from etcdmeta.cli.next_steps import next_lines
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.printed_commands import add_connection_flags
+from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.shard import ShardIds, app
 from etcdmeta.cli.shard_json import summary_json
-from etcdmeta.cli.shard_status import StatusView
+from etcdmeta.cli.shard_status import ShardFilter, StatusView, make_status_view
 from etcdmeta.cli.table import HEALTH_COLOURS, RenderOptions
+from etcdmeta.cli.terminal import print_screens
 from etcdmeta.cli.text import (
     describe_copy,
     escape_unprintable,
@@ -450,3 +454,27 @@ def select_shard_events(events: Iterable[HistoryEntry], shard_id: int) -> list[H
             found.append(event)
         previous_owners = event.owners
     return found
+
+
+# --- The command
+
+
+@subcommand(
+    app,
+    "explain",
+    epilog="The history goes back as far as the ledger is kept and etcd is not compacted.",
+)
+def explain_shards(session: CliSession, ids: ShardIds) -> None:
+    """Explain the health of shards, and what to do.
+
+    Shows the rule behind the health, the history of each owner, what a copy waits for, and the commands that help.
+    """
+    session.store(or_agents=True)
+    view = make_status_view(session, ShardFilter(shards=ids))
+    explanations = [
+        explain_from_store(session.store(), view, status, session.remaining_seconds()) for status in view.select(ids)
+    ]
+    listing = make_explanation_listing(view, explanations, session.flags)
+    options = session.output.render_options()
+    screens = (explanation_lines(explanation, options) for explanation in explanations)
+    print_screens(session, screens, listing, view.snapshot_info)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from etcdmeta.cli.plan_view import MOVE_STATE_ORDER, PlanProgress
+from etcdmeta.cli.plan_progress import MOVE_STATE_ORDER, PlanProgress
 from etcdmeta.cli.shard_status import StatusView
 from etcdmeta.model.health import Health, ShardStatus
 from etcdmeta.model.names import pluralize, quote_name

@@ -6,11 +6,11 @@ import pytest
 
 from etcdmeta.cli.output import make_envelope
 from etcdmeta.cli.plan import find_unserved_shards, plan_verdict
+from etcdmeta.cli.plan_progress import PlanProgress
 from etcdmeta.cli.plan_view import (
     FINISHED_CONDITIONS,
     MoveCondition,
     MoveItem,
-    PlanProgress,
     describe_plan,
     describe_stored_plan,
     evaluate_moves,
