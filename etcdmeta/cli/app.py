@@ -265,9 +265,7 @@ def _new_typer(**options: Any) -> typer.Typer:
 @cache
 def _hidden_global_options() -> tuple[Any, ...]:
     """The global options as parameters that groups and subcommands accept but do not list in their help."""
-    template = _new_typer()
-    template.command()(global_options)
-    params = typer.main.get_command(template).params
+    params = [copy(param) for param in make_root_command().params]
     for param in params:
         param.hidden = True  # type: ignore[attr-defined]
     return tuple(params)

@@ -32,6 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     gc.set_threshold(150_000)
     atexit.register(gc.freeze)  # otherwise Python looks for cycles several times while it exits: 0.1 s
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's own messages on stderr repeat our errors
+    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # the search reads a file of each installed package: 10 ms
     session = CliSession(stdout=ignore_broken_pipe(sys.stdout), stderr=ignore_broken_pipe(sys.stderr))
     code = 0
     try:
