@@ -5,6 +5,8 @@ answer and the time to `Follower.receive`. Each request and each watch has an id
 requests that it has abandoned.
 
 Keys in actions are absolute. Deadlines and times are seconds of the clock that the driver passes to `Follower.receive`.
+
+A message has one receiver. The classes are not frozen, because that doubles the time to define and to create them.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from etcdmeta.records.transaction import RawEvent, RawWatchResponse, ReadResult
 # --- Actions
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RequestList:
     """Read all keys in [start, end) in pages, all at the same revision. ``page_timeout``: seconds for each page."""
 
@@ -32,7 +34,7 @@ class RequestList:
     page_timeout: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RequestRead:
     """Read one key, or [key, range_end). The read is linearizable, unless ``revision`` pins it to a past revision."""
 
@@ -44,7 +46,7 @@ class RequestRead:
     range_end: bytes | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class OpenWatch:
     """Watch [start, end) from a revision on."""
 
@@ -55,14 +57,14 @@ class OpenWatch:
     from_revision: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class CancelWatch:
     """End a watch."""
 
     stream_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Publish:
     """Replace the published snapshot with this one.
 
@@ -78,7 +80,7 @@ class Publish:
     events: Sequence[RawEvent] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReportState:
     """The state, the problem or the member has changed. ``problem`` is None if all is well."""
 
@@ -87,7 +89,7 @@ class ReportState:
     endpoint: str | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LogWarning:
     """Log a warning. ``counter`` is the incremented field of `FollowerCounters`, ``total`` its new value."""
 
@@ -96,7 +98,7 @@ class LogWarning:
     total: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WakeAt:
     """Send a `Tick` at this time. Replaces the previous `WakeAt`. Every tick is answered by a new one until the end."""
 
@@ -108,22 +110,22 @@ Action = RequestList | RequestRead | OpenWatch | CancelWatch | Publish | ReportS
 # --- Inputs
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Start:
     """Start following."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Tick:
     """Time has passed. Required at the time of the latest `WakeAt`; harmless at any other time."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Close:
     """Stop for good."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class InconsistencyFound:
     """The store has seen something that the snapshot does not explain, for example a failed compare although no record
     differs. The follower then lists all records."""
@@ -131,14 +133,14 @@ class InconsistencyFound:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class EndpointsChanged:
     """Members were added to etcd, or removed. ``endpoints``: all that are to be used from now on."""
 
     endpoints: Sequence[str]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ListPage:
     """One page of a list. The header of the first page has the revision of all pages."""
 
@@ -146,21 +148,21 @@ class ListPage:
     page: ReadResult
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ListEnded:
     """The list is complete."""
 
     request_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ListCompacted:
     """etcd compacted the list's revision between two pages."""
 
     request_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ListFailed:
     """The list ended with an error. Its earlier pages are discarded."""
 
@@ -168,7 +170,7 @@ class ListFailed:
     error: EtcdMetaError
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReadAnswered:
     """A read succeeded. The header has etcd's current revision, even if the read was pinned to an earlier one."""
 
@@ -176,21 +178,21 @@ class ReadAnswered:
     result: ReadResult
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReadCompacted:
     """etcd has compacted the revision that a read was pinned to."""
 
     request_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReadFutureRevision:
     """The revision that a read was pinned to does not exist yet, although it was published before: etcd went back."""
 
     request_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReadFailed:
     """A read got no answer, or was refused."""
 
@@ -198,7 +200,7 @@ class ReadFailed:
     error: EtcdMetaError
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WatchMessage:
     """The next response of a watch, in order."""
 
@@ -206,7 +208,7 @@ class WatchMessage:
     response: RawWatchResponse
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WatchEnded:
     """A watch ended without being cancelled, or could not be opened. ``error`` is None if it ended without one."""
 
