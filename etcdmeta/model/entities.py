@@ -7,8 +7,7 @@ Times are integer nanoseconds since 1970 UTC, and None means unset. Ids are unsi
 each other by id, never by name, so that renaming changes one record.
 """
 
-from __future__ import annotations
-
+# No `from __future__ import annotations`: pydantic would compile the annotation of each field at every start.
 from collections.abc import Mapping
 from enum import StrEnum
 from functools import cached_property

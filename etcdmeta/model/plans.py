@@ -4,8 +4,7 @@ A plan is stored in etcd, so that any process can continue it. Its moves are sto
 How far a move is, is not stored: `etcdmeta.model.moves` derives it from the owners of the shard.
 """
 
-from __future__ import annotations
-
+# No `from __future__ import annotations`: pydantic would compile the annotation of each field at every start.
 from collections.abc import Mapping
 from enum import StrEnum
 from types import MappingProxyType
@@ -101,7 +100,7 @@ class MovePlan(Record):
     changed_at: int = 0
     moves: int = 0
     pages: int = 0
-    limits: PlanLimits = PlanLimits()
+    limits: PlanLimits = Field(default_factory=PlanLimits)
     subjects: tuple[int, ...] = ()
     replacement: int = 0
     remove_subjects: bool = False
