@@ -69,7 +69,7 @@ class Backup:
         end = pb.BackupEnd()
         end.CopyFrom(self.end)
         end.sha256 = hashlib.sha256(end.sha256 + b"".join(chain(*sorted(values.items())))).digest()
-        records = [replace(record, value=values.get(record.key, record.value)) for record in self.records]
+        records = [record._replace(value=values.get(record.key, record.value)) for record in self.records]
         return replace(self, records=records, end=end)
 
 

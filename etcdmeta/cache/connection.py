@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from etcdmeta.cache import messages
 from etcdmeta.cache.config import FollowerConfig
@@ -42,8 +42,7 @@ class ReadPurpose(Enum):
     """Reads ephemeral keys at the published revision, to compare them with the snapshot."""
 
 
-@dataclass(frozen=True, slots=True)
-class PendingRead:
+class PendingRead(NamedTuple):
     """A read without an answer yet. ``snapshot``: the published one when the read was sent."""
 
     purpose: ReadPurpose

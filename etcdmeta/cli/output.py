@@ -12,7 +12,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TextIO, TypeVar
+from typing import Any, Generic, NamedTuple, TextIO, TypeVar
 
 from etcdmeta.cli.items import Item
 from etcdmeta.cli.printed_commands import add_connection_flags
@@ -30,8 +30,7 @@ ItemT = TypeVar("ItemT", bound=Item)
 JsonObject = Mapping[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotInfo:
+class SnapshotInfo(NamedTuple):
     """Which state of the cluster an output shows.
 
     ``as_of``: when that state was known to be current, in nanoseconds since 1970. ``age``: seconds since then, infinite

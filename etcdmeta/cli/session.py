@@ -14,7 +14,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
-from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TextIO, overload
 
@@ -340,7 +339,7 @@ class CliSession:
         when = "" if issued is None else f" ({format_time_to_second(issued)})"
         self.note(f"showing the past: generation {generation}{when}")
         age = math.inf if issued is None else max(0.0, (time.time_ns() - issued) / 1e9)
-        return snapshot, replace(SnapshotInfo.of(snapshot, age), generation=generation, as_of=issued or 0)
+        return snapshot, SnapshotInfo.of(snapshot, age)._replace(generation=generation, as_of=issued or 0)
 
 
 def _is_c_locale(environ: Mapping[str, str]) -> bool:

@@ -11,15 +11,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from etcdmeta.cli.printed_commands import without_password
 from etcdmeta.cli.tree import LOG_FORMATS, OUTPUT_FORMATS
 from etcdmeta.errors import ConfigurationInvalid
 
 
-@dataclass(frozen=True, slots=True)
-class Setting:
+class Setting(NamedTuple):
     """A value and its source, such as ``ETCDCTL_ENDPOINTS`` or ``flag --endpoints``. None if it is not set."""
 
     name: str
@@ -27,8 +26,7 @@ class Setting:
     source: str = "not set"
 
 
-@dataclass(frozen=True, slots=True)
-class _SettingSpec:
+class _SettingSpec(NamedTuple):
     """``etcdctl``: whether the setting is also read from the variable of etcdctl.
 
     ``is_list``: the configuration file may contain a list instead of a string.

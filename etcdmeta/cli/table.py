@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import zip_longest
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from etcdmeta.cli.printed_commands import add_connection_flags, has_command
 from etcdmeta.cli.text import count_rows, display_width, escape_unprintable, shorten, to_ascii, wrap_words
@@ -82,8 +82,7 @@ class RenderOptions:
 # --- Tables
 
 
-@dataclass(frozen=True, slots=True)
-class Column(Generic[T]):
+class Column(NamedTuple, Generic[T]):
     """One column of a table.
 
     - ``text`` returns the cell of an item; None is shown as ``-``.
@@ -218,11 +217,11 @@ def _fit_columns(
         place = columns.index(dropped)
         columns[place : place + 1] = [] if spec.instead is None else [_FilledColumn(spec.instead, items, options)]
         if spec.below is not None:
-            below.insert(0, _FilledColumn(replace(spec, text=spec.below), items, options))
+            below.insert(0, _FilledColumn(spec._replace(text=spec.below), items, options))
     while _total_width(column.narrowest for column in columns) > width and len(columns) > 1:
         moved = max(reversed(columns[1:]), key=lambda column: column.narrowest > MIN_NAME_WIDTH)
         columns.remove(moved)
-        below.insert(0, _FilledColumn(replace(moved.spec, text=moved.with_title), items, options))
+        below.insert(0, _FilledColumn(moved.spec._replace(text=moved.with_title), items, options))
     for column in sorted(columns, key=lambda c: (not c.spec.min_width, not c.spec.can_shorten, -c.width)):
         excess = _total_width(column.width for column in columns) - width
         if excess > 0:

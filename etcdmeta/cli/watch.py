@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
@@ -86,7 +85,7 @@ def _is_shown(change: Change, kinds: frozenset[str]) -> bool:
 
 
 def _print_change(output: Output, change: Change, age: float) -> None:
-    info = replace(SnapshotInfo.of(change.snapshot, age), generation=change.generation, revision=change.revision)
+    info = SnapshotInfo.of(change.snapshot, age)._replace(generation=change.generation, revision=change.revision)
     now = time.time_ns()
     item = ChangeItem.of(change, seen_at=now, name=change.where, message=describe_change(change))
     joined = "  (seen late; may combine several changes)" if change.joined else ""

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
@@ -120,8 +119,7 @@ class OwnerDetails(NamedTuple):
         return str(self.status)
 
 
-@dataclass(frozen=True, slots=True)
-class ShardStatus:
+class ShardStatus(NamedTuple):
     """The status of one shard: a row of `shard status`.
 
     ``ready`` is the number of owners that serve the shard, ``wanted`` the number that the retention policy requires.
@@ -370,8 +368,7 @@ class TotalCopyProgress(NamedTuple):
         )
 
 
-@dataclass(frozen=True, slots=True)
-class HealthSummary:
+class HealthSummary(NamedTuple):
     """The health of a set of shards and of the nodes, in a few numbers.
 
     - ``verdict``: the worst health of any shard. Deleted shards are only counted, in ``deleted``.

@@ -14,7 +14,6 @@ more than twice as long to create and to hash.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
@@ -118,8 +117,7 @@ class Read(NamedTuple):
     keys_only: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Transaction:
+class Transaction(NamedTuple):
     """Does all writes if every compare holds, and otherwise all reads. The keys are absolute."""
 
     compares: tuple[Compare, ...]
@@ -147,8 +145,7 @@ class RawKeyValue(Protocol):
     def lease(self) -> int: ...
 
 
-@dataclass(frozen=True, slots=True)
-class KeyValue:
+class KeyValue(NamedTuple):
     """Our own `RawKeyValue`."""
 
     key: bytes
@@ -172,8 +169,7 @@ class RawHeader(Protocol):
     def raft_term(self) -> int: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Header:
+class Header(NamedTuple):
     """Our own `RawHeader`."""
 
     revision: int
@@ -182,8 +178,7 @@ class Header:
     raft_term: int = 1
 
 
-@dataclass(frozen=True, slots=True)
-class TxnResult:
+class TxnResult(NamedTuple):
     """The result of a transaction.
 
     ``succeeded``: every compare held. ``previous``: the earlier values of the puts that asked for them, by key.
@@ -196,8 +191,7 @@ class TxnResult:
     reads: tuple[Sequence[RawKeyValue], ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class ReadResult:
+class ReadResult(NamedTuple):
     """The result of a read, or one page of a list. The header has the revision at which it was answered.
 
     ``more``: the range has more keys than the limit allowed. ``age`` and ``live`` are set if an agent answered from its
@@ -227,8 +221,7 @@ class RawEvent(Protocol):
     def kv(self) -> RawKeyValue: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Event:
+class Event(NamedTuple):
     """Our own `RawEvent`."""
 
     type: int
@@ -252,8 +245,7 @@ class RawWatchResponse(Protocol):
     def cancel_reason(self) -> str: ...
 
 
-@dataclass(frozen=True, slots=True)
-class WatchResponse:
+class WatchResponse(NamedTuple):
     """Our own `RawWatchResponse`."""
 
     header: Header
@@ -264,8 +256,7 @@ class WatchResponse:
     cancel_reason: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class AgentWatchResponse:
+class AgentWatchResponse(NamedTuple):
     """A watch response from an agent instead of etcd. It also reports how current the agent's own snapshot is.
 
     ``age``: seconds since the agent last proved that its snapshot is current; None if it never did.

@@ -9,7 +9,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from typing import NamedTuple
 
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.consensus.base import Compacted, FutureRevision, Strategy
@@ -28,8 +29,7 @@ _MAX_GENERATION_LOOKUPS = 200
 """For how many of the newest entries `read_history` finds the generation. Each takes a small read."""
 
 
-@dataclass(frozen=True, slots=True)
-class HistoryFilter:
+class HistoryFilter(NamedTuple):
     """Selects history entries. An entry must match all filters that are given."""
 
     actors: Collection[str] | None = None

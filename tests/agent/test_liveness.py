@@ -6,7 +6,6 @@ import itertools
 import threading
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -342,7 +341,7 @@ def test_the_wait_starts_again_after_an_outage_or_an_election(
     monkeypatch.setattr(
         scenario.strategy,
         "read",
-        lambda *args, **options: replace(read(*args, **options), header=Header(1, raft_term=2)),
+        lambda *args, **options: read(*args, **options)._replace(header=Header(1, raft_term=2)),
     )
     scenario.advance(1)
     heartbeat._step()

@@ -220,7 +220,7 @@ def test_all_shards_are_shown_in_a_pipe() -> None:
 
 @pytest.mark.parametrize("options", [RenderOptions(), RenderOptions(width=80, height=24)], ids=["pipe", "filter"])
 def test_pipes_and_filters_keep_the_summary(options: RenderOptions) -> None:
-    lines = status_screen(replace(large(), filtered=options.width is not None), options)
+    lines = status_screen(large()._replace(filtered=options.width is not None), options)
     assert {"wrong:", "where:", "moving:"} <= {line.split()[0] for line in lines[: lines.index("")]}
 
 
