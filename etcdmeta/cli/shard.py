@@ -1,7 +1,8 @@
 """``etcdmeta shard status``, ``show`` and ``wait``: the health of shards.
 
 The other subcommands are in modules of their own: `explain` in `etcdmeta.cli.shard_explain`, `map` and `timeline` in
-`etcdmeta.cli.shard_map`, and those that change owners in `etcdmeta.cli.shard_owners`.
+`etcdmeta.cli.shard_map`, and those that change owners in `etcdmeta.cli.shard_owners`. The models for JSON are
+imported where they are used, so that the screen of `shard status` appears sooner.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ from etcdmeta.cli.output import Output, check_streaming_format, print_streamed_i
 from etcdmeta.cli.pipes import has_reader
 from etcdmeta.cli.printed_commands import add_connection_flags
 from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.shard_json import ShardStatusChangeItem, make_status_listing
 from etcdmeta.cli.shard_screen import status_screen
 from etcdmeta.cli.shard_status import ShardFilter, StatusView, make_status_view, parse_shard_id
 from etcdmeta.cli.table import format_fields
@@ -72,6 +72,8 @@ def status(
                 session.note(warning, level="warning")
             print_via_pager(session, status_screen(view, output.render_options()))
         else:
+            from etcdmeta.cli.shard_json import make_status_listing
+
             output.print_listing(make_status_listing(view), view.snapshot_info)
     return find_verdict_exit_code(view.summary.verdict)
 
@@ -137,6 +139,8 @@ def _print_changes(
     output: Output, view: StatusView, known: Mapping[int, ShardStatus], *, new: str = "appeared"
 ) -> dict[int, ShardStatus]:
     """Print how the shards of the view differ from the ``known`` ones; returns its shards by id."""
+    from etcdmeta.cli.shard_json import ShardStatusChangeItem
+
     current = {status.shard_id: status for status in view.statuses}
     changes = [
         ("changed" if status.shard_id in known else new, status)
@@ -161,6 +165,8 @@ def _comparable_fields(status: ShardStatus) -> tuple[int, Health, Heat, int, tup
 @subcommand(app, "show")
 def show(session: CliSession, ids: ShardIds) -> None:
     """Show all facts about shards and their owners."""
+    from etcdmeta.cli.shard_json import make_status_listing
+
     view = make_status_view(session, ShardFilter(shards=ids))
     statuses = view.select(ids)
     nodes = {node.id: node for node in view.snapshot.nodes(include_removed=True)}
@@ -242,6 +248,8 @@ def wait(
             f"shard {status.shard_id} is {_describe_reached_goal(status, goal)}" for status in view.statuses
         )
     else:
+        from etcdmeta.cli.shard_json import make_status_listing
+
         session.output.print_listing(make_status_listing(view), view.snapshot_info)
 
 

@@ -11,8 +11,8 @@ from etcdmeta.cli.items import Id, Item, OptionalTime, Time
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.shard_overview import overview_json
 from etcdmeta.cli.shard_status import StatusView
-from etcdmeta.cli.text import to_percent
-from etcdmeta.model.health import Health, HealthSummary, NodeAvailability, OwnerDetails, ShardStatus
+from etcdmeta.cli.text import format_owner_words
+from etcdmeta.model.health import Health, HealthSummary, ShardStatus
 
 Rounded = Annotated[float, PlainSerializer(lambda number: round(number, 3), return_type=float)]
 
@@ -94,11 +94,13 @@ def make_status_listing(view: StatusView, statuses: Sequence[ShardStatus] | None
 
     With ``statuses``, it contains only these, and its summary has no overview of problems, plans and copies.
     """
+    shown = view.statuses if statuses is None else statuses
+    owners = {status.shard_id: status.owners for status in shown}
     return Listing(
         ShardStatusItem,
-        [ShardStatusItem.model_validate(status) for status in (view.statuses if statuses is None else statuses)],
+        [ShardStatusItem.model_validate(status) for status in shown],
         name=lambda item: str(item.shard_id),
-        csv_cells={"owners": lambda item: ",".join(map(format_owner_words, item.owners))},
+        csv_cells={"owners": lambda item: ",".join(map(format_owner_words, owners[item.shard_id]))},
         summary=summary_json(view.summary) | (overview_json(view) if statuses is None else {}),
         warnings=view.warnings,
     )
@@ -119,16 +121,6 @@ def summary_json(summary: HealthSummary) -> dict[str, Any]:
         "nodesDown": [str(node) for node in summary.down],
         "livenessNotReported": [str(node) for node in summary.unreported],
     }
-
-
-def format_owner_words(owner: OwnerDetails | ShardOwnerItem) -> str:
-    """``n1:active``, ``n3:copying:43%``, ``n4:active:down``."""
-    text = f"n{owner.node_id}:{owner.status}"
-    if owner.progress is not None and owner.progress.fraction is not None:
-        text += f":{to_percent(owner.progress.fraction)}%"
-    if owner.availability in (NodeAvailability.DOWN, NodeAvailability.GONE):
-        text += f":{owner.availability}"
-    return text
 
 
 def _round(number: float | None) -> float | None:

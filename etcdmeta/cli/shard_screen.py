@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from math import isfinite
 
 from etcdmeta.cli.next_steps import next_lines
-from etcdmeta.cli.shard_json import format_owner_words
 from etcdmeta.cli.shard_overview import LABEL_WIDTH, active_plan_lines, problem_lines, running_copy_lines
 from etcdmeta.cli.shard_status import StatusView
 from etcdmeta.cli.table import (
@@ -33,6 +32,7 @@ from etcdmeta.cli.text import (
     escape_unprintable,
     format_age,
     format_optional_time,
+    format_owner_words,
     format_period,
     format_period_start,
     format_rate,

@@ -18,7 +18,7 @@ from typing import TextIO
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress
-from etcdmeta.model.health import TotalCopyProgress, format_seconds
+from etcdmeta.model.health import NodeAvailability, OwnerDetails, TotalCopyProgress, format_seconds
 from etcdmeta.model.times import format_time
 
 # Characters that are one cell wide. A set comparison is fast, and nearly all cells of a large table pass it.
@@ -179,6 +179,16 @@ def describe_copy(copy: CopyProgress | TotalCopyProgress | None) -> list[str]:
     if copy.seconds_left is not None:
         facts.append(f"{format_seconds(copy.seconds_left)} left")
     return facts
+
+
+def format_owner_words(owner: OwnerDetails) -> str:
+    """``n1:active``, ``n3:copying:43%``, ``n4:active:down``."""
+    text = f"n{owner.node_id}:{owner.status}"
+    if owner.progress is not None and owner.progress.fraction is not None:
+        text += f":{to_percent(owner.progress.fraction)}%"
+    if owner.availability in (NodeAvailability.DOWN, NodeAvailability.GONE):
+        text += f":{owner.availability}"
+    return text
 
 
 def to_percent(fraction: float) -> int:
