@@ -18,21 +18,30 @@ _SECONDS_BEFORE_FIRST_DRAW = 1.0
 
 
 class StatusLine:
-    """A line on a terminal that is updated in place. If it is not ``enabled``, nothing is shown."""
+    """A line on a terminal that is updated in place, by any thread. If it is not ``enabled``, it is not shown."""
 
     def __init__(self, stream: TextIO, *, enabled: bool) -> None:
         self.enabled = enabled
         self._stream = stream
         self._drawn = ""
+        self._lock = threading.RLock()
 
     def draw(self, text: str) -> None:
         """Replace the text of the line; "" removes it."""
         # A line that wraps could not be cleared, so it must not be wider than the terminal.
         text = shorten(text, shutil.get_terminal_size().columns - 1, "...")
-        if self.enabled and text != self._drawn:
-            self._stream.write(_CLEAR_LINE + text)
+        with self._lock:
+            if self.enabled and text != self._drawn:
+                self._stream.write(_CLEAR_LINE + text)
+                self._stream.flush()
+                self._drawn = text
+
+    def print_message(self, text: str) -> None:
+        """Replace the line with a message that stays. The next `draw` shows the line below it."""
+        with self._lock:
+            self.draw("")
+            self._stream.write(text + "\n")
             self._stream.flush()
-            self._drawn = text
 
 
 class ProgressMeter:

@@ -139,9 +139,7 @@ class CliSession:
             text = json.dumps({"level": level, **fields, "message": text})
         else:
             text = self.fit_message(f"{level}: {text}" if level in ("warning", "error") else text)
-        self.status_line.draw("")
-        self.stderr.write(text + "\n")
-        self.stderr.flush()
+        self.status_line.print_message(text)
 
     def fit_message(self, text: str) -> str:
         """Wrap a text for stderr, if that is a terminal."""
