@@ -137,7 +137,7 @@ def process_draft(session: CliSession, draft: PlanDraft, options: PlanOptions, *
     if plan_id is None or not options.starts:
         return 0
     start_or_abort(session, plan_id)
-    return run_plan(session, plan_id, options)
+    return run_plan(session, plan_id, options, is_new=True)
 
 
 def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) -> int | None:
@@ -206,7 +206,9 @@ def describe_left_out(left_out: Sequence[LeftOutShard]) -> str:
 # --- From a stored plan to its end
 
 
-def run_plan(session: CliSession, plan_id: int, options: PlanOptions, *, aborting: bool = False) -> int:
+def run_plan(
+    session: CliSession, plan_id: int, options: PlanOptions, *, aborting: bool = False, is_new: bool = False
+) -> int:
     """Start a plan, wait until it is done, and print the result; returns the exit code.
 
     The progress is printed on stderr, the result on stdout. If no agent executes plans, this process does. A process
@@ -215,6 +217,7 @@ def run_plan(session: CliSession, plan_id: int, options: PlanOptions, *, abortin
     - A plan that is running already is only watched. A paused one continues.
     - ``options.detach``: do not wait.
     - ``aborting``: the plan was aborted. Do not start it, but wait until its copies are cancelled.
+    - ``is_new``: this command has just created and started the plan.
     - If the plan drains nodes, shards that were created on them in the meantime get follow-up plans, which run as well.
     - On Ctrl-C, the plan continues on an agent. If this process executes it, or with ``options.pause_on_interrupt``, it
       is paused.
@@ -224,7 +227,8 @@ def run_plan(session: CliSession, plan_id: int, options: PlanOptions, *, abortin
     """
     store = session.store()
     plans = [store.latest().plan(plan_id)]
-    is_watched = not (plans[0].has_ended or options.detach)
+    # An agent may already have ended a plan that this command has just started or aborted.
+    is_watched = not options.detach and (is_new or aborting or not plans[0].has_ended)
     if not aborting:
         if plans[0].state not in {*RUNNING_STATES, PlanState.DONE}:
             plans = [store.start_plan(plan_id, timeout=session.remaining_seconds())]
@@ -310,7 +314,9 @@ def start_follow_up_plans(session: CliSession, plan: MovePlan, zone_label: str) 
 
 
 def _plan_again(snapshot: Snapshot, plan: MovePlan, zone_label: str) -> PlanDraft | None:
-    """Return None if the node that replaces another one cannot take shards any more."""
+    """Return None if nothing is left to move, or if the node that replaces another one cannot take shards."""
+    if not any(any(snapshot.shards_of(node_id)) for node_id in plan.subjects):
+        return None  # an agent may even have removed the nodes already
     if plan.kind == PlanKind.DECOMMISSION:
         return plan_decommission(snapshot, plan.subjects, remove=plan.remove_subjects, zone_label=zone_label)
     try:

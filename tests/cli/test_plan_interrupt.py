@@ -205,3 +205,18 @@ def test_apply_only_watches_if_connected_through_agents(cluster: PlanCluster) ->
                 cluster.store.wait_for(lambda snapshot: snapshot.plan(1).state == PlanState.DONE, SECONDS)
     assert results[0].code == 0, results
     assert "connected through agents: this command only watches plan 1" in results[0].err
+
+
+def test_the_result_is_the_same_if_the_agent_is_faster(cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    start_plan = MetaStore.start_plan
+
+    def return_late(store: MetaStore, plan_id: int, timeout: float | None) -> object:
+        plan = start_plan(store, plan_id, timeout=timeout)
+        store.wait_for(lambda snapshot: snapshot.plan(plan_id).has_ended, SECONDS)
+        return plan
+
+    monkeypatch.setattr(MetaStore, "start_plan", return_late)
+    with running_agent(cluster.store), finishing_copies(cluster.store):
+        assert "is done; 6 moves, 6 done" in cluster.run("decommission", "1", "--remove", "--apply", "--yes").out
+        assert cluster.run("decommission", "2", "--remove").code == 0
+        assert "is done; 6 moves, 6 done" in cluster.run("apply", "2", "--yes").out
