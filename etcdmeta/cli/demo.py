@@ -6,7 +6,9 @@ import shlex
 import shutil
 import signal
 import sys
+import time
 from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated
 
@@ -14,7 +16,7 @@ import typer
 
 from etcdmeta.cli.app import PROGRAM, single_command, subcommand
 from etcdmeta.cli.session import CliSession
-from etcdmeta.demo.processes import demo_nodes
+from etcdmeta.demo.processes import defer_interrupt, demo_nodes
 from etcdmeta.demo.scenario import NODE_ADDRESSES, client_environment, run_demo
 from etcdmeta.embedded import Cluster
 
@@ -41,8 +43,11 @@ def demo(
 ) -> None:
     """Show a typical day on a temporary cluster: nodes join, one crashes, shards move."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the members and delete the data, as on Ctrl-C
-    session.note("starting three members of etcd in a temporary directory …")
-    with Cluster(3) as cluster, demo_nodes(NODE_ADDRESSES) as agents:
+    with ExitStack() as running:
+        with defer_interrupt():
+            session.note("starting three members of etcd in a temporary directory …")
+            cluster = running.enter_context(Cluster(3))
+            agents = running.enter_context(demo_nodes(NODE_ADDRESSES))
         run_demo(cluster, agents, sys.stdout)  # unlike session.stdout, it ends the demo if the reader leaves
         if not keep:
             _print_next_commands(session, _NEXT_COMMANDS)
@@ -57,7 +62,7 @@ def demo(
             "Ctrl-C stops it and deletes its data"
         )
         while True:
-            signal.pause()
+            time.sleep(1)  # signal.pause() would miss a signal that arrives just before it
 
 
 def _print_next_commands(session: CliSession, remarks: Mapping[str, str]) -> None:

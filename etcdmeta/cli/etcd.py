@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import signal
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -65,4 +66,4 @@ def run(
         session.stdout.flush()
         session.note(f"etcd {version} is running; data and logs are in {cluster.directory}; press Ctrl-C to stop it")
         while True:
-            signal.pause()
+            time.sleep(1)  # signal.pause() would miss a signal that arrives just before it

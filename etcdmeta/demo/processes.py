@@ -7,6 +7,7 @@ import os
 import queue
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -25,6 +26,30 @@ COMMAND_TIMEOUT_SECONDS = 60.0
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 10.0
 MAX_LINES = 10_000
+
+
+@contextmanager
+def defer_interrupt() -> Iterator[None]:
+    """Raise `KeyboardInterrupt` for Ctrl-C or SIGTERM only after the block, unless a second signal arrives.
+
+    An interrupt in the middle of starting a process would leave it running, because nothing refers to it yet.
+    """
+    is_interrupted = False
+
+    def remember(*_: object) -> None:
+        nonlocal is_interrupted
+        if is_interrupted:
+            raise KeyboardInterrupt
+        is_interrupted = True
+
+    handlers = {number: signal.signal(number, remember) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        if is_interrupted:
+            raise KeyboardInterrupt
 
 
 class Transcript:
@@ -157,9 +182,6 @@ class BackgroundProcess:
 
 # --- The nodes
 
-NODE_TTL = "4s"
-"""The agents' ``--ttl``. It is short, so that the demo does not have to wait long until a crashed node is down."""
-
 
 class DemoNode:
     """A node: an agent and a database process. It can be killed and started again with the same data directory."""
@@ -174,9 +196,9 @@ class DemoNode:
         self.agent: BackgroundProcess | None = None
         self.database: BackgroundProcess | None = None
 
-    def start(self, transcript: Transcript, options: str) -> None:
-        """Start both processes and wait until they are ready. Raises `Defect`."""
-        line = f"agent run --data-dir {self.name} --host {self.host} --listen {self.address} --ttl {NODE_TTL} {options}"
+    def start(self, transcript: Transcript, options: str, *, stall_copies: bool = False) -> None:
+        """Start both processes and wait until they are ready. ``stall_copies``: no copy ends. Raises `Defect`."""
+        line = f"agent run --data-dir {self.name} --host {self.host} --listen {self.address} {options}"
         line += f" --metrics {self.http_port}"
         transcript.show_command(f"etcdmeta {line} &")
         # The user's own endpoints and configuration file must not have an effect.
@@ -184,12 +206,15 @@ class DemoNode:
         environment = {name: value for name, value in os.environ.items() if name not in hidden}
         environment |= {"ETCDMETA_CLUSTER": "demo", "ETCDMETA_CONFIG": os.devnull, "ETCDMETA_CONTEXT": ""}
         command = _etcdmeta(["--log-format", "json", *line.split()])
-        self.agent = BackgroundProcess(command, environment, directory=self.folder)
+        with defer_interrupt():
+            self.agent = BackgroundProcess(command, environment, directory=self.folder)
         for message in map(_parse_log_message, self.agent.read_until("ready: ", START_TIMEOUT_SECONDS)):
             if message.startswith("node "):
                 transcript.show(f"[{self.name}] {message}")
         command = [sys.executable, "-m", "etcdmeta.demo.database", self.address, self.host, str(self.folder)]
-        self.database = BackgroundProcess(command, environment)
+        command += ["--stall"] if stall_copies else []
+        with defer_interrupt():
+            self.database = BackgroundProcess(command, environment)
         for message in self.database.read_until("connected"):
             transcript.show(f"[{self.name}] {message}")
 

@@ -12,7 +12,7 @@ import time
 from typing import IO
 
 from etcdmeta.demo.files import FILE_SIZES, check_files, write_files
-from etcdmeta.demo.processes import NODE_TTL, BackgroundProcess, DemoNode, Transcript
+from etcdmeta.demo.processes import BackgroundProcess, DemoNode, Transcript
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import Defect
 from etcdmeta.model.durations import DAY
@@ -24,6 +24,8 @@ DAYS_WITH_DATA = 6
 """The number of shard groups: one for today, and one for each day before."""
 NODE_ADDRESSES = ("db-1:8088", "db-2:8088", "db-3:8088", "db-4:8088")
 WAIT_TIMEOUT_SECONDS = 60.0
+VICTIM_TTL = "4s"
+"""The ``--ttl`` of the node that crashes. It is short, so that the demo does not wait long until the node is down."""
 
 
 def client_environment(cluster: Cluster) -> dict[str, str]:
@@ -86,10 +88,10 @@ def _add_fourth_node(
         transcript.run("etcdmeta shard status")
 
         transcript.explain("A fourth node joins. A plan lists the shards that it takes over. An agent applies it.")
-        fourth.start(transcript, f"--label zone=d --join {first.address}")
+        fourth.start(transcript, f"--label zone=d --join {first.address} --ttl {VICTIM_TTL}", stall_copies=True)
         transcript.run("etcdmeta plan rebalance --reason 'a fourth node'")
         transcript.run("etcdmeta plan apply 1 --detach --yes")
-        node_id = store.snapshot().node(fourth.host).id
+        node_id = store.read_consistent().node(fourth.host).id
         store.wait_for(lambda snapshot: _has_received_bytes(snapshot, node_id), timeout=WAIT_TIMEOUT_SECONDS)
         _crash_node(nodes, transcript, store, node_id)
 
@@ -120,7 +122,7 @@ def _crash_node(nodes: list[DemoNode], transcript: Transcript, store: MetaStore,
     _show_database_output(transcript, victim)
     store.wait_for(lambda snapshot: snapshot.is_live(node_id) is False, timeout=WAIT_TIMEOUT_SECONDS)
     seconds = time.monotonic() - killed_at
-    transcript.show(f"after {seconds:.1f} s, all processes see that node {node_id} is down (--ttl {NODE_TTL})")
+    transcript.show(f"after {seconds:.1f} s, all processes see that node {node_id} is down (--ttl {VICTIM_TTL})")
     transcript.run("etcdmeta shard status --copying", expect=(0, 10))
     transcript.explain("The node starts again. Its data directory identifies it, and it restarts its copies.")
     victim.start(transcript, f"--join {nodes[0].address}")
