@@ -8,6 +8,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from etcdmeta.consensus.etcd import EtcdStrategy
+from etcdmeta.embedded import Binaries, Cluster
 from etcdmeta.records.transaction import DeleteRange, Transaction
 
 pytest_plugins = ["etcdmeta.testing.plugin"]
@@ -42,6 +43,13 @@ def _temporary_cache_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterato
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
         yield
+
+
+@pytest.fixture(scope="session")
+def single_etcd(etcd_binaries: Binaries) -> Iterator[Cluster]:
+    """A shared etcd with one member. It costs less than three, and holds no election when the machine is busy."""
+    with Cluster(1, unsafe_no_fsync=True, binaries=etcd_binaries) as cluster:
+        yield cluster
 
 
 @pytest.fixture

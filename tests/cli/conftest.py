@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ import pytest
 
 from etcdmeta.cli.main import run
 from etcdmeta.cli.session import CliSession
-from etcdmeta.embedded import Binaries, Cluster
+from etcdmeta.embedded import Cluster
 
 SCHEMAS = Path(__file__).parents[2] / "schemas" / "json"
 
@@ -64,11 +64,9 @@ def validate(document: Mapping[str, Any]) -> None:
 Cli = Callable[..., CliResult]
 
 
-@pytest.fixture(scope="package")
-def etcd_cluster(etcd_binaries: Binaries) -> Iterator[Cluster]:
-    """One member, because the command line works the same with more, and the tests take less time."""
-    with Cluster(1, unsafe_no_fsync=True, binaries=etcd_binaries) as cluster:
-        yield cluster
+@pytest.fixture(scope="session")
+def etcd_cluster(single_etcd: Cluster) -> Cluster:
+    return single_etcd
 
 
 @pytest.fixture

@@ -78,6 +78,11 @@ class NodeProcesses:
         return self.folder / f"node-{node_id}"
 
 
+@pytest.fixture(scope="session")
+def etcd_cluster(single_etcd: Cluster) -> Cluster:
+    return single_etcd
+
+
 @pytest.fixture
 def nodes(etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> Iterator[NodeProcesses]:
     processes = NodeProcesses(etcd_cluster, etcd_prefix, tmp_path)

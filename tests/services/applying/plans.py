@@ -82,6 +82,7 @@ def finishing_copies(
     ``may_finish``: called with a shard's id and a node's id. If it returns False, the copy stays unfinished.
     """
     changed, stop = threading.Event(), threading.Event()
+    changed.set()  # copies may have started already
 
     def on_publication(publication: Publication) -> None:
         changed.set()
