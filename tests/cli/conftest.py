@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import json
-from collections.abc import Callable, Mapping
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,6 +17,7 @@ import pytest
 from etcdmeta.cli.main import run
 from etcdmeta.cli.session import CliSession
 from etcdmeta.embedded import Cluster
+from etcdmeta.model.snapshot import Snapshot
 
 SCHEMAS = Path(__file__).parents[2] / "schemas" / "json"
 
@@ -102,3 +105,52 @@ def etcd_cli(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Cli:
         return cli(*arguments, env={**settings, **(env or {})}, **more)
 
     return call
+
+
+@pytest.fixture(autouse=True)
+def _patient_health(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member that is slow on a busy machine must not change the verdict. The command's timeout still applies."""
+    monkeypatch.setattr("etcdmeta.cli.cluster_health.ENDPOINT_TIMEOUT_SECONDS", 60.0)
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_level() -> Iterator[None]:
+    """Each command restores the level that it has found, so two that overlap may leave theirs to later tests."""
+    logger = logging.getLogger("etcdmeta")
+    level = logger.level
+    yield
+    logger.setLevel(level)
+
+
+@pytest.fixture
+def notes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The messages that commands have written to stderr so far, including commands that still run."""
+    texts, note = [], CliSession.note
+
+    def record(session: CliSession, text: str, level: str = "info", **fields: str) -> None:
+        note(session, text, level, **fields)
+        texts.append(text)
+
+    monkeypatch.setattr(CliSession, "note", record)
+    return texts
+
+
+@contextmanager
+def timing_out(after: str = "") -> Iterator[None]:
+    """Let an hour pass for commands that wait for a change, as soon as their stderr contains the text ``after``.
+
+    Use it with a long ``--timeout``. A short one would also limit the steps before the wait, which must succeed.
+    """
+    watch_snapshots = CliSession.watch_snapshots
+
+    def watch(session: CliSession) -> Iterator[Snapshot]:
+        assert isinstance(session.stderr, io.StringIO)
+        for snapshot in watch_snapshots(session):
+            is_last = after in session.stderr.getvalue()  # one more round shows whether the text is repeated
+            yield snapshot
+            if is_last:
+                session._started_at -= 3600
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CliSession, "watch_snapshots", watch)
+        yield

@@ -22,6 +22,30 @@ PROGRAM = [sys.executable, "-c", "import sys; from etcdmeta.cli.main import main
 DEADLINE = 30.0
 
 
+def run_until_killed(*arguments: str, env: Mapping[str, str], puts: int) -> None:
+    """Run a command that gets SIGKILL between two transactions, as soon as it has written this many keys.
+
+    A signal from outside could come too late, or while etcd is still committing a transaction.
+    """
+    script = f"""if 1:
+        import signal
+        from etcdmeta.cli.main import main
+        from etcdmeta.consensus.etcd import EtcdStrategy
+        from etcdmeta.records.transaction import Put
+        transact, puts = EtcdStrategy.transact, []
+        def transact_and_die(strategy, transaction, **options):
+            result = transact(strategy, transaction, **options)
+            puts.extend(step for step in transaction.writes if result.succeeded and isinstance(step, Put))
+            if len(puts) >= {puts}:
+                signal.raise_signal(signal.SIGKILL)
+            return result
+        EtcdStrategy.transact = transact_and_die
+        main()"""
+    command = [sys.executable, "-c", script, *arguments]
+    done = subprocess.run(command, env={"HOME": os.devnull, **env}, timeout=2 * DEADLINE, check=False)
+    assert done.returncode == -signal.SIGKILL
+
+
 class Process:
     """A running command. ``terminal``: (columns, lines) of the terminal on stdout; None: stdout is a pipe."""
 

@@ -330,7 +330,7 @@ def test_hanging_agent_does_not_delay_the_others(cli: Cli, serve: Serve) -> None
     healthy = serve(HEALTHY)
     with run_scripted_agent(sleep) as silent:
         try:
-            result = cli("agent", "status", silent, healthy, "--timeout", "2s", "-o", "json")
+            result = cli("agent", "status", silent, healthy, "--timeout", "4s", "-o", "json")
         finally:
             released.set()
     assert asked.is_set()

@@ -144,6 +144,6 @@ def test_unreachable_members(etcd_cli: Cli, cli: Cli, etcd_cluster: Cluster) -> 
     endpoints = ",".join([*etcd_cluster.endpoints, "127.0.0.1:1"])
     word, values = parse_status_line(etcd_cli("check", "--any-version", "--endpoints", endpoints))
     assert (word, values["members"]) == ("WARNING", "1")
-    result = cli("check", "--endpoints", "127.0.0.1:1", "--timeout", "1s")
+    result = cli("check", "--endpoints", "127.0.0.1:1", "--timeout", "300ms")
     assert parse_status_line(result)[0] == "CRITICAL"
     assert "no endpoint answers" in result.out

@@ -362,7 +362,7 @@ def test_config_test_and_version(metrics: Cli, etcd_cluster: Cluster) -> None:
 
 
 def test_unreachable_etcd(cli: Cli) -> None:
-    result = cli("db", "list", "--endpoints", "127.0.0.1:1", "--timeout", "2s")
+    result = cli("db", "list", "--endpoints", "127.0.0.1:1", "--timeout", "300ms")
     assert (result.code, result.out) == (5, "")
     assert "127.0.0.1:1 (flag --endpoints)" in result.err
 

@@ -65,14 +65,20 @@ def test_authentication(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path
 
 def test_no_quorum(cli: Cli, etcd_cluster_factory: ClusterFactory) -> None:
     etcd = etcd_cluster_factory(3)
-    at = ("--endpoints", ",".join(etcd.endpoints))
+    at = ("--endpoints", ",".join(etcd.endpoints), "--timeout", "1m")  # enough for several elections
     assert cli("cluster", "init", *at).code == 0
     etcd.kill(0)
     assert cli("db", "create", "one-less", *at).code == 0
     etcd.kill(1)
-    result = cli("db", "create", "two-less", *at, "--timeout", "3s")
+    result = cli("db", "create", "two-less", *at, "--timeout", "1s")
     assert result.code == 5
     assert "tried:" in result.err
+    result = cli("health", *at, "--timeout", "4s", "-o", "json")
+    assert result.code in (11, 12)  # the remaining member may still believe that there is a leader
+    assert result.json["summary"]["answering"] == 1
+    etcd.kill(2)
+    result = cli("health", *at, "--timeout", "300ms", "-o", "json")
+    assert (result.code, result.json["summary"]["verdict"]) == (11, "unavailable")
 
 
 class _WebRequestHandler(BaseHTTPRequestHandler):
@@ -91,7 +97,7 @@ def web_server() -> Iterator[str]:
 
 
 def test_endpoint_is_not_etcd(cli: Cli, web_server: str) -> None:
-    result = cli("db", "list", "--endpoints", web_server, "--timeout", "3s")
+    result = cli("db", "list", "--endpoints", web_server, "--timeout", "1s")
     assert result.code == 5
     assert web_server in result.err
 

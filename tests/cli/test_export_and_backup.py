@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import json
 import stat
-import subprocess
-import threading
-import time
 from pathlib import Path
-from typing import Any
 
 import jsonschema
 import pytest
@@ -23,7 +19,7 @@ from etcdmeta.store import MetaStore
 from etcdmeta.store.metastore import open_strategy
 from tests.backup.sample_cluster import fill_cluster, read_records, read_store_records, visible_lists
 from tests.cli.conftest import SCHEMAS, Cli
-from tests.cli.processes import PROGRAM
+from tests.cli.processes import run_until_killed
 
 DIALECTS = ("0.9.4", "0.9.6", "0.10", "1.x")
 
@@ -200,42 +196,16 @@ def test_killed_restore_is_resumed(
     assert cli("backup", str(file), env=env | {"ETCDMETA_CLUSTER": source}).code == 0
     target = env | {"ETCDMETA_CLUSTER": etcd_prefix}
     with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix, timeout=30) as watcher:
-        begun = threading.Event()
-        _signal_when_restoring(watcher, begun)
-        process = subprocess.Popen(
-            [*PROGRAM, "restore", str(file), "--yes"], env={"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), **target}
-        )
-        assert begun.wait(60)
-        process.kill()
-        process.wait()
-        if watcher.read_consistent().cluster is None:  # otherwise it had finished before it was killed
-            assert not watcher.snapshot().tables.databases
-            assert cli("restore", "--abort", "--dry-run", env=target).code == 0
-            again = cli("restore", str(file), "--yes", "-o", "json", env=target)
-            assert again.code == 0, again.err
-            assert again.items[0]["resumedFrom"] > 0
+        run_until_killed("restore", str(file), "--yes", env=target, puts=100)
+        assert watcher.read_consistent().cluster is None
+        assert not watcher.snapshot().tables.databases
+        assert cli("restore", "--abort", "--dry-run", env=target).code == 0
+        again = cli("restore", str(file), "--yes", "-o", "json", env=target)
+        assert again.code == 0, again.err
+        assert again.items[0]["resumedFrom"] > 0
         whole = watcher.wait_for(lambda snapshot: snapshot.cluster is not None and snapshot)
         assert visible_lists(whole) == expected
     assert keys.RESTORE_MARKER not in read_records(filled_cluster[1].strategy, watcher.keyspace)
-
-
-def _signal_when_restoring(store: MetaStore, begun: threading.Event) -> None:
-    """Set the event when a restore has written more than 50 records."""
-
-    def watch_marker() -> None:
-        from etcdmeta.records.pb import backup_pb2 as pb
-
-        strategy, key = store.strategy, store.keyspace.absolute(keys.RESTORE_MARKER)
-        stream: Any = strategy.watch(key, key + b"\0", from_revision=0, endpoint=strategy.endpoints[0])
-        deadline = time.monotonic() + 60
-        for response in stream:
-            puts = [event.kv.value for event in response.events if event.type == 0]
-            if any(pb.Restore.FromString(value).done > 50 for value in puts) or time.monotonic() > deadline:
-                break
-        begun.set()
-        stream.cancel()
-
-    threading.Thread(target=watch_marker, daemon=True).start()
 
 
 @pytest.mark.parametrize("command", ["backup", "export"])

@@ -284,18 +284,3 @@ def test_used_up_timeout_does_not_wait(cli: Cli, command: tuple[str, ...], monke
     with socket.create_server(("127.0.0.1", 0)) as silent:
         result = cli(*command, "--timeout", "1ns", "--endpoints", f"127.0.0.1:{silent.getsockname()[1]}")
     assert result.code == (2 if command == ("check",) else 11)
-
-
-@pytest.mark.slow
-def test_without_a_quorum(cli: Cli, etcd_cluster_factory: object) -> None:
-    cluster = etcd_cluster_factory(3)  # type: ignore[operator]
-    endpoints = ",".join(cluster.endpoints)
-    assert cli("cluster", "init", "--endpoints", endpoints).code == 0
-    cluster.kill(1)
-    cluster.kill(2)
-    result = cli("health", "--endpoints", endpoints, "--timeout", "8s", "-o", "json")
-    assert result.code in (11, 12)  # the remaining member may still believe that there is a leader
-    assert result.json["summary"]["answering"] == 1
-    cluster.kill(0)
-    result = cli("health", "--endpoints", endpoints, "--timeout", "3s", "-o", "json")
-    assert (result.code, result.json["summary"]["verdict"]) == (11, "unavailable")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import signal
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,7 @@ from etcdmeta.influxdb.sources import crc64
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.stores import serve_agent
 from tests.cli.conftest import Cli
-from tests.cli.processes import Process
+from tests.cli.processes import run_until_killed
 from tests.importing.sample_sources import make_metadata
 from tests.influxdb.fixture_files import FIXTURES, NEGATIVE
 
@@ -292,19 +291,14 @@ def test_killed_import_is_resumed(etcd_cli: Cli, etcd_cluster: Cluster, etcd_pre
     env = {"ETCDMETA_ENDPOINTS": endpoints, "ETCDMETA_CLUSTER": etcd_prefix}
     source = tmp_path / "rich.bin"
     shutil.copy(RICH, source)
-    with (
-        MetaStore.open(endpoints, cluster=etcd_prefix, timeout=20) as store,
-        Process("import", str(source), "--yes", env=env) as process,
-    ):
-        store.wait_for(lambda snapshot: snapshot.active_import() or snapshot.imports(), timeout=30)
-        os.kill(process.process.pid, signal.SIGKILL)
-        process.process.wait()
+    run_until_killed("import", str(source), "--yes", env=env, puts=100)
+    with MetaStore.open(endpoints, cluster=etcd_prefix, timeout=20) as store:
         snapshot = store.read_consistent()
-        if snapshot.active_import() is not None:  # otherwise it had finished before it was killed
-            assert not snapshot.databases()
-            other = etcd_cli("import", SMALL, "--yes")
-            assert other.code == 4
-            assert "only one import can be active" in other.err
+        assert snapshot.active_import() is not None
+        assert not snapshot.databases()
+        other = etcd_cli("import", SMALL, "--yes")
+        assert other.code == 4
+        assert "only one import can be active" in other.err
         assert etcd_cli("import", str(source), "--yes").code == 0
         assert len(store.read_consistent().databases()) == 11
 

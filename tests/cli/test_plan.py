@@ -11,13 +11,14 @@ from dataclasses import dataclass
 import pytest
 
 from etcdmeta.cli import plan_run
-from etcdmeta.cli.session import CliSession
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.states import NodeState
+from etcdmeta.services.scheduler import RetryPolicy
 from etcdmeta.store import MetaStore
-from tests.cli.conftest import Cli, CliResult
+from tests.cli.conftest import Cli, CliResult, timing_out
 from tests.services.applying.plans import HOUR, finishing_copies, owner_statuses
+from tests.store.worlds import wait_until
 
 SECONDS = 30.0
 FORMATS = ["table", "wide", "json", "jsonl", "yaml", "csv", "tsv", "name"]
@@ -71,6 +72,10 @@ def in_background(cluster: PlanCluster, *arguments: str, **more: object) -> Iter
     finally:
         thread.join(SECONDS)
         assert not thread.is_alive()
+
+
+def wait_for_note(notes: list[str], text: str) -> None:
+    wait_until(lambda: any(text in note for note in notes), f"a command prints {text!r}", SECONDS)
 
 
 def test_a_new_plan_takes_active_plans_into_account_and_names_proposed_ones(cluster: PlanCluster) -> None:
@@ -186,7 +191,8 @@ def test_apply_ends_when_the_plan_is_paused(cluster: PlanCluster) -> None:
 
 
 def test_timeout(cluster: PlanCluster) -> None:
-    result = cluster.run("rebalance", "--apply", "--yes", "--timeout", "1s")
+    with timing_out(after="no agent runs"):
+        result = cluster.run("rebalance", "--apply", "--yes", "--timeout", "1m")
     assert result.code == 124
     assert "plan 1 is still running" in result.err
     assert result.err.count("no agent runs on n3 (db-3:8088), n4 (db-4:8088): nothing is copied") == 1
@@ -249,33 +255,32 @@ def test_replication_after_a_change_of_the_policy(cluster: PlanCluster) -> None:
     assert {len(found) for found in cluster.layout()} == {3}
 
 
-def test_the_reasons_of_a_delay_are_printed(cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_reasons_of_a_delay_are_printed(
+    cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch, notes: list[str]
+) -> None:
     monkeypatch.setattr(plan_run, "SECONDS_BEFORE_REASONS", 0.0)
     assert cluster.run("rebalance").code == 0
     for node_id in (3, 4):  # so that no shard can move there
         cluster.store.drain_node(node_id)
-    printed, notes = threading.Event(), []
-
-    def note(self: CliSession, text: str, *, level: str = "info") -> None:
-        notes.append(text)
-        if text.startswith("plan 1 is waiting: "):
-            printed.set()
-
-    monkeypatch.setattr(CliSession, "note", note)
     with in_background(cluster, "apply", "1", "--yes"):
-        assert printed.wait(SECONDS), notes
+        wait_for_note(notes, "plan 1 is waiting: ")
         assert "Next: etcdmeta shard explain" in cluster.run("show", "1").out
         cluster.store.pause_plan(1)
     (reasons,) = {text for text in notes if text.startswith("plan 1 is waiting: ")}
     assert "node 3 is draining and takes no shards (3 moves)" in reasons
     assert "node 4 is draining and takes no shards (3 moves)" in reasons
-    monkeypatch.undo()
     blocked = cluster.run("verify", "1")
     assert (blocked.code, "6 blocked" in blocked.out) == (10, True)
 
 
-def test_a_failed_copy_is_reported(cluster: PlanCluster) -> None:
+def test_a_failed_copy_is_reported(cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch, notes: list[str]) -> None:
+    def retry_when_reported(*_: object) -> float:
+        wait_for_note(notes, "copy failed")
+        return 0.0
+
+    monkeypatch.setattr(RetryPolicy, "delay_after", retry_when_reported)
     with in_background(cluster, "rebalance", "--apply", "--yes", "--at-once", "1") as results:
+        wait_for_note(notes, "plan 1: 0 of 6")  # earlier failures are only counted
         shard, node = cluster.store.wait_for(lambda s: next(iter(s.tables.progress.keys()), None), SECONDS)
         cluster.store.fail_owner(shard, node, "disk full", attempt=1)
         with finishing_copies(cluster.store):

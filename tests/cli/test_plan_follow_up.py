@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from etcdmeta.embedded import Cluster
-from tests.cli.conftest import Cli
+from tests.cli.conftest import Cli, timing_out
 from tests.cli.small_cluster import HOUR, SmallCluster, simulated_copies, small_cluster
 
 
@@ -81,8 +81,8 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
         result = cluster.cli("plan", "decommission", "1", "--apply", "--yes")
     assert result.code == 0, result.err
     assert f"node 1 still owns 1 shard: {lost}; to see why: `etcdmeta shard explain {lost}`" in result.err
-    with simulated_copies(cluster):
-        result = cluster.cli("plan", "decommission", "1", "--remove", "--apply", "--yes", "--timeout", "4s")
+    with simulated_copies(cluster), timing_out(after="cannot end"):
+        result = cluster.cli("plan", "decommission", "1", "--remove", "--apply", "--yes", "--timeout", "1m")
     assert result.code == 124
     assert "plan 2: cannot end: node 1 still owns 1" in result.err
     assert "cannot end: node 1 still owns 1" in cluster.cli("plan", "show", "2").out

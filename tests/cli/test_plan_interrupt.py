@@ -19,7 +19,7 @@ from etcdmeta.services.applier import PlanApplier
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.stores import serve_agent
 from tests.cli.processes import Process
-from tests.cli.test_plan import SECONDS, PlanCluster, cluster, in_background
+from tests.cli.test_plan import SECONDS, PlanCluster, cluster, in_background, wait_for_note
 from tests.services.applying.plans import finishing_copies, make_draft
 
 if TYPE_CHECKING:
@@ -194,13 +194,14 @@ def test_an_unexpected_error_ends_the_command(cluster: PlanCluster, monkeypatch:
     assert (result.code, "unexpected error: ZeroDivisionError: a defect" in result.err) == (1, True)
 
 
-def test_apply_only_watches_if_connected_through_agents(cluster: PlanCluster) -> None:
+def test_apply_only_watches_if_connected_through_agents(cluster: PlanCluster, notes: list[str]) -> None:
     assert cluster.run("rebalance").code == 0
     cluster.store.read_consistent()  # so that its snapshot has the plan
     with serve_agent(cluster.store) as agent:
         through = {"ETCDMETA_ENDPOINTS": f"agent://{agent.address.removeprefix('agent://')}"}
         with in_background(cluster, "apply", "1", "--yes", env=through) as results:
             cluster.store.wait_for(lambda snapshot: snapshot.plan(1).state == PlanState.RUNNING, SECONDS)
+            wait_for_note(notes, "connected through agents")
             with running_agent(cluster.store), finishing_copies(cluster.store):
                 cluster.store.wait_for(lambda snapshot: snapshot.plan(1).state == PlanState.DONE, SECONDS)
     assert results[0].code == 0, results

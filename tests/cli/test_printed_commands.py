@@ -19,7 +19,7 @@ from etcdmeta.cli.text import wrap_text
 from etcdmeta.cli.tree import COMMANDS
 from etcdmeta.embedded import Cluster
 from etcdmeta.store.operations import new_operation_id
-from tests.cli.conftest import Cli, CliResult, Terminal
+from tests.cli.conftest import Cli, CliResult, Terminal, timing_out
 
 PACKAGE = Path(etcdmeta.__file__).parent
 # Finds more than `add_connection_flags` does: also commands in the middle of a sentence, without backticks.
@@ -78,14 +78,11 @@ def paste(cli: Cli, command: str) -> CliResult:
     words = shell.stdout.split("\0")[:-1]
     if {"agent", "run"} <= set(words):  # would never end; the options are parsed all the same
         words.append("--help")
-    may_wait = {"wait", "--watch", "apply", "drain", "repair", "agent"} & set(words) or "agent://" in command
-    return cli(
-        *words,
-        *(["--timeout", "1s"] if may_wait else []),
-        terminal=True,
-        stdin="n\n",
-        env={"PAGER": "", "ETCDMETA_USER_PASSWORD": "secret"},
-    )
+    if "agent://" in command:  # there is no such agent
+        words += ["--timeout", "200ms"]
+    env = {"PAGER": "", "ETCDMETA_USER_PASSWORD": "secret", "ETCDMETA_TIMEOUT": "1m"}
+    with timing_out():
+        return cli(*words, terminal=True, stdin="n\n", env=env)
 
 
 @pytest.fixture
@@ -136,8 +133,7 @@ def test_printed_commands_act_on_the_same_cluster(
         for command in commands:
             assert shlex.join(given) in command or "--help" in command, line
             pasted = paste(cli, command)
-            # 5: a wait of one second may end before a busy machine has connected.
-            assert pasted.code in (0, 5, 8, 10, 124, 130), (line, command, pasted.err)
+            assert pasted.code in (0, 8, 10, 124, 130), (line, command, pasted.err)
 
 
 # --- All commands in the source, because no story reaches every error

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from etcdmeta import MetaStore
+from etcdmeta.cli.known_agents import KnownAgents
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -76,7 +77,7 @@ def test_health_and_check_through_agents(cli: Cli, agents: tuple[InProcessAgent,
     assert parse_status_line(result)[0] == "WARNING"
     assert second in result.out
     agents[0].stop()
-    assert parse_status_line(cli("check", *connection, "--timeout", "2s"))[0] == "CRITICAL"
+    assert parse_status_line(cli("check", *connection, "--timeout", "300ms"))[0] == "CRITICAL"
 
 
 class ClockOneHourBehind(SystemClock):
@@ -129,7 +130,7 @@ def test_warning_if_agent_lost_its_connection_to_etcd(cli: Cli) -> None:
             while store.freshness().state == "live":
                 assert time.monotonic() < deadline
                 threading.Event().wait(0.01)  # there is no event to wait for
-            result = cli("db", "list", "-q", "--timeout", "2s", *connection)
+            result = cli("db", "list", "-q", "--timeout", "4s", *connection)
     assert result.code == 0
     assert "metrics" in result.out
     assert "warning: the data shown is" in result.err
@@ -137,11 +138,14 @@ def test_warning_if_agent_lost_its_connection_to_etcd(cli: Cli) -> None:
 
 
 def test_the_configured_agent_answers_instead_of_etcd(
-    cli: Cli, agents: tuple[InProcessAgent, InProcessAgent], tmp_path: Path
+    cli: Cli, agents: tuple[InProcessAgent, InProcessAgent], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The short timeout below ends the wait for etcd. The agent may take as long as a busy machine needs.
+    open_store = KnownAgents.open_store
+    monkeypatch.setattr(KnownAgents, "open_store", lambda agents, _: open_store(agents, 60))
     file = tmp_path / "config.toml"
     file.write_text(f'endpoints = "127.0.0.1:1"\ncluster = "{NAME}"\n[agent]\nlisten = "{agents[0].address}"')
-    result = cli("node", "list", "--config", str(file), "--timeout", "4s")
+    result = cli("node", "list", "--config", str(file), "--timeout", "300ms")
     assert "h1:8088" in result.out
     assert "showing what the agents know" in result.err
-    assert cli("node", "list", "--config", str(file), "--timeout", "1s", "--endpoints", "127.0.0.1:2").code == 5
+    assert cli("node", "list", "--config", str(file), "--timeout", "300ms", "--endpoints", "127.0.0.1:2").code == 5

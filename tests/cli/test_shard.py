@@ -10,7 +10,7 @@ import pytest
 
 from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
-from tests.cli.conftest import Cli
+from tests.cli.conftest import Cli, timing_out
 from tests.cli.processes import Process
 
 NOW = "2026-11-23T12:00:00Z"
@@ -163,7 +163,8 @@ def test_wait(metrics: Cli, owners: tuple[str, str, str], store: MetaStore) -> N
     first, _, spare = (int(node) for node in owners)
     assert metrics("shard", "wait", "1").out == "shard 1 is ok\n"
     store.begin_copy(1, first, spare)
-    late = metrics("shard", "wait", "1", "--for", "active", "--timeout", "2s")
+    with timing_out():
+        late = metrics("shard", "wait", "1", "--for", "active", "--timeout", "1m")
     assert late.code == 124
     assert f"n{spare} copies from n{first}" in late.err
     attempt = store.snapshot().shard(1).last_attempt
@@ -210,10 +211,10 @@ def test_watch_on_a_terminal(environ_of: dict[str, str], owners: tuple[str, str,
     assert f"n{spare} copies from n{first}" in watching.out[left:]  # the last screen stays visible
 
 
-def test_watch_with_timeout(environ_of: dict[str, str], metrics: Cli) -> None:
-    with Process("shard", "status", "--watch", "--timeout", "6s", env=environ_of) as watching:
-        assert watching.end(signal_number=None) == 0
-        assert watching.out.startswith("OK ")
+def test_watch_with_timeout(metrics: Cli) -> None:
+    with timing_out():
+        result = metrics("shard", "status", "--watch", "--timeout", "30m")
+    assert (result.code, result.out[:3]) == (0, "OK ")
 
 
 def test_a_long_list_goes_through_the_pager(environ_of: dict[str, str], metrics: Cli) -> None:

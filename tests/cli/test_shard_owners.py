@@ -11,7 +11,7 @@ import pytest
 
 from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
-from tests.cli.conftest import Cli
+from tests.cli.conftest import Cli, timing_out
 from tests.cli.processes import Process
 
 TIME = "2026-11-23T12:00:00Z"
@@ -77,10 +77,11 @@ def test_a_dry_run_writes_nothing(cluster: ThreeNodes) -> None:
 
 
 def test_wait_for_a_copy(cluster: ThreeNodes) -> None:
-    late = cluster.cli(*copy_command(cluster), "--wait", "--timeout", "2s")
+    with timing_out():
+        late = cluster.cli(*copy_command(cluster), "--wait", "--timeout", "1m")
     assert late.code == 124
     assert "copying" in late.err
-    attempt = cluster.store.snapshot().shard(1).last_attempt
+    attempt = cluster.store.read_consistent().shard(1).last_attempt
     finishing = threading.Thread(target=lambda: cluster.store.finish_copy(1, cluster.spare, attempt))
     finishing.start()
     result = cluster.cli(*copy_command(cluster), "--wait", "--timeout", "30s", "-o", "json")

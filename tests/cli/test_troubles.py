@@ -195,6 +195,7 @@ def test_copy_without_progress(site: Site, monkeypatch: pytest.MonkeyPatch, by_p
     if not by_plan:
         site.follow(explanation, "shard copy")
     site.store.wait_for(lambda snapshot: len(snapshot.shard(1).serving_owners()) == 2, TIMEOUT)
+    site.store.wait_for(lambda snapshot: all(plan.has_ended for plan in snapshot.plans()), TIMEOUT)
     site.check_healthy()
 
 
@@ -218,6 +219,7 @@ def test_etcd_without_majority(
     # The short timeout below ends the wait for etcd. The agent may take as long as a busy machine needs.
     open_store = KnownAgents.open_store
     monkeypatch.setattr(KnownAgents, "open_store", lambda agents, _: open_store(agents, TIMEOUT))
+    monkeypatch.setattr("etcdmeta.cli.known_agents._FAILOVER_SECONDS", 0.1)  # there is no other agent
     etcd = etcd_cluster_factory(2)
     with closing(Site(cli, etcd, "prod", tmp_path)) as site:
         site.create(nodes=1, replicas=1)
@@ -228,9 +230,9 @@ def test_etcd_without_majority(
         status = site.check_row("etcd has no majority", node=1, timeout="2s")
         assert "metrics.autogen" in status.out
         env = {"ETCDMETA_ENDPOINTS": ",".join(etcd.endpoints), "ETCDMETA_CLUSTER": "prod", "ETCDCTL_USER": "ann:secret"}
-        assert "metrics.autogen" in cli("shard", "status", "--timeout", "2s", env=env).out
+        assert "metrics.autogen" in cli("shard", "status", "--timeout", "500ms", env=env).out
         elsewhere = env | {"HOME": str(tmp_path / "another machine")}
-        assert "--endpoints agent://" in cli("shard", "status", "--timeout", "1s", env=elsewhere).messages
+        assert "--endpoints agent://" in cli("shard", "status", "--timeout", "300ms", env=elsewhere).messages
         by_agent = ("shard", "status", "--endpoints", f"agent://{agent}", "--timeout", "60s")
         assert "metrics.autogen" in cli(*by_agent, env=elsewhere).out
         assert (
