@@ -69,6 +69,8 @@ def read_steps(block: Block) -> list[Step]:
 # --- a terminal
 
 TEXT_ATTRIBUTES = re.compile(r"\x1b\[[0-9;]*m")
+_ERASED_TEXT = re.compile(r"^.*\r\x1b\[K", re.MULTILINE)
+"""Any step that takes over a second draws a progress line, and erases it afterwards."""
 
 
 class Screen(io.StringIO):
@@ -93,7 +95,7 @@ class CommandLine:
         assert words[0] == PROGRAM, line
         screen = Screen()
         self.exit_code = run(CliSession(self._environ, Screen(), screen, screen), words[1:])
-        return TEXT_ATTRIBUTES.sub("", screen.getvalue())
+        return TEXT_ATTRIBUTES.sub("", _ERASED_TEXT.sub("", screen.getvalue()))
 
 
 # --- comparing output

@@ -119,7 +119,7 @@ def test_each_command_has_an_example_that_runs(command_line: CommandLine) -> Non
             degraded = re.search("shard status|plan verify", line)
             assert command_line.exit_code in ({0, 10} if degraded else {0}), f"$ {line}\n{printed}"
             if not re.search("-o wide|etcdmeta (check|completion|help)", line):
-                rows = printed.replace("\x1b[K", "").splitlines()
+                rows = printed.splitlines()
                 assert [row for row in rows if len(row) > COLUMNS and not has_command(row)] == [], line
     assert {parse(line)[0] for line in example_commands()} == set(COMMANDS)
 

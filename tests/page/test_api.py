@@ -17,6 +17,7 @@ from etcdmeta.cli.page import documents, server
 from etcdmeta.store import MetaStore
 from tests.docs.pages import ROOT
 from tests.page.viewers import SECONDS, next_event, request, run
+from tests.store.worlds import wait_until
 
 Serve = Callable[..., Agent]
 DOCUMENTED = re.findall(r"^\| `(/api/\S+)` \| (?:`(.*)`)?", (ROOT / "etcdmeta/docs/page.md").read_text(), re.MULTILINE)
@@ -105,6 +106,7 @@ def test_viewers_share_one_evaluation_that_does_not_block_the_agent(
         assert status(agent, "/api/v1/events") == 429
         assert status(agent, "/health") == 200
         assert all(next_event(stream, "history")["items"] for stream in streams)
+        wait_until(lambda: readings, "the evaluation has begun")
         assert len(readings) == 1
         may_finish.set()
         assert not any(next_event(stream, "nodes")["items"] for stream in streams)

@@ -50,7 +50,7 @@ def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes) -> None:
     nodes[4].stop(SECONDS)
     page.wait_for("#story h2", "unavailable")
 
-    page.find("#close").click()
+    page.close_story()
     page.find("#shard-id").send_keys("99\n")
     page.wait_for("#story p", "shard 99")
 
@@ -105,7 +105,7 @@ def test_one_bad_shard_among_10_000_is_seen(page: Page, serve: Serve, etcd_store
 
     page.click_on_colour("red")
     page.wait_for("#story h2", f"Shard {shard.id} degraded")
-    page.find("#close").click()
+    page.close_story()
 
     nodes[2].stop(SECONDS)
     nodes[3].stop(SECONDS)

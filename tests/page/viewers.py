@@ -79,6 +79,12 @@ class Page:
             return
         raise AssertionError(f"{selector} does not show {text!r}, but {read()!r}")
 
+    def close_story(self) -> None:
+        """Waits until the page has reset its address, which would otherwise close the next story."""
+        self.find("#close").click()
+        is_closed = "return location.hash === '#-' && !document.getElementById('dialog').open"
+        WebDriverWait(self.browser, SECONDS, 0.1).until(lambda _: self.script(is_closed))
+
     def click_on_colour(self, name: str) -> None:
         """Waits until the map has a cell in this colour of page.css, and clicks on the first one."""
         find = """

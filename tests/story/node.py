@@ -18,7 +18,7 @@ from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.services.copying import Copying, CopyJob
 from etcdmeta.testing.transfers import CHUNK_BYTES, DirectoryTransfer
 
-TTL_SECONDS = 4.0
+TTL_SECONDS = 60.0
 """Long enough that on a busy machine no live node is considered down."""
 POLL_SECONDS = 0.05
 
@@ -32,6 +32,7 @@ class HeldCopies:
 
     async def __call__(self, job: CopyJob, done: int) -> None:
         while done > CHUNK_BYTES and f"{job.shard.id}>{self._node_id}" in self._held.read_text().split():
+            await job.report(done, None)  # the story waits for a report, and the first one may have failed
             await asyncio.sleep(POLL_SECONDS)
 
 

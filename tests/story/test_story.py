@@ -14,6 +14,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -26,6 +27,7 @@ from etcdmeta.model.plans import Move, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.times import parse_time
+from etcdmeta.records import keys
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.transfers import CHUNK_BYTES, checksum
 from tests.services.applying.plans import SnapshotHistory, count_serving
@@ -89,6 +91,13 @@ def nodes(etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> Iterator[N
     yield processes
     for node_id in list(processes.processes):
         processes.kill(node_id)
+
+
+def expire_lease(store: MetaStore, node_id: int) -> None:
+    """Do now what etcd does when the time to live of a killed node has passed."""
+    key, deadline = store.keyspace.absolute(keys.liveness(node_id)), time.monotonic() + TIMEOUT
+    (record,) = store.strategy.read(key, deadline=deadline).kvs
+    store.strategy.revoke_lease(record.lease, deadline=deadline)
 
 
 def write_shard_files(nodes: NodeProcesses, snapshot: Snapshot, rng: random.Random) -> dict[int, str]:
@@ -254,6 +263,7 @@ def run_story(store: MetaStore, etcdmeta: CommandRunner, nodes: NodeProcesses, r
     # Node 2 is destroyed, including its disk. A new node replaces it.
     nodes.kill(2)
     shutil.rmtree(nodes.data_folder(2))
+    expire_lease(store, 2)
     store.wait_for(lambda snapshot: snapshot.is_live(2) is False, TIMEOUT)
     etcdmeta("shard status", code=10)
     etcdmeta("plan abort 1 --yes --reason 'db-2 burned down'")
