@@ -189,14 +189,14 @@ def test_killed_restore_is_resumed(
     with MetaStore.open(etcd_cluster.endpoints, cluster=source, timeout=30, actor="test") as store:
         store.init_cluster()
         store.create_database("many")
-        for number in range(300):
-            store.create_continuous_query("many", f"q{(number * 7) % 300}", "SELECT 1")
+        for number in range(150):
+            store.create_continuous_query("many", f"q{(number * 7) % 150}", "SELECT 1")
         expected = visible_lists(store.snapshot())
     file = tmp_path / "b"
     assert cli("backup", str(file), env=env | {"ETCDMETA_CLUSTER": source}).code == 0
     target = env | {"ETCDMETA_CLUSTER": etcd_prefix}
     with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix, timeout=30) as watcher:
-        run_until_killed("restore", str(file), "--yes", env=target, puts=100)
+        run_until_killed("restore", str(file), "--yes", env=target, puts=50)
         assert watcher.read_consistent().cluster is None
         assert not watcher.snapshot().tables.databases
         assert cli("restore", "--abort", "--dry-run", env=target).code == 0

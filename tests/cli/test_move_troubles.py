@@ -93,8 +93,8 @@ def test_nobody_can_copy(site: Site, give_up: bool) -> None:
 
 
 def test_node_that_has_just_gone_down(site: Site) -> None:
-    source, node = site.create(nodes=2, services=("downtime",))
-    site.start(3)
+    source, node = site.create(nodes=2)
+    site.start(3, services=("downtime",))
     site.stop(node)
     site.store.wait_for(lambda snapshot: snapshot.node(node).down_since, TIMEOUT)
     question = site.run("etcdmeta shard repair").messages.partition("Continue?")[0]

@@ -227,6 +227,8 @@ def test_etcd_without_majority(
         agent = site.store.snapshot().liveness(1).agent_address
         etcd.kill(1)
         wait_until(lambda: not cli("agent", "status", agent, "-o", "json").items[0]["live"], "the agent has noticed")
+        survivor = etcd.endpoints[0]
+        wait_until(lambda: getattr(site.store.members()[survivor], "leader", None) == 0, "the other member has noticed")
         status = site.check_row("etcd has no majority", node=1, timeout="2s")
         assert "metrics.autogen" in status.out
         env = {"ETCDMETA_ENDPOINTS": ",".join(etcd.endpoints), "ETCDMETA_CLUSTER": "prod", "ETCDCTL_USER": "ann:secret"}

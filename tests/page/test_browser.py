@@ -83,14 +83,17 @@ def test_a_copy_progresses(
         copying.stop(SECONDS)
 
 
-def test_one_bad_shard_among_10_000_is_seen(page: Page, serve: Serve, etcd_store: MetaStore, nodes: Nodes) -> None:
-    etcd_store.drop_database("metrics")
-    for number in range(5, 51):
+def test_one_bad_shard_among_10_000_is_seen(
+    page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("etcdmeta.model.health.JOINING_TIMEOUT", 0)  # so that a new node can be down
+    for number in range(1, 51):
         etcd_store.add_node(f"db-{number}:8088", {"zone": "abc"[number % 3]})
     for database in ("events", "logs", "metrics", "traces"):
         create_groups(etcd_store, database, 100)
     shard = list(etcd_store.snapshot().groups())[250].shards[7]
     etcd_store.fail_owner(shard.id, shard.owners[0].node_id, "disk full")
+    nodes = {n: serve(data_dir=tmp_path / f"db-{n}", host=f"db-{n}:8088", ttl=SECONDS) for n in (2, 3)}
     agent = serve()
 
     # Processor time of the page's thread, which does not depend on how busy the machine is.
