@@ -42,7 +42,7 @@ class Cluster:
     Without ``port``, free ports are chosen. With ``port``, member *i* listens for clients on ``port`` + 10 *i*, and for
     other members on the next port.
 
-    - ``unsafe_no_fsync``: faster, but data is lost if the machine (not only the process) crashes. Needs etcd 3.5.
+    - ``unsafe_no_fsync``: faster, but data is lost if the machine (not only the process) crashes. Needs etcd 3.4.23.
     - ``quota_bytes``: the limit for the size of the data. Without it, etcd's default applies.
     - ``extra_args``: additional flags of etcd. They override the others.
 
@@ -75,7 +75,7 @@ class Cluster:
         self._port = port
         self._given_directory = data_dir
         self._flags = [] if tls is None else tls.server_arguments()
-        if unsafe_no_fsync and self.binaries.version >= (3, 5, 0):
+        if unsafe_no_fsync and self.binaries.version >= (3, 4, 23):
             self._flags.append("--unsafe-no-fsync=true")
         if quota_bytes is not None:
             self._flags.append(f"--quota-backend-bytes={quota_bytes}")
@@ -162,6 +162,7 @@ class Cluster:
             f"--advertise-client-urls={address.client_url}",
             f"--listen-peer-urls={address.peer_url}",
             "--logger=zap",
+            "--pre-vote=true",  # the default since etcd 3.5: a member that was away does not depose the leader
             *config.bootstrap_arguments(address),
             *self._flags,
         ]
@@ -307,8 +308,9 @@ class Cluster:
         self.etcdctl("compact", str(revision), "--physical")
 
     def snapshot(self, path: Path) -> None:
-        """Write a backup of one member's data to a file. Raises `EtcdctlFailed`."""
+        """Write a backup with all commits so far to a file. Raises `EtcdctlFailed`."""
         running = [member.endpoint for member in self.members if member.state == "running"]
+        self.etcdctl("get", "any key", endpoints=running[:1])  # waits until the member has applied all commits
         self.etcdctl("snapshot", "save", str(path), endpoints=running[:1])
 
     def restore(self, path: Path, timeout: float = START_TIMEOUT_SECONDS) -> None:

@@ -347,6 +347,8 @@ def run_program(command: Sequence[str], stdin: str, timeout: float, **variables:
         )
     except subprocess.TimeoutExpired as error:
         raise EtcdctlFailed(f"{command[0]} did not end within {timeout:g} s") from error
+    except OSError as error:
+        raise EtcdctlFailed(f"{command[0]} cannot be run: {error.strerror}") from error
     if done.returncode != 0:
         messages = (done.stderr or done.stdout).strip()[-600:]
         raise EtcdctlFailed(f"{command[0]} failed with exit code {done.returncode}: {messages}")

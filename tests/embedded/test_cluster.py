@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -95,6 +96,23 @@ def test_restore_goes_back_to_the_backup(etcd_cluster_factory: ClusterFactory, t
     assert [member.name for member in cluster.members] == ["etcd-1", "etcd-2", "etcd-3"]
 
 
+def test_restore_without_etcdutl_keeps_the_data(etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
+    cluster = etcd_cluster_factory(1)
+    cluster.snapshot(tmp_path / "snapshot")
+    cluster.etcdctl("put", "key", "1")
+    installed, pid = cluster.binaries, cluster.members[0].pid
+    deleted = replace(installed, etcdutl=tmp_path / "etcdutl")
+    never_installed = replace(installed, etcdutl=None, etcdctl=Path("false"))  # etcdctl 3.6 cannot restore
+    for binaries in (deleted, never_installed):
+        cluster.binaries = binaries
+        with pytest.raises(EtcdctlFailed):
+            cluster.restore(tmp_path / "snapshot")
+        assert cluster.members[0].pid == pid
+    cluster.binaries = installed
+    cluster.restart(0)  # a running member would not notice that its files were deleted
+    assert get(cluster, "key") == "1"
+
+
 def test_compact(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory(1)
     cluster.etcdctl("put", "key", "1")
@@ -141,7 +159,7 @@ def test_tls_with_client_certificates(
 
 
 def test_options_are_passed_to_etcd(etcd_cluster_factory: ClusterFactory) -> None:
-    cluster = etcd_cluster_factory(1, quota_bytes=4 * 1024 * 1024, extra_args=["--max-request-bytes=100000"])
+    cluster = etcd_cluster_factory(1, quota_bytes=512 * 1024, extra_args=["--max-request-bytes=100000"])
     with pytest.raises(EtcdctlFailed, match="too large"):
         cluster.etcdctl("put", "key", stdin="x" * 200_000)
     with pytest.raises(EtcdctlFailed, match="space exceeded"):  # noqa: PT012
@@ -222,7 +240,7 @@ def is_gone(pid: int) -> bool:
     """Whether the process has ended. It may still be a zombie: in a container, often no process waits for orphans."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] in "ZX"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):  # the latter if it ends while the file is open
         return True
 
 
