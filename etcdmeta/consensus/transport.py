@@ -181,7 +181,9 @@ class Transport(ABC):
                         return attempt(endpoint, until)
                     except _TRY_NEXT as reason:
                         self.check_usable()
-                        reasons[endpoint] = reason
+                        # The last attempt may have had next to no time. Its timeout must not hide the real cause.
+                        if endpoint not in reasons or time.monotonic() < until:
+                            reasons[endpoint] = reason
                 rounds += 1
                 delay = backoff_delay(rounds, random.random(), first=0.1, maximum=1.0)
                 if (
