@@ -6,7 +6,7 @@ import asyncio
 import subprocess
 import threading
 from collections.abc import Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -16,6 +16,7 @@ from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.consensus.local import LocalStrategy
 from etcdmeta.embedded import TlsFiles
+from etcdmeta.embedded.ports import PortLease
 from etcdmeta.store import MetaStore, SystemClock
 
 if TYPE_CHECKING:
@@ -114,20 +115,24 @@ def serve_agent(
     authorise: CertificateAuthorizer | None = None,
     certificates: ServerCertificates | None = None,
     facts: AgentInfo | None = None,
-    listen: str = "127.0.0.1:0",
+    listen: str | None = None,
 ) -> Iterator[InProcessAgent]:
     """Run an agent for a store until the end of the ``with`` block. The store is not closed.
 
-    The options are those of `etcdmeta.agent.server.AgentServer`.
+    The options are those of `etcdmeta.agent.server.AgentServer`. Without ``listen``, the agent gets a reserved port,
+    which no other test can take while the agent is stopped.
     """
     info = facts or AgentInfo(version="test")
     info.store = store
-    serving = InProcessAgent(store, info, listen, {"authorizer": authorise, "certificates": certificates})
-    serving.start()
-    try:
+    with ExitStack() as resources:
+        if listen is None:
+            lease = PortLease("127.0.0.1", 1)
+            resources.callback(lease.release)
+            listen = f"127.0.0.1:{lease.ports[0]}"
+        serving = InProcessAgent(store, info, listen, {"authorizer": authorise, "certificates": certificates})
+        serving.start()
+        resources.callback(serving.stop)
         yield serving
-    finally:
-        serving.stop()
 
 
 # --- TLS certificates, created by the program ``openssl``
