@@ -53,6 +53,15 @@ def single_etcd(etcd_binaries: Binaries) -> Iterator[Cluster]:
 
 
 @pytest.fixture
+def sticky_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sends each transaction to the etcd member that answered last, however long ago that was.
+
+    After 2 s, a client would first probe the member, and so avoid the fault that the test has prepared.
+    """
+    monkeypatch.setattr("etcdmeta.consensus.channels.RECENT_ANSWER_SECONDS", float("inf"))
+
+
+@pytest.fixture
 def etcd_prefix(etcd_prefix: str, request: pytest.FixtureRequest) -> Iterator[str]:
     """Deletes the test's keys from the shared etcd afterwards.
 

@@ -9,7 +9,16 @@ import pytest
 
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.embedded import Cluster
-from tests.store.worlds import QUICK, TIMEOUT, World, etcd_world, new_deadline, running_threads, wait_until
+from tests.store.worlds import (
+    QUICK,
+    TIMEOUT,
+    World,
+    etcd_world,
+    followed_endpoint,
+    new_deadline,
+    running_threads,
+    wait_until,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -46,8 +55,7 @@ class FaultyCluster:
 
     def index_of(self, store: MetaStore) -> int:
         """The index of the member that a store follows."""
-        wait_until(lambda: store.freshness().endpoint, "the store follows a member")
-        return self.cluster.endpoints.index(str(store.freshness().endpoint))
+        return self.cluster.endpoints.index(followed_endpoint(store))
 
     def kill(self, *indices: int) -> None:
         """Kill members after they have written everything to their database.

@@ -33,8 +33,9 @@ class ChangeReplay:
 
     def __init__(self, store: MetaStore, timeout: float = TIMEOUT) -> None:
         self._store = store
-        self._rows = reported_records(store.snapshot())
-        self._changes = store.changes(since=store.snapshot(), timeout=timeout)
+        first = store.snapshot()
+        self._rows = reported_records(first)
+        self._changes = store.changes(since=first, timeout=timeout)
         self.joined = 0
         """Number of changes that are the difference of two snapshots."""
         self.group_counts: set[int] = set()
@@ -56,6 +57,9 @@ class ChangeReplay:
             assert not isinstance(item, Lagged), "the changes were not read in time"
             self._apply(item)
             if (item.kind, item.where) == ("policy", f"{marker}.autogen"):
+                # In the difference of two snapshots, older changes can follow the marker.
+                while isinstance(rest := self._changes.poll(), Change):
+                    self._apply(rest)
                 return
         raise AssertionError(f"the creation of database {marker} was not reported")
 

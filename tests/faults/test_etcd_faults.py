@@ -18,7 +18,17 @@ from etcdmeta.store.ledger import encode_generation
 from tests.faults.conftest import disconnect
 from tests.faults.replay import ChangeReplay
 from tests.store.invariants import check_cache, check_ledger
-from tests.store.worlds import HOUR, NOW, TIMEOUT, World, create_nodes, wait_for_revision, wait_live, wait_until
+from tests.store.worlds import (
+    HOUR,
+    NOW,
+    SHORT_TIMEOUT,
+    TIMEOUT,
+    World,
+    create_nodes,
+    wait_for_revision,
+    wait_live,
+    wait_until,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -80,7 +90,7 @@ def test_all_members_restart(site: FaultyCluster) -> None:
     wait_live(follower)
     write_databases(writer, "after")
     replay.check(site.world, writer)
-    assert follower.freshness().problem is None
+    wait_until(lambda: follower.freshness().problem is None, "the store has no problem")
     check_ledger(site.world)
 
 
@@ -111,7 +121,7 @@ def test_etcd_without_quorum(site: FaultyCluster) -> None:
     site.kill(1, 2)
     wait_until(lambda: store.freshness().state.value == "stale", "the store is stale")
     with pytest.raises(errors.Unavailable) as caught:
-        store.create_database("metrics", policy="p")
+        store.create_database("metrics", policy="p", timeout=SHORT_TIMEOUT)
     assert type(caught.value) is errors.Unavailable
     assert caught.value.rule or caught.value.remedy
     with pytest.raises(errors.Unavailable) as caught:
@@ -239,14 +249,14 @@ def test_cluster_record_or_generation_is_deleted(site: FaultyCluster, key: bytes
     after = site.world.records()
     for store, snapshot in snapshots.items():
         wait_until(lambda s=store: isinstance(s.freshness().problem, errors.ClusterDestroyed), "the store has noticed")
-        assert store.freshness().state is FollowerState.STALE
+        wait_until(lambda s=store: s.freshness().state is FollowerState.STALE, "the store is stale")
         assert store.snapshot() is snapshot, "the last snapshot is kept"
         for _ in range(2):
             with pytest.raises(errors.ClusterDestroyed):
                 store.create_database("more")
             with pytest.raises(errors.ClusterDestroyed):
                 store.add_node("a:1")
-    late = MetaStore(site.world.connect(), cluster=site.world.cluster, timeout=5)
+    late = MetaStore(site.world.connect(), cluster=site.world.cluster, timeout=TIMEOUT)
     site.world.stores.append(late)
     with pytest.raises(errors.ClusterDestroyed):
         late.wait_live()

@@ -141,14 +141,14 @@ def test_invalid_name_is_not_found(world: World, store: MetaStore, name: str) ->
 
 
 @pytest.mark.parametrize("cluster", ["a/b", "", "/", "..", "-x", "a b", "x" * 64, "ü", "prod/", "\0"])
-def test_invalid_cluster_names(etcd_cluster: Cluster, cluster: str) -> None:
-    before = etcd_cluster.revision()
+def test_invalid_cluster_names(etcd_cluster: Cluster, world: World, cluster: str) -> None:
+    before = world.revision()
     with pytest.raises(errors.InvalidName) as caught:
         MetaStore.open(etcd_cluster.endpoints, cluster=cluster)
     assert caught.value.value == cluster
     assert caught.value.rule is not None
     assert caught.value.remedy is not None
-    assert etcd_cluster.revision() == before
+    assert world.revision() == before
 
 
 # --- Durations, times, numbers and addresses.
@@ -314,7 +314,7 @@ def test_endpoint_without_a_server() -> None:
 
 
 def test_refused_credentials(etcd_cluster_factory: ClusterFactory) -> None:
-    cluster = etcd_cluster_factory(1)
+    cluster = etcd_cluster_factory(1, extra_args=["--bcrypt-cost=4"])
     cluster.etcdctl("user", "add", "eve", "--interactive=false", stdin="pw\n")
     cluster.enable_auth("rootpw")
     with MetaStore.open(cluster.endpoints, user="root", password="rootpw") as store:
@@ -337,7 +337,7 @@ def test_refused_credentials(etcd_cluster_factory: ClusterFactory) -> None:
 
 
 def test_user_with_read_permission_cannot_write(etcd_cluster_factory: ClusterFactory) -> None:
-    cluster = etcd_cluster_factory(1)
+    cluster = etcd_cluster_factory(1, extra_args=["--bcrypt-cost=4"])
     cluster.etcdctl("role", "add", "reader")
     for prefix in ("state/", "ledger/"):
         cluster.etcdctl("role", "grant-permission", "reader", "read", "--prefix", f"/etcdmeta/default/{prefix}")

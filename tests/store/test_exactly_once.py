@@ -26,7 +26,16 @@ from etcdmeta.records.transaction import Transaction
 from etcdmeta.store import MetaStore, new_operation_id
 from etcdmeta.testing.stores import serve_agent
 from tests.store.invariants import check_cache, check_ledger
-from tests.store.worlds import HOUR, TIMEOUT, World, etcd_world, new_deadline, run_concurrently
+from tests.store.worlds import (
+    HOUR,
+    SHORT_TIMEOUT,
+    TIMEOUT,
+    World,
+    etcd_world,
+    new_deadline,
+    run_concurrently,
+    wait_until,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -54,6 +63,13 @@ def faulty(request: pytest.FixtureRequest, local: World) -> tuple[MetaStore, Loc
     store.init_cluster()
     store.create_database("warm")  # later commands need no new ids, so the first transaction is that of the command
     return store, strategy
+
+
+@pytest.fixture
+def no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stores give up at the deadline, for tests in which no answer can come."""
+    for module in ("outcome_resolver", "agent_committer"):
+        monkeypatch.setattr(f"etcdmeta.store.{module}.RESOLUTION_GRACE_SECONDS", 0.0)
 
 
 def query(name: str) -> CreateContinuousQuery:
@@ -194,6 +210,7 @@ def test_operation_id_from_the_future_is_refused(local: World, monkeypatch: pyte
     assert store.read_consistent().find_database("a") is None
 
 
+@pytest.mark.usefixtures("no_grace")
 def test_outcome_is_unknown_while_etcd_is_away(local: World, faulty: tuple[MetaStore, LocalStrategy]) -> None:
     store, strategy = faulty
     operation_id = new_operation_id()
@@ -206,7 +223,7 @@ def test_outcome_is_unknown_while_etcd_is_away(local: World, faulty: tuple[MetaS
 
     strategy.transact = commit_then_disconnect  # type: ignore[method-assign]
     with pytest.raises(errors.OutcomeUnknown) as caught:
-        store.execute(query("q"), operation_id=operation_id, timeout=0.2)
+        store.execute(query("q"), operation_id=operation_id, timeout=SHORT_TIMEOUT)
     assert caught.value.operation_id == operation_id
     strategy.transact = transact  # type: ignore[method-assign]
     with pytest.raises(errors.Unavailable):
@@ -221,6 +238,7 @@ def test_outcome_is_unknown_while_etcd_is_away(local: World, faulty: tuple[MetaS
     check_ledger(local)
 
 
+@pytest.mark.usefixtures("no_grace")
 def test_outcome_considers_the_attempt_after_a_void_one(local: World, faulty: tuple[MetaStore, LocalStrategy]) -> None:
     """The first attempt is void, but the second one may still be committed."""
     store, strategy = faulty
@@ -239,7 +257,7 @@ def test_outcome_considers_the_attempt_after_a_void_one(local: World, faulty: tu
 
     strategy.transact = lose_two_attempts  # type: ignore[method-assign]
     with pytest.raises(errors.OutcomeUnknown):
-        store.execute(query("q"), operation_id=operation_id, timeout=0.2)
+        store.execute(query("q"), operation_id=operation_id, timeout=SHORT_TIMEOUT)
     strategy.transact = transact  # type: ignore[method-assign]
     strategy.reconnect()
     outcome = store.outcome(operation_id)
@@ -285,12 +303,12 @@ def test_lost_answer_of_a_batch_is_resolved_as_a_whole(local: World, faulty: tup
 
 @pytest.fixture
 def behind_proxies(
-    etcd_cluster: Cluster, etcd_prefix: str, proxy_factory: Callable[[str], Proxy]
+    etcd_cluster: Cluster, etcd_prefix: str, proxy_factory: Callable[[str], Proxy], sticky_member: None
 ) -> Iterator[tuple[World, MetaStore, list[Proxy]]]:
     """A store that reaches each etcd member through a proxy, and a `World` without proxies."""
     world = etcd_world(etcd_cluster, etcd_prefix)
     proxies = [proxy_factory(endpoint) for endpoint in etcd_cluster.endpoints]
-    store = world.open(EtcdStrategy([proxy.address for proxy in proxies]), timeout=4.0)
+    store = world.open(EtcdStrategy([proxy.address for proxy in proxies]))
     store.init_cluster()
     store.create_database("warm")
     yield world, store, proxies
@@ -337,6 +355,7 @@ def test_proxy_drops_the_request(
     check_ledger(world)
 
 
+@pytest.mark.usefixtures("no_grace")
 def test_outcome_is_unknown_if_no_member_answers(
     behind_proxies: tuple[World, MetaStore, list[Proxy]],
 ) -> None:
@@ -345,11 +364,11 @@ def test_outcome_is_unknown_if_no_member_answers(
     for proxy in proxies:
         proxy.drop_answers()
     with pytest.raises(errors.OutcomeUnknown) as caught:
-        store.execute(query("q"), timeout=0.5)
+        store.execute(query("q"), timeout=SHORT_TIMEOUT)
     operation_id = caught.value.operation_id
     for proxy in proxies:
         proxy.heal()
-    assert world.generation() == 4
+    wait_until(lambda: world.generation() == 4, "the command is committed")
     outcome = store.outcome(operation_id, timeout=TIMEOUT)
     assert outcome is not None
     assert outcome.generation == 4

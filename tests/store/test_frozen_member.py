@@ -12,14 +12,17 @@ import time
 import urllib.request
 from typing import TYPE_CHECKING
 
+import pytest
+
 from etcdmeta import errors
+from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.consensus.base import Ambiguous
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store import MetaStore, new_operation_id
 from tests.store.invariants import check_cache, check_ledger
-from tests.store.worlds import TIMEOUT, World, etcd_world, new_deadline
+from tests.store.worlds import SHORT_TIMEOUT, TIMEOUT, World, etcd_world, new_deadline
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,6 +30,9 @@ if TYPE_CHECKING:
     from etcdmeta.embedded import Cluster
     from etcdmeta.testing.plugin import ClusterFactory
     from etcdmeta.testing.proxy import Proxy
+
+
+pytestmark = pytest.mark.usefixtures("sticky_member")
 
 
 def query(name: str) -> CreateContinuousQuery:
@@ -88,8 +94,8 @@ def freeze_once(
     try:
         marker = world.keyspace.absolute(f"marker/{name}".encode())
         raw = Transaction((), (Put(marker, b"x" * 1000),))
-        put = send_then_drop(proxies[1], lambda: raw_strategy.transact(raw, deadline=new_deadline(1.0)))
-        command = send_then_drop(proxies[0], lambda: store.execute(query(name), timeout=4.0))
+        put = send_then_drop(proxies[1], lambda: raw_strategy.transact(raw, deadline=new_deadline(SHORT_TIMEOUT)))
+        command = send_then_drop(proxies[0], lambda: store.execute(query(name)))
         if refused:
             steady.execute(CreateContinuousQuery(database="warm", name=name, query="another"))
         answer = command()
@@ -122,7 +128,8 @@ def freeze_once(
 def open_with_frozen_writer(world: World, proxy: Proxy, others: list[str]) -> MetaStore:
     """A store that writes through the proxied member, which will freeze, and follows another one."""
     for _ in range(50):
-        store = world.open(EtcdStrategy([proxy.address, *others]))
+        # Without probes, because the store writes to the member that answered last.
+        store = world.open(EtcdStrategy([proxy.address, *others]), follower=FollowerConfig(probe_after_silence=600))
         if store.freshness().endpoint != proxy.address:
             transport = store._strategy._transport  # type: ignore[attr-defined]
             store._strategy.read(b"warm up", deadline=new_deadline(), endpoint=proxy.address)
@@ -172,4 +179,5 @@ def reaches_count(endpoint: str, count: int) -> bool:
     while handled_transactions(endpoint) < count:
         if time.monotonic() >= deadline:
             return False
+        time.sleep(0.1)  # there is no event to wait for, and the metrics are expensive
     return True

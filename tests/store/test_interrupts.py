@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
     from etcdmeta.store import MetaStore, Outcome
 
+# Python discards an interrupt that hits a finaliser or a callback of the garbage collector.
+pytestmark = pytest.mark.filterwarnings("ignore:(?s).*raise Interrupted:pytest.PytestUnraisableExceptionWarning")
+
 INTERRUPTS = 150
 
 

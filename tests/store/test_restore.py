@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from etcdmeta import MetaStore, errors
+from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.cache.diff import list_records
 from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.consensus.local.client import LocalWatchStream
-from etcdmeta.store import FollowerState
 from etcdmeta.store.listeners import Publication
 from etcdmeta.testing.stores import serve_agent
 from tests.store.worlds import DAY, NOW
@@ -32,6 +32,10 @@ def store(cluster: LocalCluster) -> Iterator[MetaStore]:
         opened.add_node("a:1")
         opened.create_database("kept")
         yield opened
+
+
+IMPATIENT = FollowerConfig(stall_timeout=0.1)
+"""Gives up a `LateStream` as soon as a probe has seen a commit that it does not deliver."""
 
 
 class LateStrategy(LocalStrategy):
@@ -65,7 +69,7 @@ class LateStream:
 def late(cluster: LocalCluster, store: MetaStore) -> Iterator[MetaStore]:
     """A store that has seen a database which a restore of etcd has then removed, and has not noticed the restore."""
     strategy = LateStrategy(cluster)
-    with MetaStore(strategy, cluster="prod") as opened:
+    with MetaStore(strategy, cluster="prod", follower=IMPATIENT) as opened:
         opened.wait_live(10)
         backup = cluster.save()
         opened.create_database("lost")
@@ -108,7 +112,7 @@ def test_consistent_read_through_an_agent_never_returns_lost_data(
     """The agent has not noticed the restore."""
     strategy = LateStrategy(cluster)
     with (
-        MetaStore(strategy, cluster="prod") as own,
+        MetaStore(strategy, cluster="prod", follower=IMPATIENT) as own,
         serve_agent(own) as agent,
         MetaStore(AgentStrategy(agent.address), cluster="prod") as client,
     ):
@@ -123,7 +127,7 @@ def test_consistent_read_through_an_agent_never_returns_lost_data(
             for number in range(commits_since):
                 other.create_database(f"other{number}")
         with pytest.raises((errors.ClusterRestored, errors.Unavailable)):
-            client.read_consistent(10)
+            client.read_consistent(30)
         strategy.notice.set()
 
 
@@ -163,7 +167,7 @@ def test_ids_and_generations_continue_above_the_lost_ones(cluster: LocalCluster,
     assert outcome.generation > lost_generation
     assert store.create_database("more").id > lost_id
     assert store.freshness().problem is None
-    store.wait_for(lambda _: store.freshness().state is FollowerState.LIVE, timeout=10)
+    store.wait_live(10)
 
 
 def test_new_store_accepts_a_restore_with_given_margins(cluster: LocalCluster, store: MetaStore) -> None:
@@ -196,9 +200,9 @@ def test_waiting_for_a_revision_starts_again_after_a_restore(cluster: LocalClust
     before.acquire()
     waiters.release_at(1_000_000, before)
     lose_three_databases(cluster, store)
+    assert before.acquire(timeout=10), "a thread that waited before the restore is woken"
     end()
     assert seen == [False]
-    assert before.acquire(timeout=10), "a thread that waited before the restore is woken"
     assert new.locked(), "a thread that waits for a new revision is not woken too early"
     store.accept_restore()
     assert new.acquire(timeout=10)

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from etcdmeta.records.transaction import TxnResult, Write
 
 TIMEOUT = 20.0
+SHORT_TIMEOUT = 2.0
+"""For a call that is meant to time out, but must send its request first."""
 HOUR = 3600 * 10**9
 DAY = 24 * HOUR
 NOW = 1_700_000_000 * 10**9
@@ -104,6 +106,8 @@ class World:
         store = MetaStore(strategy or self.connect(), cluster=self.cluster, timeout=timeout, **options)
         self.stores.append(store)
         store.wait_live(TIMEOUT)
+        if self.kind == "agent":
+            store.read_consistent(TIMEOUT)  # its agent may be behind the other one
         return store
 
     def close(self) -> None:
@@ -233,6 +237,14 @@ def running_threads() -> set[threading.Thread]:
 def wait_live(store: MetaStore, seconds: float = TIMEOUT) -> None:
     """Wait until the store follows etcd again."""
     wait_until(lambda: store.freshness().state is FollowerState.LIVE, "the store follows etcd", seconds)
+
+
+def followed_endpoint(store: MetaStore) -> str:
+    """Wait until the store follows a member or an agent, and return its address."""
+    while True:
+        wait_live(store)
+        if endpoint := store.freshness().endpoint:
+            return endpoint
 
 
 def wait_for_revision(store: MetaStore, revision: int) -> Snapshot:

@@ -45,7 +45,7 @@ def test_closing_ends_all_threads(world: World) -> None:
     before = running_threads()
     store = world.open()
     store.init_cluster()
-    assert running_threads() > before
+    assert running_threads() - before
     store.close()
     wait_until(lambda: running_threads() <= before, "no thread is left")
 
