@@ -13,7 +13,7 @@ from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.proxy import Proxy
 from etcdmeta.testing.stores import serve_agent
-from tests.store.worlds import TIMEOUT, World, running_threads, wait_live, wait_until
+from tests.store.worlds import TIMEOUT, World, followed_endpoint, running_threads, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -107,16 +107,25 @@ class Agents:
 
     def source_of(self, store: MetaStore) -> int:
         """The number of the agent that a store follows."""
-        wait_live(store)
-        endpoint = store.freshness().endpoint
-        assert endpoint is not None
-        return self.addresses.index(endpoint)
+        return self.addresses.index(followed_endpoint(store))
+
+    def send_commands_to(self, store: MetaStore, number: int) -> None:
+        """Makes a store try this agent first. Otherwise each read of its follower can change the order."""
+        order = tuple(self.addresses[number:] + self.addresses[:number])
+        store.strategy.preferred_endpoints = lambda: order  # type: ignore[attr-defined]
 
     def next_agent_of(self, store: MetaStore) -> int:
-        """The number of the agent to which a store sends its next command."""
+        """The number of the agent that answered a store last. The store sends its next commands there."""
         strategy = store.strategy
         assert isinstance(strategy, AgentStrategy)
-        return self.addresses.index(strategy._transport.picker.best_first(0.0)[0])
+        number = self.addresses.index(strategy._transport.picker.best_first(0.0)[0])
+        self.send_commands_to(store, number)
+        return number
+
+    def catch_up(self) -> None:
+        """Waits until every agent has all commits."""
+        for store in self.stores:
+            store.read_consistent()
 
     def close(self) -> None:
         for client in self.clients:
@@ -164,6 +173,7 @@ def run_agents(**options: Any) -> Iterator[Agents]:
     made = Agents(**options)
     made.stores[0].init_cluster()
     made.stores[0].create_database("warm")
+    made.catch_up()
     yield made
     made.close()
     wait_until(lambda: running_threads() <= before, "no thread is left")

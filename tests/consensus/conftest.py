@@ -15,7 +15,7 @@ from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.records.transaction import Compare, Put, Read, Transaction
 from tests.consensus.agents import Agents, run_agents
-from tests.store.worlds import running_threads
+from tests.store.worlds import running_threads, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -109,6 +109,10 @@ class Client:
         kvs = self.strategy.read(self.key(name), revision=revision, deadline=self.new_deadline()).kvs
         return kvs[0] if kvs else None
 
+    def read_once(self) -> None:
+        """Reads from the first endpoint. Raises its error at once, whereas other reads try again until the deadline."""
+        self.strategy.read(b"x", endpoint=self.strategy.endpoints[0], deadline=self.new_deadline())
+
     def names(self, revision: int = 0) -> list[str]:
         start, end = self.range
         result = self.strategy.read(start, range_end=end, revision=revision, deadline=self.new_deadline())
@@ -140,6 +144,7 @@ class EtcdClient(Client):
 def open_client(etcd_prefix: str) -> Iterator[Callable[..., Client]]:
     """Creates clients from strategies. Closes them after the test, and checks that no thread is left."""
     clients: list[Client] = []
+    before = running_threads()
 
     def make(strategy: Strategy, kind: type[Client] = Client) -> Client:
         clients.append(kind(strategy, f"/{etcd_prefix}/".encode()))
@@ -150,7 +155,8 @@ def open_client(etcd_prefix: str) -> Iterator[Callable[..., Client]]:
         client.close()
 
     def left() -> list[str]:
-        return sorted(each.name for each in threading.enumerate() if _belongs_to_a_client(each))
+        names = (thread.name for thread in running_threads() - before)
+        return sorted(name for name in names if not name.startswith(("proxy", "peer")))  # their fixtures end later
 
     try:
         wait_until(lambda: not left(), "no thread is left")
@@ -187,21 +193,6 @@ def agents() -> Iterator[Agents]:
 def one_agent() -> Iterator[Agents]:
     """One agent of a cluster, in this process."""
     yield from run_agents(count=1)
-
-
-def _belongs_to_a_client(thread: threading.Thread) -> bool:
-    """Not pytest's, and not of a proxy or another peer, which end later; see `tests.store.worlds.running_threads`."""
-    return thread in running_threads() and not (
-        thread is threading.main_thread() or thread.name.startswith(("proxy", "peer", "execnet"))
-    )
-
-
-def wait_until(condition: Callable[[], bool], what: str, seconds: float = TIMEOUT) -> None:
-    """Polls, for conditions without an event to wait for, such as threads of libraries."""
-    deadline, pause = time.monotonic() + seconds, threading.Event()
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-        pause.wait(0.01)
 
 
 def stacks() -> str:

@@ -32,7 +32,7 @@ from etcdmeta.store.ledger import PruneResult
 from etcdmeta.testing.stores import serve_agent
 from tests.consensus.agents import Agents, in_thread, query
 from tests.store.invariants import check_cache, check_ledger
-from tests.store.worlds import TIMEOUT, etcd_world, new_deadline, wait_live
+from tests.store.worlds import SHORT_TIMEOUT, TIMEOUT, etcd_world, new_deadline, wait_live
 
 if TYPE_CHECKING:
     from etcdmeta.embedded import Cluster
@@ -157,11 +157,11 @@ def test_snapshot_may_take_longer_than_the_timeout_of_a_page(
     records = one_agent.world.keyspace.state_range
     try:
         found = []
-        for page in strategy.list(*records, page_timeout=1.0, deadline=math.inf):
+        for page in strategy.list(*records, page_timeout=SHORT_TIMEOUT, deadline=math.inf):
             found += page.kvs
-            time.sleep(0.3)
+            time.sleep(SHORT_TIMEOUT / 4)
         assert len(found) == len(one_agent.world.records()) > 4
-        pages = strategy.list(*records, page_timeout=1.0, deadline=math.inf)
+        pages = strategy.list(*records, page_timeout=0.1, deadline=math.inf)
         one_agent.proxies[small_pages].hold_answers()
         with pytest.raises(errors.Unavailable, match="did not answer in time"):
             next(pages)

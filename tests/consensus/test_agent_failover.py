@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,12 +9,14 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.cache.changes import Change
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.commands.database import CreateDatabase
-from etcdmeta.consensus.agent import AgentStrategy
-from etcdmeta.store import new_operation_id
+from etcdmeta.commands.query import CreateContinuousQuery
+from etcdmeta.store import Outcome, new_operation_id
 from tests.consensus.agents import Agents, in_thread, ledger_attempts, query
 from tests.store.invariants import check_cache, check_ledger
-from tests.store.worlds import TIMEOUT, wait_live, wait_until
+from tests.store.worlds import SHORT_TIMEOUT, TIMEOUT, wait_for_revision, wait_live, wait_until
+
+LARGE = CreateContinuousQuery(database="warm", name="large", query="x" * 10_000)
+"""In the counters of a proxy, pings and the follower's reads cannot be mistaken for this command."""
 
 # --- failover
 
@@ -25,7 +25,7 @@ def test_follower_switches_to_another_agent_without_losing_events(agents: Agents
     writer, reader = agents.stores[0], agents.open()
     news = reader.changes(since=reader.snapshot(), timeout=TIMEOUT)
     for turn in range(4):
-        writer.create_database(f"{turn}-before")
+        wait_for_revision(reader, writer.create_database(f"{turn}-before").mod_revision)
         left = reader.counters()["reconnects"]
         agents.proxies[agents.source_of(reader)].reset()
         writer.create_database(f"{turn}-while")
@@ -57,13 +57,12 @@ def test_remaining_agent_takes_over(agents: Agents) -> None:
 def test_watch_and_commands_may_use_different_agents(agents: Agents) -> None:
     store = agents.open()
     fed_by = agents.source_of(store)
-    strategy = store.strategy
-    assert isinstance(strategy, AgentStrategy)
-    strategy._transport.picker.mark_good(agents.addresses[1 - fed_by], time.monotonic())
+    agents.send_commands_to(store, 1 - fed_by)
+    agents.strategies[fed_by].hold()
     for number in range(10):
         outcome = store.execute(query(f"q{number}"))
         assert store.snapshot().database("warm").query(f"q{number}").mod_revision == outcome.revision
-    assert agents.next_agent_of(store) == 1 - fed_by
+    assert not agents.strategies[fed_by].reached.is_set()
     assert agents.source_of(store) == fed_by
 
 
@@ -130,8 +129,8 @@ def test_lost_request_is_sent_to_the_other_agent(agents: Agents) -> None:
     proxy = agents.proxies[agents.next_agent_of(store)]
     lost = proxy.seen.dropped_to_server
     proxy.drop_requests()
-    ended = in_thread(lambda: store.execute(query("q")))
-    proxy.wait_for(lambda seen: seen.dropped_to_server > lost, TIMEOUT)
+    ended = in_thread(lambda: store.execute(LARGE))
+    proxy.wait_for(lambda seen: seen.dropped_to_server > lost + len(LARGE.query), TIMEOUT)
     proxy.cut()
     assert ended().changed
     check_ledger(agents.world)
@@ -184,15 +183,16 @@ def test_refused_command_is_never_committed_later(agents: Agents, own_id: bool) 
 
 def test_command_without_effect_is_in_the_ledger_only_after_a_lost_request(agents: Agents) -> None:
     store = agents.open()
+    store.execute(LARGE)
     ledger = len(agents.world.ledger())
-    assert not store.execute(CreateDatabase(name="warm")).changed
+    assert not store.execute(LARGE).changed
     assert len(agents.world.ledger()) == ledger
     used = agents.next_agent_of(store)
     proxy = agents.proxies[used]
     lost = proxy.seen.dropped_to_server
     proxy.drop_requests()
-    ended = in_thread(lambda: store.execute(CreateDatabase(name="warm")))
-    proxy.wait_for(lambda seen: seen.dropped_to_server > lost, TIMEOUT)
+    ended = in_thread(lambda: store.execute(LARGE))
+    proxy.wait_for(lambda seen: seen.dropped_to_server > lost + len(LARGE.query), TIMEOUT)
     proxy.cut()
     outcome = ended()
     assert not outcome.changed
@@ -205,7 +205,7 @@ def test_unknown_outcome_is_resolved_when_an_agent_is_reachable(agents: Agents) 
     for proxy in agents.proxies:
         proxy.drop_answers()
     with pytest.raises(errors.OutcomeUnknown) as caught:
-        store.execute(query("q"), timeout=0.5)
+        store.execute(query("q"), timeout=SHORT_TIMEOUT)
     operation_id = caught.value.operation_id
     for proxy in agents.proxies:
         proxy.heal()
@@ -219,19 +219,15 @@ def test_unknown_outcome_is_resolved_when_an_agent_is_reachable(agents: Agents) 
 
 def test_concurrent_commands_are_committed_once_despite_lost_connections(agents: Agents) -> None:
     store = agents.open()
-    stop = threading.Event()
 
-    def trouble() -> None:
-        number = 0
-        while not stop.wait(0.05):
+    def execute(number: int) -> Outcome:
+        # Not by the clock: a busy machine would never finish connecting between two resets.
+        if number % 5 == 0:
             agents.proxies[number % 2].reset()
-            number += 1
+        return store.execute(query(f"q{number}"))
 
-    troubled = in_thread(trouble)
     with ThreadPoolExecutor(8) as pool:
-        outcomes = list(pool.map(lambda n: store.execute(query(f"q{n}")), range(60)))
-    stop.set()
-    troubled()
+        outcomes = list(pool.map(execute, range(60)))
     assert all(outcome.changed for outcome in outcomes)
     assert len(store.read_consistent().database("warm").queries()) == 60
     done = [entry.operation_id for entry in agents.world.ledger() if not entry.void]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 import time
 from collections import Counter
@@ -15,11 +14,12 @@ from etcdmeta import MetaStore, errors
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
+from etcdmeta.embedded.ports import PortLease
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.rpc.forwarding import MAX_HOPS, ForwardedCall, current_forwarded_call, forwarding, read_via, via_metadata
 from etcdmeta.testing.stores import serve_agent
-from tests.consensus.agents import QUICK, query
+from tests.consensus.agents import QUICK, in_thread, query
 from tests.store.worlds import TIMEOUT, new_deadline, wait_until
 
 if TYPE_CHECKING:
@@ -57,7 +57,9 @@ class Circle:
         store.init_cluster()
         store.create_database("warm")
         self.direct = resources.enter_context(serve_agent(store))
-        addresses = _free(2)
+        lease = PortLease("127.0.0.1", 2)
+        resources.callback(lease.release)
+        addresses = [f"127.0.0.1:{port}" for port in lease.ports]
         self.counts = [CallCounter() for _ in addresses]
         self.delegates: list[InProcessAgent] = []
         for address, counter in zip(addresses, self.counts, strict=True):
@@ -66,7 +68,8 @@ class Circle:
             self.delegates.append(resources.enter_context(serve_agent(delegating, listen=address, authorise=counter)))
 
     def _store(self, strategy: AgentStrategy | LocalStrategy) -> MetaStore:
-        store = self._resources.enter_context(MetaStore(strategy, cluster="prod", timeout=TIMEOUT, follower=QUICK))
+        # A call that used this timeout instead of its caller's would outlast every wait of the tests.
+        store = self._resources.enter_context(MetaStore(strategy, cluster="prod", timeout=5 * TIMEOUT, follower=QUICK))
         store.wait_live(TIMEOUT)
         return store
 
@@ -78,13 +81,6 @@ class Circle:
 
     def requests(self) -> int:
         return sum(len(each.info.requests) for each in self.delegates)
-
-
-def _free(count: int) -> list[str]:
-    """Unused addresses."""
-    with ExitStack() as held:
-        made = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{each.getsockname()[1]}" for each in made]
 
 
 @pytest.fixture
@@ -102,9 +98,7 @@ def test_command_forwarded_in_a_circle_ends_with_its_caller(circle: Circle, know
     before = circle.executions()
     began = time.monotonic()
     with pytest.raises((errors.Unavailable, errors.OutcomeUnknown)) as caught:
-        client.execute(query("q"), timeout=COMMAND_TIMEOUT)
-    # If an answer was lost together with the agent, resolving the outcome takes a little longer.
-    assert time.monotonic() - began < COMMAND_TIMEOUT + 12
+        in_thread(lambda: client.execute(query("q"), timeout=COMMAND_TIMEOUT))()
     assert not isinstance(caught.value, errors.LimitReached)
     assert caught.value.remedy
     client.close()
@@ -117,7 +111,9 @@ def test_command_forwarded_in_a_circle_ends_with_its_caller(circle: Circle, know
     while time.monotonic() < until:
         assert circle.requests() <= 4, "only the followers of the delegates may send requests"
         pause.wait(0.02)
-    assert circle.executions() == ended, "no agent may continue a call whose caller has ended"
+    # Without an answer, the client's last call may still have been on its way to the two delegates.
+    on_the_way = 2 if isinstance(caught.value, errors.OutcomeUnknown) else 0
+    assert circle.executions() <= ended + on_the_way, "no agent may continue a call whose caller has ended"
 
 
 def test_each_agent_forwards_a_call_at_most_once(circle: Circle) -> None:
@@ -186,8 +182,7 @@ def test_agent_connected_to_etcd_accepts_one_more_hop(circle: Circle) -> None:
 
 def test_forwarded_call_respects_its_callers_deadline() -> None:
     """The error also contains the reason of an earlier failure."""
-    (unused,) = _free(1)
-    strategy = AgentStrategy(unused)
+    strategy = AgentStrategy("127.0.0.1:1")
     try:
         with forwarding(ForwardedCall((), None)), pytest.raises(errors.Unavailable, match="refused the connection"):
             strategy.read(GENERATION, deadline=new_deadline())  # fails after one round

@@ -30,7 +30,7 @@ def test_agent_with_an_older_snapshot_is_refused(agents: Agents) -> None:
     with pytest.raises(errors.WaitTimedOut):
         store.wait_for(lambda snapshot: snapshot.revision < revision, timeout=1.0)
     with pytest.raises(errors.EtcdMetaError):
-        store.execute(query("q"), timeout=1.0)
+        store.execute(query("uncertain"), timeout=1.0)
     assert store.snapshot().database("news").name == "news"
     agents.strategies[behind].reconnect()
     wait_live(store)
@@ -80,6 +80,7 @@ def test_agents_with_different_list_revisions_are_interchangeable(agents: Agents
     for number in range(3):
         for each in agents.stores:
             agents.world.raw.transact(Transaction((), (Put(b"elsewhere", b"x"),)), deadline=new_deadline())
+            wait_live(each)  # otherwise it ignores the request
             each._cache.relist("the test wants a new list")
         newest = agents.world.revision()
         wait_until(lambda n=newest: agents.stores[1].snapshot().revision >= n, "the records are listed again")
@@ -102,8 +103,10 @@ def test_restore_of_etcd_is_reported_through_agents(agents: Agents) -> None:
     backup = agents.cluster.save()
     lost = [store.create_database(f"lost{number}") for number in range(3)]
     lost_generation = store.snapshot().generation
+    agents.catch_up()  # an agent that has seen no lost commit cannot notice the restore
     agents.cluster.restore(backup)
-    store.wait_for(lambda snapshot: snapshot.find_database("lost0") is None, timeout=TIMEOUT)
+    for each in (*agents.stores, store):
+        each.wait_for(lambda snapshot: snapshot.find_database("lost0") is None, timeout=TIMEOUT)
     assert {database.name for database in store.snapshot().databases()} == {"warm", "kept"}
     assert isinstance(store.freshness().problem, errors.ClusterRestored)
     with pytest.raises(errors.ClusterRestored, match="accept-restore"):
@@ -125,6 +128,7 @@ def test_restore_while_disconnected_is_detected_afterwards(agents: Agents) -> No
     store.create_database("lost")
     for proxy in agents.proxies:
         proxy.cut()
+    agents.catch_up()  # an agent that has seen no lost commit cannot notice the restore
     agents.cluster.restore(backup)
     # The revision becomes higher than the one that the client has seen, so that it does not reveal the restore.
     for each in agents.stores:

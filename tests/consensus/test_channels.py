@@ -19,7 +19,8 @@ from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.testing.proxy import Proxy
-from tests.consensus.conftest import WatchReader, wait_until
+from tests.consensus.conftest import WatchReader
+from tests.store.worlds import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

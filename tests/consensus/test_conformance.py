@@ -29,6 +29,7 @@ from etcdmeta.records.transaction import (
     Transaction,
 )
 from tests.consensus.conftest import Client
+from tests.store.worlds import SHORT_TIMEOUT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -330,9 +331,9 @@ def test_list_may_take_longer_than_the_timeout_of_a_page(etcd: EtcdClient) -> No
     for n in range(5):
         etcd.put(f"{n}")
     found = []
-    for page in etcd.strategy.list(*etcd.range, page=1, page_timeout=1.0, deadline=math.inf):
+    for page in etcd.strategy.list(*etcd.range, page=1, page_timeout=SHORT_TIMEOUT, deadline=math.inf):
         found += page.kvs
-        time.sleep(0.3)
+        time.sleep(SHORT_TIMEOUT / 4)
     assert len(found) == 5
 
 
@@ -407,6 +408,7 @@ def test_watch_of_a_compacted_revision_reports_it_and_ends(etcd: EtcdClient) -> 
     for _ in range(3):
         last = etcd.put("a")
     etcd.compact(last)
+    etcd.read_once()  # so that the watched member has applied the compaction
     reader = etcd.watch(first)
     assert reader.end() is None
     final = reader.until(bool)[-1]
@@ -458,11 +460,10 @@ def test_revoking_a_lease_deletes_its_keys(etcd: EtcdClient) -> None:
 
 
 def test_watch_reports_keys_of_an_expired_lease(etcd: EtcdClient) -> None:
-    lease = etcd.strategy.grant_lease(2, deadline=etcd.new_deadline())
-    revision = etcd.put("a", lease=lease)
     etcd.put("stays")
-    reader = etcd.watch(revision + 2).created()
-    etcd.advance_time(1.5)
+    lease = etcd.strategy.grant_lease(4, deadline=etcd.new_deadline())
+    reader = etcd.watch(etcd.put("a", lease=lease) + 1).created()
+    etcd.advance_time(3.5)
     assert "stays" in etcd.names()
     etcd.advance_time(1.0)
     (event,) = reader.events(1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -9,30 +10,32 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.consensus.etcd import EtcdStrategy
+from etcdmeta.embedded import Cluster
 from etcdmeta.testing.stores import make_certificates
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
-    from etcdmeta.embedded import Cluster, TlsFiles
-    from etcdmeta.testing.plugin import ClusterFactory
+    from etcdmeta.embedded import Binaries, TlsFiles
     from tests.consensus.conftest import Client
 
     Open = Callable[[EtcdStrategy], Client]
 
+pytestmark = pytest.mark.xdist_group("etcd-access")
+
 PASSWORD = "correct-horse"
 
 
-@pytest.fixture
-def etcd_with_users(etcd_cluster_factory: ClusterFactory) -> Cluster:
+@pytest.fixture(scope="module")
+def etcd_with_users(etcd_binaries: Binaries) -> Iterator[Cluster]:
     """One member with the users root and reader. The latter may only read below /open/."""
-    cluster = etcd_cluster_factory(1)
-    cluster.etcdctl("role", "add", "reader")
-    cluster.etcdctl("role", "grant-permission", "reader", "--prefix=true", "read", "/open/")
-    cluster.etcdctl("user", "add", "reader", "--interactive=false", stdin=f"{PASSWORD}\n")
-    cluster.etcdctl("user", "grant-role", "reader", "reader")
-    cluster.enable_auth(PASSWORD)
-    return cluster
+    with Cluster(1, unsafe_no_fsync=True, binaries=etcd_binaries, extra_args=["--bcrypt-cost=4"]) as cluster:
+        cluster.etcdctl("role", "add", "reader")
+        cluster.etcdctl("role", "grant-permission", "reader", "--prefix=true", "read", "/open/")
+        cluster.etcdctl("user", "add", "reader", "--interactive=false", stdin=f"{PASSWORD}\n")
+        cluster.etcdctl("user", "grant-role", "reader", "reader")
+        cluster.enable_auth(PASSWORD)
+        yield cluster
 
 
 @pytest.fixture
@@ -117,16 +120,16 @@ def test_user_and_password_must_be_given_together(given: dict[str, str]) -> None
 # --- certificates
 
 
-@pytest.fixture
-def certificates(tmp_path: Path) -> TlsFiles:
-    return make_certificates(tmp_path / "good")
+@pytest.fixture(scope="module")
+def certificates(tmp_path_factory: pytest.TempPathFactory) -> TlsFiles:
+    return make_certificates(tmp_path_factory.mktemp("good"))
 
 
-@pytest.fixture
-def tls_endpoint(etcd_cluster_factory: ClusterFactory, certificates: TlsFiles) -> str:
+@pytest.fixture(scope="module")
+def tls_endpoint(etcd_binaries: Binaries, certificates: TlsFiles) -> Iterator[str]:
     """The endpoint of a member with TLS that requires a client certificate."""
-    cluster = etcd_cluster_factory(1, tls=certificates)
-    return "https://" + cluster.endpoints[0].removeprefix("https://")
+    with Cluster(1, unsafe_no_fsync=True, binaries=etcd_binaries, tls=certificates) as cluster:
+        yield f"https://{cluster.endpoints[0]}"
 
 
 def _files(tls: TlsFiles) -> dict[str, str]:
@@ -144,23 +147,23 @@ def test_tls_with_the_wrong_ca(tls_endpoint: str, tmp_path: Path, open_client: O
     other = make_certificates(tmp_path / "other")
     client = open_client(EtcdStrategy(tls_endpoint, **_files(other)))
     with pytest.raises(errors.Unavailable, match="certificate"):
-        client.strategy.read(b"x", deadline=client.new_deadline(1))
+        client.read_once()
 
 
 def test_tls_without_a_client_certificate(tls_endpoint: str, certificates: TlsFiles, open_client: Open) -> None:
     client = open_client(EtcdStrategy(tls_endpoint, ca=str(certificates.ca)))
     with pytest.raises(errors.Unavailable) as caught:
-        client.strategy.read(b"x", deadline=client.new_deadline(1))
+        client.read_once()
     assert tls_endpoint in str(caught.value)
 
 
 def test_wrong_scheme_has_a_remedy(tls_endpoint: str, etcd_cluster: Cluster, open_client: Open) -> None:
     plain = open_client(EtcdStrategy(tls_endpoint.replace("https://", "http://")))
     with pytest.raises(errors.Unavailable, match="https://"):
-        plain.strategy.read(b"x", deadline=plain.new_deadline(1))
+        plain.read_once()
     tls = open_client(EtcdStrategy(f"https://{etcd_cluster.endpoints[0]}"))
     with pytest.raises(errors.Unavailable, match="http://"):
-        tls.strategy.read(b"x", deadline=tls.new_deadline(1))
+        tls.read_once()
 
 
 def test_renewed_certificate_is_used(
@@ -170,9 +173,10 @@ def test_renewed_certificate_is_used(
     used = {name: tmp_path / f"used.{name}" for name in ("ca", "cert", "key")}
     for name, path in _files(wrong).items():
         used[name].write_bytes(Path(path).read_bytes())
+        os.utime(used[name], (0, 0))  # files that are written within milliseconds can have the same time
     client = open_client(EtcdStrategy(tls_endpoint, **{name: str(path) for name, path in used.items()}))
     with pytest.raises(errors.Unavailable):
-        client.strategy.read(b"x", deadline=client.new_deadline(1))
+        client.read_once()
     for name, path in _files(certificates).items():
         used[name].write_bytes(Path(path).read_bytes())
     client.put("a")

@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 from concurrent import futures
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 import grpc
@@ -16,6 +17,7 @@ from etcdmeta.consensus.base import Ambiguous
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.records.transaction import Put, Transaction
 from tests.consensus.conftest import TIMEOUT
+from tests.store.worlds import SHORT_TIMEOUT, new_deadline, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def proxied(
-    etcd_cluster: Cluster, proxy_factory: MakeProxy, open_client: Open
+    etcd_cluster: Cluster, proxy_factory: MakeProxy, open_client: Open, sticky_member: None
 ) -> Iterator[tuple[Client, Proxy, Client]]:
     """A client that reaches one member through a proxy, the proxy, and a client without a proxy."""
     direct = open_client(EtcdStrategy(etcd_cluster.endpoints))
@@ -55,9 +57,8 @@ def test_transaction_with_a_lost_answer_is_ambiguous(proxied: tuple[Client, Prox
     client.put("first")
     proxy.drop_answers()
     with pytest.raises(Ambiguous):
-        client.strategy.transact(Transaction((), (Put(client.key("a"), b""),)), deadline=client.new_deadline(1))
-    direct.prefix = client.prefix
-    assert "a" in direct.names()
+        client.strategy.transact(Transaction((), (Put(client.key("a"), b""),)), deadline=new_deadline(SHORT_TIMEOUT))
+    wait_until(lambda: "a" in direct.names(), "the transaction is committed")
 
 
 def test_transaction_with_a_lost_request_is_ambiguous(proxied: tuple[Client, Proxy, Client]) -> None:
@@ -65,7 +66,7 @@ def test_transaction_with_a_lost_request_is_ambiguous(proxied: tuple[Client, Pro
     client.put("first")
     proxy.drop_requests()
     with pytest.raises(Ambiguous):
-        client.strategy.transact(Transaction((), (Put(client.key("a"), b""),)), deadline=client.new_deadline(1))
+        client.strategy.transact(Transaction((), (Put(client.key("a"), b""),)), deadline=new_deadline(SHORT_TIMEOUT))
     assert direct.names() == ["first"]
 
 
@@ -126,9 +127,9 @@ def test_another_member_takes_over(etcd_cluster_factory: ClusterFactory, open_cl
     assert client.names() == ["a"]
     client.put("b")
     with pytest.raises(errors.Unavailable, match=cluster.endpoints[0]):
-        client.strategy.read(b"x", endpoint=cluster.endpoints[0], deadline=client.new_deadline(2))
+        client.read_once()
     # Another member continues a list at the same revision.
-    pages = client.strategy.list(*client.range, page=1, deadline=client.new_deadline())
+    pages = client.strategy.list(*client.range, page=1, deadline=client.new_deadline(5 * TIMEOUT))
     first = next(pages)
     index = next(n for n, each in enumerate(cluster.endpoints) if n and _answered(client, each, first))
     cluster.restart(0)
@@ -141,22 +142,22 @@ def _answered(client: Client, endpoint: str, page: object) -> bool:
     return bool(member == page.header.member_id)  # type: ignore[attr-defined]
 
 
+@pytest.mark.usefixtures("sticky_member")
 def test_frozen_member(etcd_cluster_factory: ClusterFactory, open_client: Open) -> None:
     cluster = etcd_cluster_factory(3)
     client = open_client(EtcdStrategy(cluster.endpoints))
     reader = client.watch(client.put("a")).created()
     reader.events(1)
+    client.read_once()  # the next transaction goes to this member
     cluster.freeze(0)
-    start = time.monotonic()
     with pytest.raises(Ambiguous):
         client.strategy.transact(Transaction((), (Put(client.key("queued"), b""),)), deadline=client.new_deadline(1))
     with pytest.raises(errors.Unavailable, match=r"did not answer in time"):
-        client.strategy.read(b"x", endpoint=cluster.endpoints[0], deadline=client.new_deadline(0.2))
+        client.strategy.read(b"x", endpoint=cluster.endpoints[0], deadline=client.new_deadline(0.5))
     assert "a" in client.names()
     client.put("b")
-    # Pings detect it. Without grpc.http2.ping_timeout_ms this would take more than a minute.
+    # Pings detect it. Without grpc.http2.ping_timeout_ms this would take a minute, which is longer than `end` waits.
     assert isinstance(reader.end(), errors.Unavailable)
-    assert time.monotonic() - start < 15
     cluster.thaw(0)
 
 
@@ -176,9 +177,9 @@ def test_without_quorum(etcd_cluster_factory: ClusterFactory, open_client: Open)
     status = client.strategy.status(cluster.endpoints[0], deadline=client.new_deadline())
     assert (status.leader, status.is_leader) == (0, False)
     for call in (
-        lambda: client.strategy.read(b"x", deadline=client.new_deadline(1)),
+        lambda: client.strategy.read(b"x", deadline=client.new_deadline(SHORT_TIMEOUT)),
         lambda: client.strategy.transact(
-            Transaction((), (Put(client.key("b"), b""),)), deadline=client.new_deadline(1)
+            Transaction((), (Put(client.key("b"), b""),)), deadline=client.new_deadline(SHORT_TIMEOUT)
         ),
     ):
         with pytest.raises(errors.Unavailable) as caught:
@@ -195,7 +196,7 @@ def test_transaction_fails_at_once_without_etcd(etcd_cluster_factory: ClusterFac
     client.put("a")
     cluster.kill(0)
     with pytest.raises(errors.Unavailable):
-        client.strategy.read(b"x", deadline=client.new_deadline(0.1))
+        client.read_once()
     with pytest.raises(errors.Unavailable, match="refused the connection"):
         client.strategy.transact(Transaction((), (Put(client.key("b"), b""),)), deadline=client.new_deadline(600))
     cluster.restart(0)
@@ -238,14 +239,11 @@ def fake_server() -> Iterator[Callable[[bytes], str]]:
                     connection, _ = listener.accept()
                 except OSError:
                     return
-                with connection:
+                with connection, suppress(OSError):  # the client may reset the connection at any time
                     connection.sendall(answer)
                     connection.shutdown(socket.SHUT_WR)
-                    try:
-                        while connection.recv(4096):
-                            pass
-                    except ConnectionError:
-                        continue
+                    while connection.recv(4096):
+                        pass
 
         listeners.append(listener)
         threads.append(threading.Thread(target=serve, name="peer"))
@@ -271,19 +269,19 @@ def fake_server() -> Iterator[Callable[[bytes], str]]:
 def test_endpoint_with_another_protocol(fake_server: Callable[[bytes], str], open_client: Open, answer: bytes) -> None:
     client = open_client(EtcdStrategy(fake_server(answer)))
     with pytest.raises(errors.NotEtcd) as caught:
-        client.strategy.read(b"x", deadline=client.new_deadline(2))
+        client.read_once()
     assert client.strategy.endpoints[0] in str(caught.value)
     with pytest.raises(errors.NotEtcd):
         client.put("a")
     assert isinstance(client.watch(1).end(), errors.NotEtcd)
     with pytest.raises(errors.NotEtcd):
-        client.strategy.status(client.strategy.endpoints[0], deadline=client.new_deadline(2))
+        client.strategy.status(client.strategy.endpoints[0], deadline=client.new_deadline())
 
 
 def test_endpoint_that_closes_the_connection(fake_server: Callable[[bytes], str], open_client: Open) -> None:
     client = open_client(EtcdStrategy(fake_server(b"")))
     with pytest.raises(errors.Unavailable):
-        client.strategy.read(b"x", deadline=client.new_deadline(1))
+        client.read_once()
 
 
 def test_other_grpc_server_is_not_etcd(open_client: Open) -> None:
@@ -293,9 +291,22 @@ def test_other_grpc_server_is_not_etcd(open_client: Open) -> None:
     try:
         client = open_client(EtcdStrategy(f"127.0.0.1:{port}"))
         with pytest.raises(errors.NotEtcd):
-            client.strategy.read(b"x", deadline=client.new_deadline(1))
+            client.read_once()
     finally:
         server.stop(None).wait(10)
+
+
+def test_timeout_of_the_last_attempt_does_not_hide_the_cause() -> None:
+    causes = [errors.NotEtcd("an HTTP/1 server")]
+
+    def attempt(_: str, until: float) -> None:
+        if causes:
+            raise causes.pop()
+        wait_until(lambda: time.monotonic() >= until, "the attempt times out")
+        raise errors.Unavailable("no answer in time")
+
+    with closing(EtcdStrategy("127.0.0.1:1")) as strategy, pytest.raises(errors.NotEtcd):
+        strategy._transport.try_each(attempt, new_deadline(SHORT_TIMEOUT), small=True)
 
 
 def test_unknown_host(open_client: Open) -> None:
@@ -312,11 +323,10 @@ def test_wrong_endpoint_is_skipped(
     assert client.names() == ["a"]
 
 
-def test_reader_can_stop_before_all_events_are_read(etcd_cluster_factory: ClusterFactory, open_client: Open) -> None:
+def test_reader_can_stop_before_all_events_are_read(etcd_cluster: Cluster, open_client: Open) -> None:
     """Closing a channel waits until all events of its calls are read. The reader itself must not wait for that."""
-    cluster = etcd_cluster_factory(1)
-    client = open_client(EtcdStrategy(cluster.endpoints))
-    stream = client.strategy.watch(b"a", b"b", from_revision=1, endpoint=cluster.endpoints[0])
+    client = open_client(EtcdStrategy(etcd_cluster.endpoints))
+    stream = client.strategy.watch(b"a", b"b", from_revision=0, endpoint=etcd_cluster.endpoints[0])
     done = threading.Event()
 
     def read_one() -> None:
