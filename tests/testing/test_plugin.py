@@ -19,25 +19,17 @@ def examples(text: str | None) -> list[str]:
 
 
 @pytest.fixture
-def project(pytester: pytest.Pytester) -> pytest.Pytester:
+def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.Pytester:
     """A project with the ``conftest.py`` of the docstring."""
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # it needs no other plugin, and they are slow to load
     conftest, _ = examples(plugin.__doc__)
     pytester.makeconftest(conftest)
     return pytester
 
 
-def test_examples_of_the_plugin(project: pytest.Pytester) -> None:
-    project.makepyfile(examples(plugin.__doc__)[1])
-    project.runpytest_subprocess("-p", "no:cacheprovider").assert_outcomes(passed=2)
-
-
-def test_example_of_the_package(project: pytest.Pytester) -> None:
+def test_examples_pass_and_every_test_has_its_own_store(project: pytest.Pytester) -> None:
     (example,) = examples(etcdmeta.testing.__doc__)
-    project.makepyfile(example)
-    project.runpytest_subprocess("-p", "no:cacheprovider").assert_outcomes(passed=1)
-
-
-def test_every_test_has_its_own_store(project: pytest.Pytester) -> None:
+    project.makepyfile(test_package=example, test_plugin=examples(plugin.__doc__)[1])
     project.makepyfile(
         """
         import threading
@@ -66,7 +58,9 @@ def test_every_test_has_its_own_store(project: pytest.Pytester) -> None:
                 assert (f"/etcdmeta/{name}/state/cluster" in kept) == (kind == "etcd_store")
         """
     )
-    project.runpytest_subprocess("-p", "no:cacheprovider").assert_outcomes(passed=5)
+    result = project.runpytest_subprocess("-p", "no:cacheprovider")
+    result.assert_outcomes(passed=8)
+    result.stdout.fnmatch_lines(["etcd *from*"])
 
 
 def test_seed_is_printed_and_can_be_repeated(project: pytest.Pytester) -> None:
@@ -81,8 +75,3 @@ def test_seed_is_printed_and_can_be_repeated(project: pytest.Pytester) -> None:
     failed.assert_outcomes(failed=1)
     failed.stdout.fnmatch_lines(["seed 8: repeat with --seed=8"])
     project.runpytest_subprocess("-p", "no:cacheprovider", "--seed=7").assert_outcomes(passed=1)
-
-
-def test_report_header_shows_the_etcd_version(project: pytest.Pytester) -> None:
-    project.makepyfile("def test_nothing(): pass")
-    project.runpytest_subprocess("-p", "no:cacheprovider").stdout.fnmatch_lines(["etcd *from*"])

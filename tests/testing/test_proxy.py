@@ -223,9 +223,7 @@ def test_cut_after(proxy: Proxy, count: int) -> None:
 
 
 def test_server_that_refuses_connections(proxy_factory: Callable[[str], Proxy]) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        address = f"127.0.0.1:{unused.getsockname()[1]}"
-    assert_refused(proxy_factory(address))
+    assert_refused(proxy_factory("127.0.0.1:1"))
 
 
 def test_close(server: EchoServer) -> None:

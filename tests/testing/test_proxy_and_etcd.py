@@ -30,7 +30,7 @@ def test_etcd_works_through_the_proxy(etcd_cluster: Cluster, etcd_prefix: str, p
     proxy.drop_answers()
     with pytest.raises(EtcdctlFailed):
         etcd_cluster.etcdctl("put", etcd_prefix, "lost", endpoints=[proxy.address], timeout=1.0)
-    assert proxy.seen.dropped_from_server > 0
+    proxy.wait_for(lambda seen: seen.dropped_from_server > 0, TIMEOUT)
     proxy.heal()
     etcd_cluster.etcdctl("put", etcd_prefix, "passed", endpoints=[proxy.address])
     assert get(etcd_cluster, etcd_prefix) == "passed"
@@ -55,5 +55,5 @@ def test_lost_write_is_not_stored(etcd_cluster: Cluster, etcd_prefix: str, proxy
     proxy.drop_requests()
     with pytest.raises(EtcdctlFailed):
         etcd_cluster.etcdctl("put", etcd_prefix, "x", endpoints=[proxy.address], timeout=1.0)
-    assert proxy.seen.dropped_to_server > 0
+    proxy.wait_for(lambda seen: seen.dropped_to_server > 0, TIMEOUT)
     assert get(etcd_cluster, etcd_prefix) == ""

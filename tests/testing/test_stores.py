@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import threading
-
 import pytest
 
 from etcdmeta import errors
 from etcdmeta.store import FollowerState, MetaStore, SystemClock
 from etcdmeta.testing import LocalCluster, LocalStrategy, local_store
+from tests.store.worlds import running_threads, wait_until
 
 TIMEOUT = 20.0
 
 
 def test_store_with_an_initialised_cluster() -> None:
-    before = set(threading.enumerate())
+    before = running_threads()
     with local_store() as store:
         assert isinstance(store, MetaStore)
         assert store.snapshot().cluster is not None
@@ -22,9 +21,7 @@ def test_store_with_an_initialised_cluster() -> None:
         store.create_database("metrics", duration="30d")
         assert [d.name for d in store.snapshot().databases()] == ["metrics"]
         assert store.history()[-1].actor == "test"
-    # Python also lists the threads of gRPC's core, which earlier tests have started, once they have run Python code.
-    left = [thread for thread in set(threading.enumerate()) - before if not isinstance(thread, threading._DummyThread)]
-    assert left == [], "all threads have ended"
+    wait_until(lambda: running_threads() <= before, "all threads have ended")
     with pytest.raises(errors.StoreClosed):
         store.snapshot()
 
@@ -70,6 +67,7 @@ def test_disconnect_and_reconnect() -> None:
     with local_store(connection) as store:
         store.create_database("metrics")
         connection.disconnect()
+        wait_until(lambda: store.freshness().state is FollowerState.STALE, "the store has noticed")
         with pytest.raises(errors.Unavailable):
             store.create_database("other")
         assert store.snapshot().database("metrics"), "reads still work"
