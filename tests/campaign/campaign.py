@@ -118,12 +118,15 @@ class Round:
         self._only = only
         self.faults: Counter[str] = Counter()
 
-    def run(self, seconds: float) -> Result | None:
-        """Returns None if the members of etcd have different data afterwards: then the round proves nothing."""
+    def run(self, seconds: float | None = None) -> Result | None:
+        """Cause faults for some seconds, or by default each fault once.
+
+        Returns None if the members of etcd have different data afterwards: then the round proves nothing.
+        """
         with ExitStack() as stack:
             stack.enter_context(self._cluster)
             self._start(stack)
-            end = time.monotonic() + seconds
+            end = float("inf") if seconds is None else time.monotonic() + seconds
             names = [self._only] if self._only else list(FAULTS)
             while time.monotonic() < end:
                 self._rng.shuffle(names)
@@ -134,6 +137,8 @@ class Round:
                     self.faults[name] += 1
                     self._journal.write("fault", name=name)
                     FAULTS[name](self)
+                if seconds is None:
+                    break
             unfinished = self._end_clients()
             self._recorder.fetch(self._cluster.endpoints)
             if difference := find_difference(self._cluster.endpoints, ANSWER_SECONDS):

@@ -102,7 +102,7 @@ class Client:
         for line in sys.stdin:
             match line.split():
                 case ["init"]:
-                    self._store.init_cluster()
+                    self._store.init_cluster(timeout=RECOVERY_TIMEOUT)
                 case ["interrupt", seconds]:
                     self._interrupting = True
                     signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
@@ -264,13 +264,11 @@ class Client:
                 return
             time.sleep(0.02)
         time.sleep(0.5)  # commands that are refused only now
-        while True:
-            before = self._store.latest()
-            command = self._store.internal.acceptance(
-                id_margin=1000, generation=before.generation + 1000, timeout=TIMEOUT
-            )
-            if self._submit(who, self._new_operations([command]), TIMEOUT) or time.monotonic() > deadline:
-                return
+        while isinstance(self._store.freshness().problem, errors.ClusterRestored) and time.monotonic() < deadline:
+            with contextlib.suppress(errors.Unavailable, errors.WaitTimedOut, errors.ClusterRestored):  # not ready yet
+                generation = self._store.latest().generation + 1000
+                self._execute(self._store.internal.acceptance(id_margin=1000, generation=generation, timeout=TIMEOUT))
+            time.sleep(0.1)
 
     # --- Reads.
 

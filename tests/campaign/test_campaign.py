@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import secrets
 import shutil
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
 
     Lines = list[dict[str, Any]]
 
-SECONDS = 100
 pytestmark = [pytest.mark.xdist_group("campaign"), pytest.mark.timeout(600)]
 
 
@@ -33,7 +33,7 @@ def finished_round(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytes
     seed = secrets.randbits(32) if seed is None else seed
     print(f"seed {seed}: repeat with --seed={seed}")
     directory = tmp_path_factory.mktemp("campaign")
-    result = Round(directory, seed).run(SECONDS)
+    result = Round(directory, seed).run()
     if result is None:
         pytest.skip("the members of etcd have different data, which is a defect of etcd 3.5.0 to 3.5.2")
     return directory, result
@@ -101,7 +101,9 @@ def read_what_nobody_wrote(_: Lines, log: Lines) -> None:
 
 
 def read_backwards(_: Lines, log: Lines) -> None:
-    first = next(line for line in log if line["event"] == "read")
+    """Needs two reads in the same epoch. The very first one may be from before the cluster was initialised."""
+    reads = [line for line in log if line["event"] == "read" and line["who"].endswith("reader-0")]
+    first = next(one for one, following in pairwise(reads) if one["position"][0] == following["position"][0])
     first["position"][1] = 10**6
 
 
