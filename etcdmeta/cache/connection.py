@@ -431,18 +431,18 @@ def find_divergence(
 ) -> bytes | None:
     """The relative key of the first difference between a snapshot and etcd. Returns None if there is none."""
     start, end = EPHEMERAL_RANGES[kind]
-    cached = dict(_cached_revisions(snapshot, kind))
-    cached |= {key: row[1] for key, row in snapshot.tables.others.items() if start <= key < end}
-    stored = {kv.key[prefix_length:]: kv.mod_revision for kv in kvs}
+    cached = dict(_cached_values(snapshot, kind))
+    cached |= {key: row[:2] for key, row in snapshot.tables.others.items() if start <= key < end}
+    stored = {kv.key[prefix_length:]: (kv.value, kv.mod_revision) for kv in kvs}
     differing = (key for key in sorted(cached.keys() | stored.keys()) if cached.get(key) != stored.get(key))
     return next(differing, None)
 
 
-def _cached_revisions(snapshot: Snapshot, kind: RecordKind) -> Iterator[tuple[bytes, int]]:
-    """The relative key and mod revision of each ephemeral key in a snapshot."""
+def _cached_values(snapshot: Snapshot, kind: RecordKind) -> Iterator[tuple[bytes, tuple[bytes, int]]]:
+    """Each ephemeral key of a snapshot with its value and mod revision. A restored etcd uses revisions again."""
     if kind is RecordKind.LIVENESS:
         for node_id, row in snapshot.tables.liveness.items():
-            yield keys.liveness(node_id), row[1]
+            yield keys.liveness(node_id), row[:2]
     else:
         for (shard_id, node_id), progress_row in snapshot.tables.progress.items():
-            yield keys.progress(progress_row[3], progress_row[4], shard_id, node_id), progress_row[1]
+            yield keys.progress(progress_row[3], progress_row[4], shard_id, node_id), progress_row[:2]

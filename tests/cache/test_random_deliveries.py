@@ -281,6 +281,17 @@ class RandomDeliveries(RuleBasedStateMachine):
             self.wait(3.0)
 
 
+def test_ephemeral_key_with_another_value_at_the_same_revision_after_a_restore() -> None:
+    """Random sequences find this only once in thousands."""
+    run = RandomDeliveries()
+    run.begin(lines=1)
+    run.write(word="live 1")
+    run.answer_normally(steps=8)
+    run.restore(back=1, ahead=0)
+    run.write(word="live 1")
+    run.teardown()
+
+
 TestRandomDeliveries = RandomDeliveries.TestCase
 TestRandomDeliveries.settings = settings(
     max_examples=100,
