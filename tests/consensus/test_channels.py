@@ -46,10 +46,8 @@ def channels(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[weakref.ref[Any]]
     monkeypatch.setattr(grpc, "insecure_channel", insecure_channel)
     gc.collect()
     gc.disable()
-    # Calls of earlier tests must not become garbage during this one.
-    earlier_calls = [each for each in gc.get_objects() if type(each).__name__ == "_MultiThreadedRendezvous"]
+    gc.freeze()  # objects of earlier tests must not count as garbage of this one, and take seconds to visit
     yield opened
-    earlier_calls.clear()
     gc.set_debug(0)
     gc.garbage.clear()
     gc.enable()

@@ -11,6 +11,7 @@ every possible way.
 
 from __future__ import annotations
 
+import copy
 import importlib
 import itertools
 import pkgutil
@@ -40,7 +41,7 @@ from tests.store.worlds import NOW
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from etcdmeta.model.snapshot import Snapshot
 
@@ -88,7 +89,7 @@ class Client:
     def _try_step(self, cluster: SimulatedCluster, snapshot: Snapshot) -> bool:
         assert self.request is not None
         before, request = cluster.snapshot, self.request
-        cluster.highest_ids = self._ids
+        cluster.highest_ids = self._ids = dict(self._ids)  # copies of this client must not share them
         try:
             prepared = cluster.prepare(*request, at=snapshot)
         except EtcdMetaError as refusal:
@@ -116,9 +117,10 @@ def execute_race(requests: Sequence[Request], seen: Sequence[int]) -> tuple[tupl
     ``seen``: for each request, how many of the earlier ones are in its snapshot. Returns the outcomes, the comparable
     metadata, and whether every transaction was prepared on the newest snapshot, so that this was a serial order.
     """
-    cluster, is_serial = simulate_base().copy(), True
-    snapshots, clients = [cluster.snapshot], [Client(number, request) for number, request in enumerate(requests)]
-    for client, number in zip(clients, seen, strict=True):
+    first, cluster = execute_first_step(requests[0])
+    clients = [first, *(Client(number, request) for number, request in enumerate(requests[1:], 1))]
+    snapshots, is_serial = [simulate_base().snapshot, cluster.snapshot], True
+    for client, number in zip(clients[1:], seen[1:], strict=True):
         snapshot, current = snapshots[number], cluster.snapshot
         is_late = client.execute_step(cluster, snapshot) and snapshot is not current
         is_serial = is_serial and not is_late
@@ -141,7 +143,27 @@ def simulate_base() -> SimulatedCluster:
     return simulated
 
 
+_first_steps: dict[tuple[int, ...], tuple[Client, SimulatedCluster]] = {}
 _descriptions: dict[frozenset[tuple[bytes, bytes]], Any] = {}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forget_results() -> Iterator[None]:
+    """They are so many objects that each full garbage collection would stall a later test."""
+    yield
+    _first_steps.clear()
+    _descriptions.clear()
+
+
+def execute_first_step(request: Request) -> tuple[Client, SimulatedCluster]:
+    """The first client and the cluster after the first transaction of a race. Executes each request only once."""
+    key = tuple(map(id, request))  # `create_base` keeps all commands
+    if key not in _first_steps:
+        client, cluster = Client(0, request), simulate_base().copy()
+        client.execute_step(cluster, cluster.snapshot)
+        _first_steps[key] = client, cluster
+    client, cluster = _first_steps[key]
+    return copy.copy(client), cluster.copy()
 
 
 def describe(cluster: SimulatedCluster) -> Any:
@@ -257,8 +279,7 @@ def find_conflicts() -> list[list[int]]:
         with suppress(EtcdMetaError):
             prepared[number] = base.copy().prepare(*request)
     for request in requests:
-        cluster = base.copy()
-        Client(0, request).execute_step(cluster, cluster.snapshot)
+        _, cluster = execute_first_step(request)
         conflicts.append([n for n, other in prepared.items() if not all(map(cluster.holds, other.compares))])
     return conflicts
 
