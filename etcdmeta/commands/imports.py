@@ -50,7 +50,7 @@ EncodedRecord = tuple[bytes, bytes]
 class BeginImport(Command):
     """Stores an import before any of its records is written. Only one import can be active at a time.
 
-    If the same import is already active, nothing changes, and the result has its id.
+    If the same import exists (see `find_same_import`), nothing changes, and the result has its id.
 
     - ``record``: the import, with the ids that it will use. Its ``digest`` shows whether two imports are the same.
     - ``counters``: for each kind in ``record.raised``, the mod revision of the id counter when it was read; 0 if it did
@@ -79,11 +79,9 @@ class BeginImport(Command):
         check_reason(record.source)
         check_reason(record.author)
         require_readable_range(snapshot, *keys.IMPORTS_RANGE, "cannot check whether another import is active")
-        active = snapshot.active_import()
-        if active is not None:
-            if active.digest == record.digest:
-                return unchanged(f"import {active.id} is already active", {"import_id": active.id})
-            raise active_import_error(active)
+        same = find_same_import(snapshot, record.digest)
+        if same is not None:
+            return unchanged(f"import {same.id} is already {same.state}", {"import_id": same.id})
         builder = TransactionBuilder()
         if snapshot.cluster is None:
             init_cluster(builder, snapshot, self.cluster_id, self.epoch)
@@ -94,6 +92,23 @@ class BeginImport(Command):
             builder.put(keys.id_counter(kind), encode_id_counter(highest))
         _delete_oldest_ended(builder, snapshot)
         return builder.build(f"began import {record.id} of {record.source}", {"import_id": record.id})
+
+
+def find_same_import(snapshot: Snapshot, digest: bytes) -> Import | None:
+    """Finds the active import with this digest, or a finished one from which everything still exists.
+
+    Raises `ImportConflict` if another import is active, or if this one is being aborted.
+    """
+    active = snapshot.active_import()
+    if active is not None:
+        if active.digest != digest or active.state == ImportState.ABORTING:
+            raise active_import_error(active)
+        return active
+    for record in reversed(snapshot.imports()):
+        if record.digest == digest and record.state == ImportState.DONE:
+            published = record.databases + record.users + len(record.new_nodes)
+            return record if published and count_published(snapshot, record) == published else None
+    return None
 
 
 def active_import_error(record: Import) -> ImportConflict:

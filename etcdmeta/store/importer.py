@@ -26,8 +26,7 @@ from etcdmeta.commands.imports import (
     EncodedRecord,
     LoadImport,
     PublishImport,
-    active_import_error,
-    count_published,
+    find_same_import,
 )
 from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.errors import ImportConflict, InvalidInput
@@ -111,9 +110,10 @@ def run_import(
     if the store is connected to agents; and the errors of `MetaStore.execute`. After an error, the steps that were
     committed remain.
     """
-    record = _find_begun_import(store, request, timeout)
+    snapshot = _read_target(store, timeout)
+    record = find_same_import(snapshot, request.digest)
     if record is None:
-        preview, begin = _prepare_import(store, request, timeout, reserve_ids=True)
+        preview, begin = _prepare_import(store, snapshot, request, timeout, reserve_ids=True)
         preview.check_no_conflicts()
         import_id = store.execute(begin, timeout=timeout).result["import_id"]
         record = store.snapshot().import_by_id(int(import_id))  # perhaps another process has begun the same import
@@ -132,12 +132,13 @@ def preview_import(store: MetaStore, request: ImportRequest, *, timeout: float |
 
     Raises `ImportConflict` if another import is active, and `Unavailable`.
     """
-    record = _find_begun_import(store, request, timeout)
+    snapshot = _read_target(store, timeout)
+    record = find_same_import(snapshot, request.digest)
     if record is not None:
         return ImportPreview(
             record, True, 0 if record.state == ImportState.DONE else len(make_steps(request.metadata, record))
         )
-    return _prepare_import(store, request, timeout, reserve_ids=False)[0]
+    return _prepare_import(store, snapshot, request, timeout, reserve_ids=False)[0]
 
 
 def abort_import(store: MetaStore, reason: str = "") -> tuple[Import, tuple[str, ...]]:
@@ -157,11 +158,8 @@ def abort_import(store: MetaStore, reason: str = "") -> tuple[Import, tuple[str,
     return store.snapshot().import_by_id(record.id), notices
 
 
-def _find_begun_import(store: MetaStore, request: ImportRequest, timeout: float | None) -> Import | None:
-    """Finds the interrupted import that the request continues, or the finished one that it would only repeat.
-
-    Raises `ImportConflict` if another import is active.
-    """
+def _read_target(store: MetaStore, timeout: float | None) -> Snapshot:
+    """Reads the cluster to import into. Raises `InvalidInput` if the store is connected to agents."""
     if isinstance(store.strategy, DelegatingStrategy):
         raise InvalidInput(
             "an import is not possible through agents",
@@ -169,17 +167,7 @@ def _find_begun_import(store: MetaStore, request: ImportRequest, timeout: float 
             rule="an import raises the id counters, which agents do not show",
             remedy="connect to etcd itself with --endpoints",
         )
-    snapshot = store.read_consistent(timeout)
-    active = snapshot.active_import()
-    if active is not None:
-        if active.digest != request.digest or active.state == ImportState.ABORTING:
-            raise active_import_error(active)
-        return active
-    for record in reversed(snapshot.imports()):
-        if record.digest == request.digest and record.state == ImportState.DONE:
-            published = record.databases + record.users + len(record.new_nodes)
-            return record if published and count_published(snapshot, record) == published else None
-    return None
+    return store.read_consistent(timeout)
 
 
 # --- Preparing: ids, nodes, and conflicts with what exists
@@ -188,13 +176,13 @@ MAX_LISTED_CONFLICTS: Final = 10
 
 
 def _prepare_import(
-    store: MetaStore, request: ImportRequest, timeout: float | None, *, reserve_ids: bool
+    store: MetaStore, snapshot: Snapshot, request: ImportRequest, timeout: float | None, *, reserve_ids: bool
 ) -> tuple[ImportPreview, BeginImport]:
     """Returns the preview and the first command.
 
     ``reserve_ids`` False: only looks up the next ids. If there are conflicts, none are reserved either.
     """
-    snapshot, source = store.snapshot(), request.metadata.snapshot
+    source = request.metadata.snapshot
     deadline = store.internal.deadline(timeout)
     counters = read_counters(store.strategy, store.keyspace, deadline)
     used = {

@@ -13,7 +13,7 @@ from etcdmeta.commands.imports import LoadImport
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import ImportConflict, NodeNotFound
 from etcdmeta.model.entities import ImportState
-from etcdmeta.store import MetaStore
+from etcdmeta.store import MetaStore, importer
 from etcdmeta.store.importer import ImportRequest, abort_import, make_steps, preview_import, run_import
 from etcdmeta.testing import local_store
 from tests.importing.crashing_strategy import CrashingStrategy, CrashPoint, ProcessKilled, read_records
@@ -154,6 +154,21 @@ def test_two_processes_can_run_the_same_import(expected: dict[str, object]) -> N
     with local_store(LocalStrategy(cluster), init=False) as store:
         assert visible_metadata(store) == expected
         assert [record.state for record in store.snapshot().imports()] == [ImportState.DONE]
+
+
+@pytest.mark.parametrize("step", ["_prepare_import", "read_counters", "_find_conflicts"])
+def test_another_process_finishes_the_same_import_meanwhile(step: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    request, original = make_request(make_metadata()), getattr(importer, step)
+
+    def finish_import_first(*args: object, **options: object) -> object:
+        monkeypatch.undo()
+        run_import(store, request)
+        return original(*args, **options)
+
+    monkeypatch.setattr(importer, step, finish_import_first)
+    with local_store(init=False) as store:
+        record = run_import(store, request)
+        assert [(each.id, each.state) for each in store.snapshot().imports()] == [(record.id, ImportState.DONE)]
 
 
 def test_a_delayed_step_has_no_effect() -> None:
