@@ -30,10 +30,10 @@ class Agents:
         self.stores: list[MetaStore] = []
         self.served: list[InProcessAgent] = []
 
-    def add(self, *, max_age: float | None = None, **options: Any) -> Client:
+    def add(self, **options: Any) -> Client:
         """Starts an agent and returns a client of it."""
         link = LocalStrategy(self.cluster)
-        store = self._stack.enter_context(local_store(link, init=not self.stores, max_age=max_age))
+        store = self._stack.enter_context(local_store(link, init=not self.stores))
         serving = self._stack.enter_context(serve_agent(store, **options))
         self.links.append(link)
         self.stores.append(store)

@@ -17,7 +17,8 @@ from typing import Any
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.agent import Agent, AgentConfig, heartbeat, membership
+from etcdmeta.agent.agent import ATTEMPT_TIMEOUT_SECONDS
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.embedded import Cluster
@@ -46,7 +47,7 @@ def start(tmp_path: Path, etcd_store: MetaStore) -> Iterator[Start]:
                 "--listen",
                 "127.0.0.1:0",
             )
-            cluster = ("--cluster", etcd_store.cluster_name, "--metrics", "127.0.0.1:0", "--ttl", "2s")
+            cluster = ("--cluster", etcd_store.cluster_name, "--metrics", "127.0.0.1:0")
             return running.enter_context(AgentProcess(tmp_path, *arguments_of_node, *cluster, *arguments, env=env))
 
         yield run
@@ -65,7 +66,7 @@ def config(tmp_path: Path, etcd_cluster: Cluster, etcd_store: MetaStore) -> Call
             "host": f"{name}:8088",
             "listen": "127.0.0.1:0",
             "cluster": etcd_store.cluster_name,
-            "ttl": 1.0,
+            "timeout": SECONDS,
             **more,
         }
         if "join" not in more:
@@ -73,6 +74,25 @@ def config(tmp_path: Path, etcd_cluster: Cluster, etcd_store: MetaStore) -> Call
         return AgentConfig(**settings)
 
     return make
+
+
+@pytest.fixture(autouse=True)
+def time_to_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Agents in this process revoke their leases and save their cache files even if the machine is busy."""
+    for name in ("REVOKE_TIMEOUT_SECONDS", "CLOSE_TIMEOUT_SECONDS"):
+        monkeypatch.setattr(f"etcdmeta.agent.agent.{name}", SECONDS)
+
+
+def give_up_after(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shortens the wait for another process's lease. With a short lease instead, that process could really lose it."""
+    lease = heartbeat.lease_seconds(AgentConfig(endpoints=("etcd:2379",)).ttl)
+    for module in (heartbeat, membership):
+        monkeypatch.setattr(module, "LEASE_EXPIRY_GRACE_SECONDS", seconds - lease)
+
+
+def copy_directory(source: Path, target: Path) -> None:
+    """Leaves out temporary files, which a running agent may rename at any moment."""
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns(".*"))
 
 
 class Systemd:
@@ -158,19 +178,18 @@ def test_an_agent_from_start_to_stop(
     assert is_down(etcd_store.read_consistent()) or etcd_store.wait_for(is_down)
     assert not [line for line in agent.log if "exiting now" in line["message"]]
     directory = tmp_path / "db-1"
-    assert (directory / "picture.cache").exists()
     assert (directory / "node.json").stat().st_mode & 0o777 == 0o600
     secret = json.loads((directory / "node.json").read_text())["secret"]
     assert secret not in json.dumps(agent.log)
 
 
 def test_without_etcd_an_agent_serves_its_cache_file(
-    start: Start, etcd: tuple[str, str], etcd_store: MetaStore
+    start: Start, config: Callable[..., AgentConfig], etcd_store: MetaStore, tmp_path: Path
 ) -> None:
     etcd_store.create_database("metrics")
-    agent = start("db-1", *etcd)
-    agent.wait_for_log("ready")
-    assert agent.end(signal.SIGINT) == 0
+    with Agent(config("db-1")):
+        pass
+    assert (tmp_path / "db-1" / "picture.cache").exists()
 
     agent = start("db-1", "--endpoints", "127.0.0.1:1", "--timeout", "1s")
     agent.wait_for_log("serving data from the cache file")
@@ -184,10 +203,10 @@ def test_without_etcd_an_agent_serves_its_cache_file(
         assert reader.freshness().age >= report["ageSeconds"]
     agent.wait_for_log("ready")
     assert agent.get("/ready")[0] == 200
-    assert agent.end() == 0
+    assert agent.end(signal.SIGINT) == 0
 
-    agent = start("db-1", *etcd)
-    assert agent.wait_for_log("ready")["node"] == 1
+    with Agent(config("db-1")) as again:
+        assert again.node_id == 1
     assert [node.id for node in etcd_store.read_consistent().nodes()] == [1]
 
 
@@ -243,25 +262,30 @@ def test_commits_of_a_node_are_fenced_by_its_liveness(
         etcd_store.execute(CreateDatabase(name="late"), fence=fence)
 
 
-def test_a_second_process_of_a_live_node_gives_up(config: Callable[..., AgentConfig], tmp_path: Path) -> None:
+def test_a_second_process_of_a_live_node_gives_up(
+    config: Callable[..., AgentConfig], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    give_up_after(0.5, monkeypatch)
     with Agent(config("db-1")) as first:
-        shutil.copytree(tmp_path / "db-1", tmp_path / "copy")
+        copy_directory(tmp_path / "db-1", tmp_path / "copy")
         copied_agent = Agent(config("copy", host="db-1:8088"))
         with pytest.raises(NodeAlreadyRunning, match="is already running"):
             asyncio.run(asyncio.wait_for(copied_agent.run(), SECONDS))
-        assert first.store.read_consistent().is_live(1)
+        assert first.fence() is not None
+        first.store.wait_for(lambda snapshot: snapshot.is_live(1))
 
 
 def test_a_copied_data_directory_does_not_move_a_live_node(
-    config: Callable[..., AgentConfig], etcd_store: MetaStore, tmp_path: Path
+    config: Callable[..., AgentConfig], etcd_store: MetaStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy serves its cached data meanwhile, but is not ready."""
     with Agent(config("db-1")) as first:
         first.store.create_database("metrics")
     with Agent(config("db-1")) as first:
-        shutil.copytree(tmp_path / "db-1", tmp_path / "copy")
+        copy_directory(tmp_path / "db-1", tmp_path / "copy")
         etcd_store.wait_for(lambda snapshot: snapshot.is_live(1))
         generation = etcd_store.read_consistent().generation
+        give_up_after(ATTEMPT_TIMEOUT_SECONDS, monkeypatch)  # by then, other agents with a cache file are ready
         ready: list[bool] = []
         copied_agent = Agent(config("copy", host="db-77:8088"))
         with pytest.raises(NodeAlreadyRunning, match="at db-1:8088; this process is at db-77:8088"):
@@ -272,14 +296,20 @@ def test_a_copied_data_directory_does_not_move_a_live_node(
 
 
 def test_a_node_changes_its_host_after_the_lease_of_a_crashed_process(
-    start: Start, etcd: tuple[str, str], config: Callable[..., AgentConfig], etcd_store: MetaStore
+    start: Start,
+    etcd: tuple[str, str],
+    config: Callable[..., AgentConfig],
+    etcd_store: MetaStore,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    crashed = start("db-1", *etcd)
+    monkeypatch.setattr(membership, "LEASE_EXPIRY_GRACE_SECONDS", SECONDS)  # a busy etcd ends leases late
+    crashed = start("db-1", *etcd, "--ttl", "1s")
     crashed.wait_for_log("node 1 is live")
     etcd_store.wait_for(lambda snapshot: snapshot.is_live(1))
     crashed.process.kill()
     crashed.process.wait(SECONDS)
     with Agent(config("db-1", host="db-2:8088")) as moved:
         assert moved.node_id == 1
+        etcd_store.read_consistent()
         node = etcd_store.wait_for(lambda snapshot: snapshot.is_live(1) and snapshot.node(1))
         assert node.host == "db-2:8088"

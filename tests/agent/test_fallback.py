@@ -96,7 +96,7 @@ def test_a_peer_is_followed_only_while_etcd_is_unreachable(group: AgentGroup) ->
     peer.store.create_database("while-away")
     agent.store.wait_for(lambda snapshot: snapshot.find_database("while-away"))
     wait_live(agent.store)
-    assert agent.store.freshness().endpoint == PEERS_ENDPOINT
+    wait_until(lambda: agent.store.freshness().endpoint == PEERS_ENDPOINT, "the store reports the peer")
 
     agent.link.reconnect()
     wait_until(lambda: agent.fallback.peer is None, "etcd is followed again")
@@ -115,7 +115,7 @@ def test_a_start_without_etcd_uses_the_data_of_a_peer(group: AgentGroup) -> None
     agent = group.add_agent(connected=False)
     wait_live(agent.store)
     assert agent.store.snapshot().find_database("there") is not None
-    assert agent.fallback.peer == peer.address
+    wait_until(lambda: agent.fallback.peer == peer.address, "the peer is followed")
 
 
 def test_writes_and_consistent_reads_need_etcd(group: AgentGroup) -> None:

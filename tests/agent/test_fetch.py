@@ -7,10 +7,13 @@ import threading
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 
+from etcdmeta.agent.dispatcher import Call
 from etcdmeta.agent.status import AgentInfo
+from etcdmeta.agent.watchcache import FreshnessCheck
 from etcdmeta.cache.diff import list_records
 from etcdmeta.errors import AgentBehind, DeadlineInvalid, TooStale, UnreadableRequest
 from etcdmeta.model.snapshot import Position
@@ -140,9 +143,18 @@ def test_a_fetch_does_not_wait_if_there_are_changes(client: Client) -> None:
     assert client.fetch(start.position, wait=True).kind == CHANGES
 
 
-def test_waiting_until_the_deadline_is_not_an_error(client: Client) -> None:
+def test_waiting_until_the_deadline_is_not_an_error(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     start = client.fetch().head
-    fetched = client.fetch(start.position, wait=True, timeout=1.0)
+    deadline_within = Call.deadline_within
+
+    def with_larger_margin(call: Call, *seconds: float) -> float:
+        """On a busy machine, the agent's own margin is not always enough to answer."""
+        deadline = deadline_within(call, *seconds)
+        assert deadline < call.deadline
+        return deadline - SECONDS
+
+    monkeypatch.setattr(Call, "deadline_within", with_larger_margin)
+    fetched = client.fetch(start.position, wait=True, timeout=SECONDS + 0.5)
     assert fetched.kind == CURRENT
     assert fetched.head.position == start.position
     assert fetched.head.generation == 1
@@ -219,7 +231,7 @@ def test_revisions_of_other_keys_in_etcd_are_not_waited_for(agents: Agents, clie
 
 
 def test_callers_that_are_ahead_share_one_read_of_etcd(agents: Agents, client: Client) -> None:
-    agents.set_limits(WATCH_DELAY=0.0)
+    agents.set_limits(WATCH_DELAY=0.0, ETCD_TIMEOUT=SECONDS)
     start = client.fetch().head
     link = agents.links[0]
     link.transact(Transaction((), (Put(b"/elsewhere", b"1"),)), deadline=time.monotonic() + SECONDS)
@@ -229,14 +241,15 @@ def test_callers_that_are_ahead_share_one_read_of_etcd(agents: Agents, client: C
     def counting_read(key: bytes, **more: Any) -> Any:
         if threading.current_thread().name.startswith("asyncio") and key.endswith(keys.GENERATION):
             reads.append(key)
-            all_started.wait(1.5)  # less than the timeout of the read
+            all_started.wait(SECONDS)
         return original(key, **more)
 
     link.read = counting_read  # type: ignore[method-assign]
     pending = [in_background(lambda: client.fetch(later_position(start.position, 1))) for _ in range(20)]
-    for result in pending:
-        next(result)
-    wait_until(lambda: agents.served[0].info.streams == 20, "all calls are open")
+    with mock.patch.object(FreshnessCheck, "_read_etcd", autospec=True, side_effect=FreshnessCheck._read_etcd) as asked:
+        for result in pending:
+            next(result)
+        wait_until(lambda: asked.await_count == 20, "all calls need a read of etcd")
     all_started.set()
     assert {next(result).kind for result in pending} == {CURRENT}
     assert 1 <= len(reads) <= 3
@@ -280,10 +293,11 @@ def test_a_position_of_another_epoch_is_refused_while_etcd_is_unreachable(agents
 
 
 def test_data_beyond_the_maximum_age_is_refused(agents: Agents) -> None:
-    client = agents.add(max_age=0.5)
+    client = agents.add()
     start = client.fetch().head
     stream = client.watch()
     agents.links[0].disconnect()
+    agents.stores[0]._max_age = 0.5  # only now, because the calls above must not be refused
     wait_until(lambda: client.status().freshness.age > 0.5, "the data is older than allowed")
     for ask in (client.fetch, lambda: client.fetch(start.position), client.watch):
         error, _ = expect_error(ask)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -249,7 +250,9 @@ def test_invalid_new_files_are_ignored_until_they_are_repaired(
         replace(tls.cert, new_certificate.cert)  # without the new key, the files do not match
         for _ in range(3):
             assert ask(serving, authority.pem, client) == "default"
-        warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+        warnings = [
+            text for name, level, text in caplog.record_tuples if (name, level) == ("etcdmeta.agent", logging.WARNING)
+        ]
         assert len(warnings) == 1, "one warning per change of the files, not per client"
         assert "keeping the old certificates" in warnings[0]
         replace(tls.key, new_certificate.key)

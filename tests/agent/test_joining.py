@@ -145,7 +145,9 @@ def test_a_repeated_request_gets_the_same_answer_at_any_agent(agents: Callable[[
     first_agent.join(identity, "h2:1")
     second = other_agent.join(identity, "h1:1", operation_id=operation_id)
     assert (second.node_id, second.cluster_id, second.known) == (first.node_id, first.cluster_id, False)
-    assert other_agent.store.snapshot().node(first.node_id).host == "h2:1", "the repeated request changes nothing"
+    assert other_agent.store.read_consistent().node(first.node_id).host == "h2:1", (
+        "the repeated request changes nothing"
+    )
 
 
 def test_the_operation_id_of_another_node_is_refused(agent: JoiningAgent) -> None:

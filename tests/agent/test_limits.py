@@ -50,16 +50,18 @@ def test_requests_in_progress_are_limited(agents: Agents) -> None:
     client = agents.add()
     link, server = agents.links[0], agents.served[0]
     original, may_continue = link.read, threading.Event()
+    reading = threading.Semaphore(0)
 
     def slow(*args: Any, **kwargs: Any) -> Any:
         if threading.current_thread().name.startswith("etcdmeta-request"):
+            reading.release()
             may_continue.wait(SECONDS)
         return original(*args, **kwargs)
 
     link.read = slow  # type: ignore[method-assign]
     request = pb.ReadRequest(key=b"/etcdmeta/default/state/cluster")
     calls = [client.stub.Read.future(request, timeout=SECONDS) for _ in range(3)]
-    wait_until(lambda: len(server.info.requests) == 3, "three requests are in progress")
+    assert all(reading.acquire(timeout=SECONDS) for _ in calls)
     error, _ = expect_error(lambda: client.stub.Read(request, timeout=SECONDS))
     assert isinstance(error, TooManyRequests)
     assert error.value == 3
@@ -115,8 +117,8 @@ def test_encoded_snapshots_are_limited_and_shared(agents: Agents, monkeypatch: p
     fetches = [in_background(client.fetch) for _ in range(3)]
     for fetch in fetches:
         next(fetch)
-    server = agents.served[0]
-    wait_until(lambda: server.info.streams == 3, "three clients get one snapshot")
+    encoded_snapshots = agents.served[0].server._streaming._encoded_snapshots
+    wait_until(lambda: [each.readers for each in encoded_snapshots] == [3], "three clients get one snapshot")
     client.create("metrics")
     error, _ = expect_error(client.fetch)  # needs a newer snapshot, for which there is no room
     assert isinstance(error, TooManyRequests)
@@ -132,11 +134,11 @@ def test_a_client_that_does_not_read_its_snapshot_is_stopped(agents: Agents) -> 
     mark = agents.links[0].read(store.keyspace.absolute(keys.GENERATION), deadline=time.monotonic() + SECONDS).kvs[0]
     puts = [Put(store.keyspace.absolute(b"state/zz%03d" % n), b"x" * 20_000) for n in range(50)]
     agents.links[0].transact(Transaction((), (*puts, Put(mark.key, mark.value))), deadline=time.monotonic() + SECONDS)
-    store.wait_for(lambda s: s.generation == 2, timeout=SECONDS)
+    assert store.read_consistent().generation == 2
     slow_client = agents.client(options=(("grpc.http2.lookahead_bytes", 1024), ("grpc.http2.bdp_probe", 0)))
     call = slow_client.stub.Fetch(pb.FetchRequest(), timeout=60)
     encoded_snapshots = agents.served[0].server._streaming._encoded_snapshots
-    wait_until(lambda: encoded_snapshots, "the snapshot is being sent")
+    wait_until(lambda: agents.served[0].info.bytes_sent, "the snapshot is being sent")
     wait_until(lambda: not encoded_snapshots, "the agent has released the snapshot")
     assert agents.served[0].info.streams == 1  # gRPC still has a message of it
     with pytest.raises(grpc.RpcError) as caught:

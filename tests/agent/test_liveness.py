@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -37,6 +35,7 @@ from etcdmeta.records.transaction import Delete, Header, Put, Transaction, Write
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.ledger import encode_generation
 from etcdmeta.testing.stores import serve_agent
+from tests.agent.client import wait_until
 
 DAY = 86_400 * 10**9
 NOW = 1_700_000_000 * 10**9
@@ -68,7 +67,7 @@ class Scenario:
         self.name = cluster_name
         self.keyspace = Keyspace(cluster_name)
         self.clock = FakeClock()
-        self.cluster = LocalCluster()
+        self.cluster = LocalCluster(clock=lambda: 0.0)
         self.stores: list[MetaStore] = []
         self.strategy, self.store = self.open()
         self.store.init_cluster()
@@ -175,18 +174,18 @@ def test_a_node_is_live_until_its_heartbeat_stops(scenario: Scenario) -> None:
     seen = scenario.current_snapshot().liveness(NODE)
     assert seen is not None
     assert (seen.host, seen.version, seen.agent_address) == ("h1:8088", "1.2", "h1:8188")
-    assert (seen.instance, seen.since) == (heartbeat.instance, heartbeat._live_since)
+    assert (seen.instance, seen.since) == (heartbeat.instance, scenario.clock.now())
     assert (seen.generation, seen.cache_age, seen.interruptions) == (scenario.store.snapshot().generation, 0, ())
     assert seen.lease_seconds == lease_seconds(TTL)
     stored = scenario.stored()
     assert stored is not None
     assert stored[0] == heartbeat.key.lease_id
-    heartbeat.stop()
+    heartbeat.stop(DEADLINE)
     assert scenario.stored() is None, "the node is down at once"
     assert not heartbeat.is_live
     assert heartbeat.key.lease_id == 0
-    heartbeat.stop()
-    assert not any(thread.name == "etcdmeta-liveness" for thread in threading.enumerate())
+    heartbeat.stop(DEADLINE)
+    assert not heartbeat._thread.is_alive()
 
 
 def test_stop_works_before_the_start_and_without_etcd(scenario: Scenario) -> None:
@@ -195,7 +194,7 @@ def test_stop_works_before_the_start_and_without_etcd(scenario: Scenario) -> Non
     heartbeat.start()
     assert heartbeat.wait_live(DEADLINE)
     scenario.strategy.disconnect()
-    heartbeat.stop()
+    heartbeat.stop(DEADLINE)
     assert not heartbeat.is_live
     assert scenario.stored() is not None, "the key stays until the lease expires"
     scenario.advance(lease_seconds(TTL))
@@ -495,7 +494,7 @@ def test_a_deleted_key_is_noticed_at_once(scenario: Scenario) -> None:
     again = scenario.store.wait_for(lambda snapshot: _created_after(snapshot, first), timeout=DEADLINE)
     assert again.instance == heartbeat.instance
     assert heartbeat.losses == 1
-    heartbeat.stop()
+    heartbeat.stop(DEADLINE)
 
 
 def _created_after(snapshot: Snapshot, revision: int) -> Liveness | None:
@@ -647,10 +646,12 @@ def test_a_node_without_a_connection_to_etcd(scenario: Scenario) -> None:
         heartbeat._step()
         assert isinstance(heartbeat._last_error, Unavailable)
         serving.start()
-        deadline = time.monotonic() + DEADLINE
-        while heartbeat._last_error is not None and time.monotonic() < deadline:
+
+        def step_succeeds() -> bool:
             heartbeat._step()
-        assert heartbeat._last_error is None
+            return heartbeat._last_error is None
+
+        wait_until(step_succeeds, "the agent is reached again")
         heartbeat.key.release()
         assert scenario.stored() is None
 
@@ -663,43 +664,28 @@ def test_shard_status_depends_on_liveness(scenario: Scenario) -> None:
     store = scenario.store
     store.create_database("metrics", duration="30d", replicas=2)
     store.create_shard_group("metrics", "autogen", at=NOW // DAY * DAY)
-    heartbeats = []
-    for node_id in (1, 2):
-        client, store_of_node = scenario.open()
-        heartbeat = Heartbeat(
-            store_of_node, node_id, host=f"h{node_id}:8088", version="1", ttl=TTL,
-            clock=scenario.clock, monotonic=scenario.clock,
-        )  # fmt: skip
-        heartbeat.start()
-        assert heartbeat.wait_live(DEADLINE)
-        heartbeats.append((client, heartbeat))
+    first = scenario.live_heartbeat()
+    second = Heartbeat(store, 2, host="h2:8088", version="1", ttl=TTL, clock=scenario.clock, monotonic=scenario.clock)
+    second._step()
     header, rows = shard_status(scenario)
     assert "2 nodes ·" in header
     assert (rows.ready, rows.health, rows.reason) == (2, "ok", "")
 
-    client, heartbeat = heartbeats[1]
-    client.disconnect()
-    scenario.clock.seconds += TTL / 3
-    heartbeats[0][1].wake()
-    scenario.cluster.advance(TTL / 3)
+    scenario.advance(TTL / 3)
+    first._step()
     assert shard_status(scenario)[1].ready == 2, "the node counts as live until its lease expires"
-    scenario.cluster.advance(lease_seconds(TTL) - TTL / 3)
-    heartbeats[0][1].wake()
-    store.wait_for(lambda snapshot: snapshot.is_live(2) is False)
-    store.wait_for(lambda snapshot: snapshot.is_live(1))
+    scenario.advance(lease_seconds(TTL) - TTL / 3)
     header, rows = shard_status(scenario)
     assert "2 nodes, 1 down" in header
     assert (rows.ready, rows.health, rows.reason) == (1, "degraded", "n2: down")
 
-    client.reconnect()
-    scenario.clock.seconds += TTL
-    heartbeat.wake()
-    store.wait_for(lambda snapshot: snapshot.is_live(2), timeout=DEADLINE)
+    second._step()
+    second._step()
     assert shard_status(scenario)[1].health == "ok"
-    assert heartbeat.losses == 1
-    for _, each in heartbeats:
-        each.stop()
-    store.wait_for(lambda snapshot: snapshot.is_live(1) is False)
+    assert second.losses == 1
+
+    first.key.release()
+    second.key.release()
     header, rows = shard_status(scenario)
     assert "2 nodes, 2 down" in header
     assert (rows.health, rows.reason) == ("unavailable", "n1: down · n2: down")

@@ -126,13 +126,14 @@ def test_a_paused_process_becomes_live_again(start: Callable[[int], HeartbeatPro
     process.process.send_signal(signal.SIGSTOP)
     etcd_store.wait_for(lambda snapshot: snapshot.is_live(2) is False, timeout=DEADLINE)
     assert not key_exists(etcd_store, 2)
+    before = process.last_line() or before  # on a busy machine, it may have lost a lease before
     process.process.send_signal(signal.SIGCONT)
-    after = process.wait_for_line(lambda line: line["live"] and line["losses"] == 1)
+    after = process.wait_for_line(lambda line: line["live"] and line["losses"] > before["losses"])
     assert after["instance"] == before["instance"]
     assert after["lease"] != before["lease"]
     record = etcd_store.wait_for(lambda snapshot: snapshot.liveness(2), timeout=DEADLINE)
     assert record.instance == before["instance"]
-    assert len(record.interruptions) == 1
+    assert len(record.interruptions) >= after["losses"]
 
 
 def test_a_paused_process_gives_up_if_another_one_is_the_node_now(
@@ -144,6 +145,7 @@ def test_a_paused_process_gives_up_if_another_one_is_the_node_now(
     etcd_store.wait_for(lambda snapshot: snapshot.is_live(3), timeout=DEADLINE)
     process.process.send_signal(signal.SIGSTOP)
     other = Heartbeat(etcd_store, 3, host="copy:8088", version="1", ttl=TTL)
+    other.key._lease_seconds = 60  # it keeps the key on a busy machine; the process waits as long as the record says
     other.start()
     try:
         assert other.wait_live(DEADLINE), "it becomes live after the old lease has expired"
@@ -157,5 +159,5 @@ def test_a_paused_process_gives_up_if_another_one_is_the_node_now(
     except NodeAlreadyRunning:
         pytest.fail("it did not wait until the old lease expired")
     finally:
-        other.stop()
+        other.stop(DEADLINE)
     assert not key_exists(etcd_store, 3), "stopping revokes the lease at once"

@@ -15,7 +15,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import InvalidInput, NotEtcd, PermissionDenied, TooManyRequests, Unavailable
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.store.local_cache import StateLogLevel
-from tests.agent.client import expect_error, wait_until
+from tests.agent.client import SECONDS, expect_error, wait_until
 
 if TYPE_CHECKING:
     from tests.agent.conftest import Agents, Incidents
@@ -64,31 +64,29 @@ def test_only_repetitive_errors_are_throttled(agents: Agents, incidents: Inciden
 
 def test_a_deadline_that_passes_during_the_refusal_is_not_an_error(agents: Agents, incidents: Incidents) -> None:
     class SlowAuthorizer:
-        authorizer = True
-
-        def check(self, method: str, context: object) -> str:
-            if self.authorizer:
-                time.sleep(0.4)  # blocks the whole event loop
+        def check(self, method: str, context: grpc.aio.ServicerContext) -> str:
+            if method == "Read":
+                time.sleep(context.time_remaining() + 0.2)  # blocks the whole event loop
                 raise PermissionDenied("no")
             return ""
 
-    authorizer = SlowAuthorizer()
-    client = agents.add(authorise=authorizer)
-    with pytest.raises(grpc.RpcError):
-        client.stub.Status(pb.StatusRequest(), timeout=0.2)
-    wait_until(lambda: any("PERMISSION_DENIED" in r.getMessage() for r in incidents.records), "the refusal is logged")
-    authorizer.authorizer = False
-    assert client.status().state == "live"
+    client, timeout = agents.add(authorise=SlowAuthorizer()), 0.2
+    while not any("PERMISSION_DENIED" in record.getMessage() for record in incidents.records):
+        assert timeout < SECONDS, "the refusal is not logged"
+        with pytest.raises(grpc.RpcError):
+            client.stub.Read(pb.ReadRequest(), timeout=timeout)
+        assert client.status().state == "live"
+        timeout *= 2  # on a busy machine, the deadline can pass before the call has reached the agent
     assert incidents.errors() == []
 
 
 def test_the_status_has_the_problem_without_rule_and_remedy(agents: Agents) -> None:
     client = agents.add()
     agents.links[0].disconnect()
-    wait_until(lambda: bool(client.status().problem), "the status has a problem")
-    problem = agents.stores[0].freshness().problem
-    assert problem is not None
-    assert client.status().problem == problem.message
+    wait_until(  # each attempt to connect replaces the problem
+        lambda: (problem := agents.stores[0].freshness().problem) and client.status().problem == problem.message,
+        "the status has the message of the store's problem",
+    )
 
 
 def test_only_changes_of_the_cache_state_are_logged() -> None:

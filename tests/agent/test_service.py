@@ -165,6 +165,7 @@ def test_an_agent_with_older_data_than_its_caller_refuses_to_execute(agents: Age
     assert isinstance(error, AgentBehind)
     agents.links[1].reconnect()
     wait_until(lambda: second.status().state == "live", "the agent gets changes again")
+    agents.stores[1].read_consistent()
     assert second.execute(DropDatabase(name="metrics"), position=made.position).outcomes[0].changed
 
 

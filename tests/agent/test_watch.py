@@ -111,13 +111,12 @@ def test_with_many_streams_changes_are_sent_in_batches(agents: Agents) -> None:
     agents.set_limits(MAX_UNBATCHED_STREAMS=0, BATCH_INTERVAL=1.5, HEARTBEAT_INTERVAL=60.0)
     client = agents.add()
     stream = client.watch()
-    # The first change starts the batch interval. All others are made within it.
     for number in range(10):
         client.create(f"db{number}")
-    message = stream.next()
-    assert len(message.revisions) >= 2, "every change was sent in a message of its own"
-    while stream.generations[-1] != 11:
-        stream.next()
+    sizes = []
+    while stream.generations[-1:] != [11]:
+        sizes.append(len(stream.next().revisions))
+    assert max(sizes) >= 2, "every change was sent in a message of its own"
     assert stream.generations == list(range(2, 12))
 
 
@@ -211,8 +210,8 @@ def test_a_slow_client_gets_a_snapshot_and_costs_no_memory(agents: Agents) -> No
         puts = (Put(key, filler + b"%d" % number), Put(store.keyspace.absolute(keys.GENERATION), mark.kvs[0].value))
         agents.links[0].transact(Transaction((), puts), deadline=time.monotonic() + SECONDS)
     wait_until(lambda: store.snapshot().generation == 62, "the agent has all commits")
-    assert log.bytes <= 200_000
     fast_stream.until(lambda m: m.generation == 62)
+    assert log.bytes <= 200_000
     while True:
         message = stream.next()
         copy.apply(message)
@@ -226,23 +225,22 @@ def test_a_watch_resumed_at_another_agent_loses_and_repeats_nothing(agents: Agen
     clients = [agents.add(), agents.add()]
     copy = ClientCopy(clients[0])
     generations: list[int] = []
-    stopping = threading.Event()
+    may_write = threading.Semaphore(0)  # so that the writer cannot finish before the first change of agents
 
     def write() -> None:
         for number in range(60):
+            assert may_write.acquire(timeout=SECONDS)
             clients[0].create(f"db{number}")
-        stopping.set()
 
     writer = threading.Thread(target=write)
     writer.start()
     rounds = 0
     while not generations or generations[-1] != 61:
+        may_write.release(6)
         stream = clients[rounds % 2].watch(copy.position)
         rounds += 1
-        for _ in range(2):
-            message = stream.next()
-            copy.apply(message)
-            generations += [r.generation for r in message.revisions]
+        copy.apply(stream.until(lambda m: m.revisions))
+        generations += stream.generations
         assert not stream.lags
         stream.cancel()
     writer.join(SECONDS)
@@ -357,7 +355,7 @@ def test_a_shutdown_ends_streams_with_an_error_and_they_can_resume(agents: Agent
     stream = client.watch()
     position = stream.position
     serving = agents.served[0]
-    serving.stop()
+    serving.stop(grace=SECONDS)
     failure = stream.failure()
     assert failure.code() is grpc.StatusCode.UNAVAILABLE  # type: ignore[attr-defined]
     assert isinstance(error_from_status(status_of(failure)), Unavailable)
