@@ -85,8 +85,8 @@ def report_live(world: World, store: MetaStore, node_id: int) -> None:
     report_clock(world, node_id, 0)
     store.wait_for(lambda snapshot: snapshot.liveness(node_id), TIMEOUT)
     record = store.snapshot().node(node_id).model_copy(update={"reports_liveness": True})
-    world.commit(Put(keys.node(node_id), encode_record(record)))
-    store.wait_for(lambda snapshot: snapshot.node(node_id).reports_liveness, TIMEOUT)
+    world.put_record(keys.node(node_id), encode_record(record))
+    store.read_consistent()
 
 
 def delete_liveness(world: World, store: MetaStore, node_id: int) -> None:

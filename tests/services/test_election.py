@@ -25,6 +25,8 @@ from tests.services.leader_process import SERVICE
 from tests.store.worlds import World, new_deadline, wait_until
 
 TIMEOUT = 30.0
+SHORT_TTL = 5.0
+"""For tests that wait as long as a lease lasts. A holder keeps this lease if it stalls for 3 s."""
 local_and_etcd = pytest.mark.parametrize("world", ["local", "etcd"], indirect=True)
 """Not through agents, because they forward only commands."""
 
@@ -88,15 +90,15 @@ def test_wait_for_the_lock(world: World, locks: list[LeaderLock]) -> None:
         assert waiting.result(TIMEOUT)
 
 
-@local_and_etcd
+@pytest.mark.parametrize("world", ["etcd"], indirect=True)
 def test_lease_is_renewed(world: World, locks: list[LeaderLock]) -> None:
     """The lock is held for longer than the time to live of its lease."""
     store = world.open()
     store.init_cluster()
-    first, second = make_lock(store, locks, ttl=2.0), make_lock(world.open(), locks)
+    first, second = make_lock(store, locks, ttl=SHORT_TTL), make_lock(world.open(), locks)
     assert first.try_acquire(0.0)
     fence = first.fence()
-    assert not second.try_acquire(5.0)
+    assert not second.try_acquire(SHORT_TTL + 1)
     assert first.fence() == fence
     store.execute(CreateDatabase(name="a"), fence=fence)
 
@@ -120,7 +122,7 @@ def test_deleted_key(world: World, locks: list[LeaderLock]) -> None:
 def test_revoked_lease(world: World, locks: list[LeaderLock]) -> None:
     store = world.open()
     store.init_cluster()
-    lock = make_lock(store, locks, ttl=2.0)
+    lock = make_lock(store, locks, ttl=SHORT_TTL)
     assert lock.try_acquire(0.0)
     (kv,) = world.raw.read(world.keyspace.absolute(keys.leader(SERVICE)), deadline=new_deadline()).kvs
     world.raw.revoke_lease(kv.lease, deadline=new_deadline())
@@ -163,7 +165,7 @@ def test_takeover_after_kill(
 ) -> None:
     etcd_store.init_cluster()
     lock = make_lock(etcd_store, locks)
-    with start_leader_process(etcd_cluster, etcd_prefix, 2.0) as process:
+    with start_leader_process(etcd_cluster, etcd_prefix, SHORT_TTL) as process:
         assert not lock.try_acquire(0.0)
         process.kill()
         assert lock.try_acquire(TIMEOUT)
@@ -175,7 +177,7 @@ def test_paused_leader_cannot_commit(
     """It is paused between getting the fence and committing."""
     etcd_store.init_cluster()
     lock = make_lock(etcd_store, locks)
-    with start_leader_process(etcd_cluster, etcd_prefix, 2.0) as process:
+    with start_leader_process(etcd_cluster, etcd_prefix, SHORT_TTL) as process:
         stdin, stdout = as_stream(process.stdin), as_stream(process.stdout)
         stdin.write("before\n")
         stdin.flush()

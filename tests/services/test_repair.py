@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 from etcdmeta.model.plans import PlanKind, PlanState
-from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_record
-from etcdmeta.records.transaction import Delete, Put
 from etcdmeta.services.repair import RepairService
 from tests.services.support import (
-    TIMEOUT,
     PassContexts,
     WrongClock,
     create_four_nodes,
     create_groups,
     delete_liveness,
-    report_clock,
     report_live,
 )
 from tests.store.worlds import World
@@ -79,12 +74,8 @@ def test_no_repair_with_too_many_nodes_down(local: World, new_context: PassConte
         store.add_node(f"n{number}:1")
     store.alter_policy("d", "autogen", replicas=2)
     for node_id in (3, 4):  # they have reported their liveness before
-        report_clock(local, node_id, 1)
-        store.wait_for(lambda snapshot, n=node_id: snapshot.liveness(n), TIMEOUT)  # type: ignore[misc]
-        reports = store.snapshot().node(node_id).model_copy(update={"reports_liveness": True})
-        local.commit(Put(keys.node(node_id), encode_record(reports)))
-        local.commit(Delete(local.keyspace.absolute(keys.liveness(node_id))))
-    store.wait_for(lambda snapshot: snapshot.is_live(4) is False, TIMEOUT)
+        report_live(local, store, node_id)
+        delete_liveness(local, store, node_id)
     context = new_context(store, "repair")
     assert RepairService(delay=0.0).run(context) == ""
     assert not store.snapshot().plans()

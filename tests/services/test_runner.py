@@ -12,6 +12,7 @@ from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.errors import ConfigurationInvalid, Fenced, Unavailable
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 from etcdmeta.services.runner import ServiceRunner, ServiceStatus
+from etcdmeta.store import MetaStore
 from tests.services.support import TIMEOUT, local_and_etcd, read_leader
 from tests.store.worlds import World, wait_until
 
@@ -42,13 +43,20 @@ class NotingService(CountingService):
         return super().run(context)
 
 
+def make_runner(store: MetaStore, services: list[ClusterService], holder: str = "") -> ServiceRunner:
+    """A runner that reacts as with a short time to live, but whose leases do not expire on a busy machine."""
+    runner = ServiceRunner(store, services, ttl=TIMEOUT / 2, holder=holder)
+    runner._ttl = 0.2
+    return runner
+
+
 @local_and_etcd
 def test_one_process_runs_a_service_and_another_takes_over(world: World) -> None:
     store = world.open()
     store.init_cluster()
     passes = threading.Semaphore(0)
     runners = {
-        process_name: ServiceRunner(world.open(), [CountingService(process_name, passes)], ttl=2.0, holder=process_name)
+        process_name: make_runner(world.open(), [CountingService(process_name, passes)], holder=process_name)
         for process_name in "abc"
     }
     left = set(runners)
@@ -56,18 +64,16 @@ def test_one_process_runs_a_service_and_another_takes_over(world: World) -> None
         for runner in runners.values():
             runner.start()
         while left:
-            assert passes.acquire(timeout=TIMEOUT)
+            wait_until(lambda: any(runners[name].status()[0].passes for name in left), "a new leader has made a pass")
             leader = read_leader(store, "counting")
             assert leader is not None
-            if leader.name not in left:
-                continue  # this pass was made by the previous leader
             others = left - {leader.name}
             assert not any(status.leads for name in others for status in runners[name].status())
             left.remove(leader.name)
-            runners[leader.name].stop()
+            runners[leader.name].stop(TIMEOUT)
     finally:
         for runner in runners.values():
-            runner.stop()
+            runner.stop(TIMEOUT)
     assert read_leader(store, "counting") is None
     creators = [database.name[0] for database in store.read_consistent().databases()]
     periods = [name for name, _ in itertools.groupby(creators)]
@@ -79,13 +85,13 @@ def test_failed_pass_is_reported_and_retried(local: World) -> None:
     store.init_cluster()
     service = CountingService("a", threading.Semaphore(0))
     service.errors = [Unavailable("etcd is away"), Fenced("lost")]
-    runner = ServiceRunner(store, [service], ttl=2.0)
+    runner = make_runner(store, [service])
     runner.start()
     try:
         assert service.passes.acquire(timeout=TIMEOUT)
         assert service.passes.acquire(timeout=TIMEOUT)
     finally:
-        runner.stop()
+        runner.stop(TIMEOUT)
     (status,) = runner.status()
     assert (status.leads, status.did, status.last_error) == (False, "created a database", None)
     assert status.passes >= 1
@@ -109,14 +115,14 @@ def test_a_trouble_that_is_over_is_not_reported(local: World, interval: float) -
 
     store = local.open()
     store.init_cluster()
-    runner = ServiceRunner(store, [TroubledService("a", threading.Semaphore(0), interval)], ttl=2.0)
+    runner = make_runner(store, [TroubledService("a", threading.Semaphore(0), interval)])
     runner.start()
     try:
         wait_until(lambda: any(s.notes or s.last_error for s in runner.status()), "the trouble is reported")
         over.set()
         wait_until(lambda: not any(s.notes or s.last_error for s in runner.status()), "it is not reported any more")
     finally:
-        runner.stop()
+        runner.stop(TIMEOUT)
 
 
 def test_other_processes_know_the_leader(local: World) -> None:
@@ -124,8 +130,7 @@ def test_other_processes_know_the_leader(local: World) -> None:
     store.init_cluster()
     passes = threading.Semaphore(0)
     runners = [
-        ServiceRunner(local.open(), [NotingService(process_name, passes)], ttl=2.0, holder=process_name)
-        for process_name in "ab"
+        make_runner(local.open(), [NotingService(process_name, passes)], holder=process_name) for process_name in "ab"
     ]
     try:
         for runner in runners:
@@ -136,7 +141,7 @@ def test_other_processes_know_the_leader(local: World) -> None:
         statuses = known_statuses(runners)
     finally:
         for runner in runners:
-            runner.stop()
+            runner.stop(TIMEOUT)
     (leading,) = [status for status in statuses if status.leads]
     (other,) = [status for status in statuses if not status.leads]
     assert leading.leader == other.leader

@@ -122,6 +122,7 @@ class SnapshotHistory:
         self.snapshots: list[Snapshot] = []
         self.is_complete = True
         """Whether each generation has a snapshot. It has not if the store had to read all records again."""
+        self._store = store
         self._unsubscribe = store.internal.tap(self._on_publication)
 
     def _on_publication(self, publication: Publication) -> None:
@@ -129,6 +130,7 @@ class SnapshotHistory:
         self.snapshots.append(publication.snapshot)
 
     def close(self) -> None:
+        self._store.read_consistent()  # `wait_for` can see a snapshot before it is recorded
         self._unsubscribe()
 
     def check_service(self, shard_ids: list[int]) -> None:

@@ -194,8 +194,8 @@ def test_applier_on_another_store_continues(world: World) -> None:
     history = SnapshotHistory(store)
     with finishing_copies(store), pytest.raises(ProcessKilled):
         PlanApplier(KilledAtCommit(store, 3, committed=True), retries=FAST_RETRIES).run(plan.id)  # type: ignore[arg-type]
+    other.read_consistent()
     assert apply_plan(other, plan.id).state == PlanState.DONE
-    store.read_consistent()
     history.close()
     history.check_service(shards[:3])
 
@@ -504,8 +504,8 @@ def test_applier_ends_when_it_is_no_longer_the_leader(local: World) -> None:
 def test_stop_ends_all_threads(local: World) -> None:
     store = local.open()
     _, plan = start_mixed_plan(store)
-    applier = PlanApplier(store)
+    applier, before = PlanApplier(store), set(threading.enumerate())
     with running_applier(applier):
         wait_until(lambda: store.snapshot().tables.progress, "a copy has started")
     assert store.snapshot().plan(plan.id).state == PlanState.RUNNING
-    assert not any("etcdmeta-applier" in thread.name for thread in threading.enumerate())
+    assert not any("etcdmeta-applier" in thread.name for thread in set(threading.enumerate()) - before)

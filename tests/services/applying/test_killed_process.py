@@ -92,7 +92,8 @@ def test_plan_is_done_although_its_appliers_are_killed(
 
         add_process()
         while True:
-            add_process()  # the next process is ready when this one is killed
+            if kills < MAX_KILLS:
+                add_process()  # the next process is ready when this one is killed
             process = waiting.pop(0)
             start = store.read_consistent().generation
             process.begin()

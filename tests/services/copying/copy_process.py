@@ -1,8 +1,8 @@
 """A process that copies shards for one node.
 
-Usage: ``python -m tests.services.copying.copy_process ENDPOINTS CLUSTER NODE FOLDER wait|go``
+Usage: ``python -m tests.services.copying.copy_process ENDPOINTS CLUSTER NODE FOLDER``
 
-It prints ``copying`` after the first chunk. With ``wait``, the copy never continues.
+It prints ``copying`` after the first chunk. The copy never continues.
 """
 
 from __future__ import annotations
@@ -19,12 +19,11 @@ from etcdmeta.testing.transfers import DirectoryTransfer
 
 async def print_and_wait(_job: CopyJob, _done: int) -> None:
     print("copying", flush=True)
-    if sys.argv[5] == "wait":
-        await asyncio.Event().wait()
+    await asyncio.Event().wait()
 
 
 def main() -> None:
-    endpoints, cluster, number, folder, _ = sys.argv[1:]
+    endpoints, cluster, number, folder = sys.argv[1:]
     with MetaStore.open(endpoints, cluster=cluster) as store:
         root = Path(folder)
         transfer = DirectoryTransfer(root / f"node-{number}", lambda node_id: root / f"node-{node_id}", print_and_wait)

@@ -102,8 +102,8 @@ def report_live(world: World, store: MetaStore, *node_ids: int) -> None:
         )
         world.commit(Put(keys.liveness(node_id), encode_record(liveness)))
         record = store.snapshot().node(node_id).model_copy(update={"reports_liveness": True})
-        world.commit(Put(keys.node(node_id), encode_record(record)))
-    store.wait_for(lambda snapshot: all(snapshot.is_live(node_id) for node_id in node_ids), TIMEOUT)
+        world.put_record(keys.node(node_id), encode_record(record))
+    store.read_consistent()
 
 
 def delete_liveness(world: World, node_id: int) -> None:

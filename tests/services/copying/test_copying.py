@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import subprocess
 import sys
 import threading
@@ -129,7 +128,7 @@ def test_report_interval(local: World, tmp_path: Path) -> None:
 
 
 def progress_key(world: World, node_id: int, shard_id: int = 1) -> bytes:
-    group = world.open().snapshot().group_of_shard(shard_id)
+    group = world.open().read_consistent().group_of_shard(shard_id)
     return world.keyspace.absolute(keys.progress(group.database_id, group.policy_id, shard_id, node_id))
 
 
@@ -228,7 +227,8 @@ def test_transfer_that_cancels_itself_has_failed(local: World, tmp_path: Path, r
     assert "Cancelled" in owner.reason
 
 
-def test_commits_compare_the_liveness(local: World, tmp_path: Path) -> None:
+def test_commits_compare_the_liveness(local: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("etcdmeta.services.copying.MAX_RETRY_DELAY_SECONDS", 0.02)
     place, fences = StorageNodes(local.open(), tmp_path), [None]
     fence_requests = threading.Semaphore(0)
 
@@ -244,8 +244,7 @@ def test_commits_compare_the_liveness(local: World, tmp_path: Path) -> None:
         row = place.store.wait_for(lambda snapshot: snapshot.tables.liveness.get(2), TIMEOUT)
         assert place.owner(place.store.snapshot(), 2).status == OwnerStatus.COPYING  # type: ignore[union-attr]
         fences[0] = Fence(keys.liveness(2), row[2] - 1, "an earlier liveness")  # type: ignore[call-overload]
-        for _ in range(3):
-            assert fence_requests.acquire(timeout=TIMEOUT)
+        wait_for_next_check(fence_requests)
         assert place.owner(place.store.snapshot(), 2).status == OwnerStatus.COPYING  # type: ignore[union-attr]
         fences[0] = Fence(keys.liveness(2), row[2], "its liveness")  # type: ignore[call-overload]
         place.wait_status(2, OwnerStatus.ACTIVE)
@@ -370,22 +369,21 @@ def test_copy_continues_after_a_crash(
 ) -> None:
     place = StorageNodes(etcd_store, tmp_path)
     place.store.begin_copy(1, 1, 2)
-    for kill in (True, False):
-        arguments = [",".join(etcd_cluster.endpoints), etcd_prefix, "2", str(tmp_path), "wait" if kill else "go"]
-        command = [sys.executable, "-m", "tests.services.copying.copy_process", *arguments]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    arguments = [",".join(etcd_cluster.endpoints), etcd_prefix, "2", str(tmp_path)]
+    command = [sys.executable, "-m", "tests.services.copying.copy_process", *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
             assert process.stdout is not None
             assert process.stdout.readline() == "copying\n"
-            if kill:
-                process.send_signal(signal.SIGKILL)
-                process.wait(TIMEOUT)
-                assert (place.folder_of(2) / ".1.partial").is_dir()
-                owner = place.owner(place.store.read_consistent(), 2)
-                assert owner is not None
-                assert owner.status == OwnerStatus.COPYING
-            else:
-                finished = place.wait_status(2, OwnerStatus.ACTIVE)
-                process.terminate()
+        finally:
+            process.kill()
+    assert (place.folder_of(2) / ".1.partial").is_dir()
+    owner = place.owner(place.store.read_consistent(), 2)
+    assert owner is not None
+    assert owner.status == OwnerStatus.COPYING
+
+    with copying_node(place, 2):
+        finished = place.wait_status(2, OwnerStatus.ACTIVE)
     assert finished is not None
     assert finished.attempt == 1
     assert place.has_same_files(2)
@@ -426,6 +424,8 @@ def test_files_are_deleted_after_the_grace_period(local: World, tmp_path: Path) 
 
 
 def wait_for_next_check(checks: threading.Semaphore) -> None:
+    while checks.acquire(blocking=False):  # earlier checks do not count
+        pass
     for _ in range(3):
         assert checks.acquire(timeout=TIMEOUT)
 

@@ -6,6 +6,8 @@ import threading
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
+import pytest
+
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records import keys
@@ -36,7 +38,8 @@ class AgentLiveness:
             assert self.asked.acquire(timeout=TIMEOUT)
 
 
-def test_replaced_instance_cannot_finish_a_copy(local: World, tmp_path: Path) -> None:
+def test_replaced_instance_cannot_finish_a_copy(local: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("etcdmeta.services.copying.MAX_RETRY_DELAY_SECONDS", 0.02)
     place, liveness = StorageNodes(local.open(), tmp_path), AgentLiveness()
     facts = AgentInfo(version="test", node_id=2, heartbeat=Mock(key=liveness))
     with (
