@@ -172,6 +172,7 @@ def test_a_follower_sees_nothing_until_the_restore_is_complete(source: MetaStore
         result = restore(CheckingStrategy(cluster), backup)
         complete = watcher.wait_for(lambda snapshot: snapshot.cluster is not None and snapshot)
         assert complete.generation == result.generation
+        watcher.read_consistent()  # `wait_for` can see a snapshot before the listeners do
         watcher.wait_live()
         assert watcher.freshness().problem is None
         error_counters = ("distrust", "foreign", "gaps", "alarms", "destroyed", "restores")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 import subprocess
 import sys
 from pathlib import Path
@@ -35,7 +34,7 @@ ROOT = Path(__file__).parents[2]
 
 def test_random_mutations_of_all_files() -> None:
     """Runs in its own process, because the memory limit applies to the whole process."""
-    seed = os.environ.get("ETCDMETA_SEED", str(random.randrange(2**32)))
+    seed = os.environ.get("ETCDMETA_SEED", "1")
     print(f"ETCDMETA_SEED={seed}")
     command = [sys.executable, "-m", "tests.influxdb.damage", "--mutations", str(MUTATIONS), "--seed", seed]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=280)

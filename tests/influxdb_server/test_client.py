@@ -40,6 +40,7 @@ def test_the_http_port_is_recognised(start_server: Callable[..., InfluxServer]) 
 def test_a_frozen_and_a_stopped_server_are_reported(start_server: Callable[..., InfluxServer]) -> None:
     server = start_server()
     os.kill(server.pid, signal.SIGSTOP)
+    os.waitid(os.P_PID, server.pid, os.WSTOPPED | os.WNOWAIT)  # its threads may continue for a moment
     try:
         with pytest.raises(Unavailable, match=r"did not answer within 0\.3 s"):
             fetch_metastore_backup(server.backup_address, timeout=0.3)

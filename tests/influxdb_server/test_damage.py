@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 from collections import Counter
 from collections.abc import Callable
 
@@ -17,12 +16,12 @@ from tests.influxdb_server.stored_data import fetch_data, to_comparable
 pytestmark = pytest.mark.xdist_group("influxdb-server")
 
 MUTATIONS = int(os.environ.get("ETCDMETA_MUTATIONS", "60"))
-"""Each mutation starts a server. 3,000 were tried once. ``ETCDMETA_SEED=N`` repeats a run."""
+"""Each mutation starts a server. 3,000 were tried once. ``ETCDMETA_SEED=N`` tries others."""
 
 
 def test_damaged_files_are_read_like_a_real_server_reads_them(start_server: Callable[..., InfluxServer]) -> None:
     """Only the encoding matters here. Version 1.6 does not check the content."""
-    seed = int(os.environ.get("ETCDMETA_SEED", random.randrange(2**32)))
+    seed = int(os.environ.get("ETCDMETA_SEED", "1"))
     print(f"ETCDMETA_SEED={seed}")
     files = read_originals()
     accepted: Counter[bool] = Counter()

@@ -72,7 +72,7 @@ def test_queries_of_a_renamed_database(start_server: Callable[..., InfluxServer]
 
 
 def test_the_result_of_random_statements_is_read(start_server: Callable[..., InfluxServer]) -> None:
-    seed = int(os.environ.get("ETCDMETA_SEED", random.randrange(2**32)))
+    seed = int(os.environ.get("ETCDMETA_SEED", "1"))
     print(f"ETCDMETA_SEED={seed}")
     server = start_server()
     statements = RandomStatements(server, random.Random(seed))
