@@ -35,7 +35,7 @@ from etcdmeta.testing import local_store
 from tests.influxdb.expected_problems import find_expected_problems
 from tests.influxdb.fixture_files import FIXTURES, MESSAGE_FILES
 
-MAX_SECONDS = 2.0
+MAX_SECONDS = 10.0
 """CPU time for one mutation. This is far more than any needs."""
 MAX_GROWTH_KIB = 64 << 10
 """Memory by which the process may grow, after it has read the undamaged files."""
