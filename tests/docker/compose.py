@@ -90,8 +90,10 @@ class Compose:
         self._environment = {"ETCDMETA_ETCD_IMAGE": image, **ports}
         self._command = (*command, "--project-name", self.project)
         self._since = str(int(time.time()))
+        self._container_ids: dict[str, str] = {}
 
     def compose(self, *arguments: str) -> str:
+        self._container_ids.clear()  # the command may replace containers
         return run(*self._command, *arguments, env=self._environment)
 
     def up(self) -> None:
@@ -124,7 +126,9 @@ class Compose:
     def container(self, name: str) -> str:
         service = f"--filter=label=com.docker.compose.service={name}"
         project = f"--filter=label=com.docker.compose.project={self.project}"
-        return run("docker", "container", "ls", "--all", "--quiet", service, project).strip()
+        if name not in self._container_ids:
+            self._container_ids[name] = run("docker", "container", "ls", "--all", "--quiet", service, project).strip()
+        return self._container_ids[name]
 
     def state(self, name: str) -> tuple[str, str]:
         """Returns status and health of a container."""

@@ -9,14 +9,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from etcdmeta.errors import EtcdMetaError, OutcomeUnknown, Unavailable
+from etcdmeta.errors import OutcomeUnknown, Unavailable
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.store import FollowerState, MetaStore
+from tests.agent.client import wait_until
 from tests.docker.agents import (
     DATABASE,
     SECONDS,
     Traffic,
-    ask,
     create,
     follows_etcd,
     never_goes_back,
@@ -84,13 +84,15 @@ def reachable_peers(compose: Compose, name: str) -> list[str]:
     """Returns the members and agents to which an agent's container can connect."""
     code = (
         "import socket, sys\n"
-        "for address in sys.argv[1:]:\n"
+        "from concurrent.futures import ThreadPoolExecutor\n"  # each unreachable peer takes a timeout
+        "def reach(address):\n"
         "    host, port = address.split(':')\n"
         "    try:\n"
         "        socket.create_connection((host, int(port)), 2).close()\n"
-        "        print(host)\n"
+        "        return host\n"
         "    except OSError:\n"
-        "        pass\n"
+        "        return ''\n"
+        "print(*ThreadPoolExecutor(len(sys.argv)).map(reach, sys.argv[1:]))\n"
     )
     addresses = [*(f"{peer}:2379" for peer in NAMES), *(f"{peer}:8188" for peer in AGENTS if peer != name)]
     return run("docker", "exec", compose.container(name), "python", "-c", code, *addresses).split()
@@ -162,9 +164,8 @@ def test_an_agent_without_etcd_and_peers_serves_old_data(agents: Compose) -> Non
             assert not later.freshness.live
             assert (later.generation, later.node_id) == (first.generation, first.node_id)
             assert queries(own_store)[-1] == "before"
-            freshness = own_store.freshness()
-            assert freshness.state is FollowerState.STALE
-            assert freshness.age > age
+            wait_until(lambda: own_store.freshness().state is FollowerState.STALE, "the client knows of the failure")
+            wait_until(lambda: own_store.freshness().age > age, "the client's data gets older, too")
             with pytest.raises((Unavailable, OutcomeUnknown)):
                 create(own_store, "refused", timeout=3.0)
         own_store.wait_for(lambda current: current.database(DATABASE).find_query("not seen"), SECONDS)
@@ -177,7 +178,7 @@ def leader(compose: Compose) -> str:
     while True:
         statuses = json.loads(compose.etcdctl("endpoint", "status", "--write-out=json"))
         for status in statuses:
-            if status["Status"]["leader"] == status["Status"]["header"]["member_id"]:
+            if status["Status"].get("leader") == status["Status"]["header"]["member_id"]:
                 return next(name for name in NAMES if compose.endpoints[name] == status["Endpoint"])
         assert time.monotonic() < deadline, f"no leader: {statuses}"
 
@@ -215,13 +216,12 @@ def test_rolling_restarts_with_active_clients(agents: Compose) -> None:
             agents.docker("start", name)
             agents.wait_for_health(name)
         for name in AGENTS:
-            before = ask(agents, name)
+            before = wait_for(agents, name, follows_etcd)
             agents.docker("stop", name)
             assert agents.exit_code(name) == 0
             traffic.wait_for_more()
             agents.docker("start", name)
             after = wait_for(agents, name, follows_etcd)
-            assert not isinstance(before, EtcdMetaError)
             assert after.node_id == before.node_id
         traffic.wait_for_more()
     written = [name for name in traffic.written if name.startswith("traffic-")]

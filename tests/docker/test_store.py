@@ -15,7 +15,7 @@ from etcdmeta.cache.diff import list_records
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.records.keys import Keyspace
-from etcdmeta.store import Change, FollowerState, MetaStore
+from etcdmeta.store import Change, MetaStore
 from tests.docker.compose import NAMES, Compose
 
 pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("docker"), pytest.mark.timeout(240)]
@@ -63,17 +63,21 @@ def check_cache(compose: Compose, store: MetaStore) -> None:
 
 
 def watched_member(compose: Compose, store: MetaStore) -> str:
+    store.wait_live()
     endpoint = store.freshness().endpoint
     return next(name for name in NAMES if compose.endpoints[name] == endpoint)
 
 
 def leader(compose: Compose, store: MetaStore) -> str:
-    statuses = store.members()
-    for name in NAMES:
-        status = statuses[compose.endpoints[name]]
-        if not isinstance(status, EtcdMetaError) and status.is_leader:
-            return name
-    raise AssertionError(f"no leader: {statuses}")
+    """Waits for the end of an election, which a member can cause that the previous test has repaired."""
+    deadline = time.monotonic() + SECONDS
+    while True:
+        statuses = store.members()
+        for name in NAMES:
+            status = statuses[compose.endpoints[name]]
+            if not isinstance(status, EtcdMetaError) and status.is_leader:
+                return name
+        assert time.monotonic() < deadline, f"no leader: {statuses}"
 
 
 class Listener:
@@ -133,6 +137,6 @@ def test_a_store_loses_and_repeats_nothing_while_a_member_fails(
         write(store, after)
         for checked_store in (store, other):
             check_cache(compose, checked_store)
-            assert checked_store.freshness().state is FollowerState.LIVE
+            checked_store.wait_live()
         assert listener.finish() == [f"metrics {name}" for name in (*before, *during, *after)]
     assert store.snapshot().generation == first_generation + 9, "each command was committed once"
