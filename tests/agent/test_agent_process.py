@@ -28,6 +28,7 @@ from etcdmeta.records import keys
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.services.copying import AgentFence
 from etcdmeta.store import Fence
+from tests.agent.client import wait_until
 from tests.agent.processes import SECONDS, AgentProcess
 
 Start = Callable[..., AgentProcess]
@@ -211,7 +212,11 @@ def test_without_etcd_an_agent_serves_its_cache_file(
 
 
 def test_an_agent_joins_with_the_address_of_another(
-    start: Start, config: Callable[..., AgentConfig], etcd_store: MetaStore
+    start: Start,
+    config: Callable[..., AgentConfig],
+    etcd_store: MetaStore,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     with Agent(config("db-1")) as first:
         assert first.node_id == 1
@@ -226,10 +231,11 @@ def test_an_agent_joins_with_the_address_of_another(
         assert second.end() == 0
 
     # The addresses of etcd are saved, so the next start works even if no agent answers.
-    second = start("db-2", "--join", first.address)
-    second.wait_for_log("no agent answers")
-    assert second.wait_for_log("ready")["node"] == 2
-    second.wait_for_log("node 2 is live")
+    monkeypatch.setattr("etcdmeta.agent.agent.ATTEMPT_TIMEOUT_SECONDS", 0.5)
+    with Agent(config("db-2", join=("127.0.0.1:1",))) as again:
+        assert "no agent answers" in caplog.text
+        assert again.node_id == 2
+        wait_until(again.fence, "the node is live")
 
 
 def test_a_removed_node_and_a_wrong_cluster_are_refused(

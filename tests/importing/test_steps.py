@@ -19,12 +19,14 @@ from etcdmeta.testing import local_store
 from tests.importing.crashing_strategy import CrashingStrategy, CrashPoint, ProcessKilled, read_records
 from tests.importing.sample_sources import RICH, make_metadata, make_request, request_from_file, visible_metadata
 
+RICH_REQUEST = request_from_file(RICH)
+
 
 @pytest.fixture(scope="module")
 def expected() -> dict[str, object]:
     """The result of an import that is not interrupted."""
     with local_store(init=False) as store:
-        run_import(store, request_from_file(RICH))
+        run_import(store, RICH_REQUEST)
         return visible_metadata(store)
 
 
@@ -37,7 +39,7 @@ def test_an_import_becomes_visible_in_one_generation() -> None:
             groups = len([*snapshot.groups()])
             visible_counts.append((len(snapshot.databases()), len(snapshot.users()), len(snapshot.nodes()), groups))
 
-        record = run_import(store, request_from_file(RICH), report=record_visible)
+        record = run_import(store, RICH_REQUEST, report=record_visible)
         assert record.records == 461
         assert set(visible_counts[:-1]) == {(0, 0, 0, 0)}
         assert visible_counts[-1][:3] == (11, 7, 5)
@@ -48,7 +50,7 @@ def test_an_import_becomes_visible_in_one_generation() -> None:
 def test_progress_counts_each_record_once() -> None:
     with local_store(init=False) as store:
         reports: list[tuple[int, int]] = []
-        run_import(store, request_from_file(RICH), report=lambda done, total: reports.append((done, total)))
+        run_import(store, RICH_REQUEST, report=lambda done, total: reports.append((done, total)))
         assert reports == sorted(reports)
         assert len({total for _, total in reports}) == 1
         assert reports[-1][0] == reports[-1][1]
@@ -65,7 +67,7 @@ def test_an_interrupted_import_is_continued(crash_point: CrashPoint, expected: d
         with local_store(LocalStrategy(cluster), init=False) as store:
             visible = visible_metadata(store)
             assert visible["databases"] == {} or visible == expected, f"at transaction {at}"
-            record = run_import(store, request_from_file(RICH))
+            record = run_import(store, RICH_REQUEST)
             assert record.state == ImportState.DONE
             assert visible_metadata(store) == expected
             assert not store.snapshot().unreadable
@@ -93,7 +95,7 @@ def test_an_interrupted_import_can_be_aborted(at: int) -> None:
         }
         assert left == set()
         # The ids of the source were never visible, so the next import can keep them, too.
-        again = run_import(store, request_from_file(RICH))
+        again = run_import(store, RICH_REQUEST)
         assert (again.id, again.first_group, again.first_shard) == (2, 0, 0)
 
 
@@ -135,7 +137,7 @@ def test_two_imports_exclude_each_other() -> None:
             with pytest.raises(ImportConflict, match="only one import can be active") as caught:
                 attempt(store, make_request(make_metadata()))
             assert "--abort" in str(caught.value.remedy)
-        assert run_import(store, request_from_file(RICH)).state == ImportState.DONE
+        assert run_import(store, RICH_REQUEST).state == ImportState.DONE
         run_import(store, make_request(make_metadata()))
 
 
@@ -146,7 +148,7 @@ def test_two_processes_can_run_the_same_import(expected: dict[str, object]) -> N
     def run(_: int) -> object:
         with local_store(LocalStrategy(cluster), init=False) as store:
             barrier.wait()
-            return run_import(store, request_from_file(RICH)).state
+            return run_import(store, RICH_REQUEST).state
 
     with ThreadPoolExecutor(2) as threads:
         states = [*threads.map(run, range(2))]
@@ -174,7 +176,7 @@ def test_another_process_finishes_the_same_import_meanwhile(step: str, monkeypat
 def test_a_delayed_step_has_no_effect() -> None:
     cluster = LocalCluster()
     with local_store(LocalStrategy(cluster), init=False) as store:
-        source = request_from_file(RICH)
+        source = RICH_REQUEST
         record = run_import(store, source)
         before = read_records(cluster)
         late = make_steps(source.metadata, record)[2]
@@ -188,15 +190,15 @@ def test_a_delayed_step_has_no_effect() -> None:
 
 def test_a_repeated_import_has_an_effect_only_if_something_was_dropped() -> None:
     with local_store(init=False) as store:
-        record = run_import(store, request_from_file(RICH))
+        record = run_import(store, RICH_REQUEST)
         generation = store.snapshot().generation
-        assert run_import(store, request_from_file(RICH)).id == record.id
+        assert run_import(store, RICH_REQUEST).id == record.id
         assert store.snapshot().generation == generation
         for database in store.snapshot().databases():
             store.drop_database(database.name)
         for user in store.snapshot().users():
             store.drop_user(user.name)
-        assert run_import(store, request_from_file(RICH)).id == record.id + 1
+        assert run_import(store, RICH_REQUEST).id == record.id + 1
 
 
 def test_a_name_that_is_taken_meanwhile_stops_the_import() -> None:
@@ -205,10 +207,10 @@ def test_a_name_that_is_taken_meanwhile_stops_the_import() -> None:
     with local_store(LocalStrategy(cluster), init=False) as store:
         store.execute(CreateDatabase(name="a.b.c"))
         with pytest.raises(ImportConflict, match=r"database 'a\.b\.c' was created by another client"):
-            run_import(store, request_from_file(RICH))
+            run_import(store, RICH_REQUEST)
         assert [d.name for d in store.snapshot().databases()] == ["a.b.c"]
         store.drop_database("a.b.c")
-        assert run_import(store, request_from_file(RICH)).state == ImportState.DONE
+        assert run_import(store, RICH_REQUEST).state == ImportState.DONE
 
 
 def test_all_existing_names_are_reported() -> None:
@@ -243,7 +245,7 @@ def test_a_node_that_is_removed_meanwhile_stops_the_import() -> None:
 def test_a_preview_writes_nothing() -> None:
     cluster = LocalCluster()
     with local_store(LocalStrategy(cluster), init=False) as store:
-        preview = preview_import(store, request_from_file(RICH))
+        preview = preview_import(store, RICH_REQUEST)
         assert (preview.steps, preview.is_begun) == (7, False)
         assert read_records(cluster) == {}
 
@@ -260,4 +262,4 @@ def _import_until_crash(crashing: CrashingStrategy, source: ImportRequest | None
     with MetaStore(crashing, timeout=20) as store:
         store.wait_live()
         with suppress(ProcessKilled):
-            run_import(store, source or request_from_file(RICH))
+            run_import(store, source or RICH_REQUEST)
