@@ -40,6 +40,7 @@ from etcdmeta.model.moves import (
 )
 from etcdmeta.model.plans import (
     ENDED_PLAN_STATES,
+    MAX_PAGES_PER_STEP,
     MOVES_PER_PAGE,
     Move,
     MovePlan,
@@ -58,8 +59,6 @@ from etcdmeta.records.codec import decode_moves, encode_moves, encode_record
 MAX_MOVES: Final = 200_000
 """In one plan. That is 400 pages, or about 4 MB, which every cache holds in memory."""
 
-MAX_PAGES_PER_STEP: Final = 20
-"""Pages in one transaction: 10,000 moves, or about 200 KB."""
 
 MAX_ENDED_PLANS: Final = 50
 """Plans that have ended and are kept for display. `CreatePlan` deletes older ones."""

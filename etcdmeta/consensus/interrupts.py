@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import _thread
 import functools
+import importlib
 import threading
 from collections.abc import Callable
 from contextvars import copy_context
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -35,6 +36,18 @@ def uninterrupted(function: Callable[P, T]) -> Callable[P, T]:
         return _run_in_thread(functools.partial(copy_context().run, function, *args, **kwargs))
 
     return call
+
+
+class LazyModule:
+    """A module that is imported at its first use, `uninterrupted`, because the locks of imports are Python code too."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __getattr__(self, attribute: str) -> Any:
+        value = getattr(uninterrupted(importlib.import_module)(self._name), attribute)
+        setattr(self, attribute, value)
+        return value
 
 
 def _run_in_thread(function: Callable[[], T]) -> T:

@@ -17,6 +17,8 @@ from etcdmeta.model.entities import KNOWN_FIRST, FrozenMapping, FrozenModel, Id,
 
 MOVES_PER_PAGE: Final = 500
 """Moves in one stored record: about 10 KB, far below the limit of a transaction."""
+MAX_PAGES_PER_STEP: Final = 20
+"""Pages in one transaction: 10,000 moves, or about 200 KB."""
 
 
 class PlanKind(StrEnum):

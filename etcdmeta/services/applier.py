@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from etcdmeta.commands.base import MAX_REASON_BYTES, Command
-from etcdmeta.commands.plan import MAX_PAGES_PER_STEP, AdvanceMove, FinishPlan, NotePlan
+from etcdmeta.commands.plan import AdvanceMove, FinishPlan, NotePlan
 from etcdmeta.commands.retarget import RetargetMoves
 from etcdmeta.errors import (
     CommandTooLarge,
@@ -32,7 +32,7 @@ from etcdmeta.errors import (
     Refused,
     StoreClosed,
 )
-from etcdmeta.model.plans import MOVES_PER_PAGE, MovePlan, PlanState
+from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import choose_new_targets
 from etcdmeta.records.keys import RecordKind

@@ -19,45 +19,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from enum import StrEnum
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from etcdmeta.commands.base import Command
-from etcdmeta.commands.cluster import InitCluster
-from etcdmeta.commands.database import CreateDatabase, DropDatabase
-from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
-from etcdmeta.commands.group_maintenance import PrecreateShardGroups, PruneShardGroups, TruncateShardGroups
-from etcdmeta.commands.join import JoinNode
-from etcdmeta.commands.node import (
-    AddNode,
-    BeginNodeRemoval,
-    DrainNode,
-    FinishNodeRemoval,
-    LabelNode,
-    UndrainNode,
-    UpdateNode,
-)
-from etcdmeta.commands.plan import (
-    MAX_PAGES_PER_STEP,
-    AbortPlan,
-    AddPlanMoves,
-    CreatePlan,
-    FinishPlan,
-    PausePlan,
-    StartPlan,
-)
-from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
-from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
-from etcdmeta.commands.shard import (
-    AssignOwner,
-    BeginCopy,
-    CancelCopy,
-    FailOwner,
-    FinishCopy,
-    RemoveOwner,
-    SetOwnerStatus,
-)
-from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
-from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword
+from etcdmeta.consensus.interrupts import LazyModule
 from etcdmeta.errors import (
     InvalidDuration,
     InvalidInput,
@@ -69,15 +34,19 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Record, Shard, ShardGroup, Subscription, User
-from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan, PlanLimits
+from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, Move, MovePlan, PlanLimits
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import NodeState, Privilege, StoredOwnerStatus, SubscriptionMode
 from etcdmeta.model.times import AnyTime, to_time
-from etcdmeta.placement import choose_first_owners
-from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.records.codec import encode_moves
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.passwords import hash_password
+
+if TYPE_CHECKING:
+    from etcdmeta.commands import catalog as commands
+    from etcdmeta.placement.layout import PlanDraft
+else:
+    commands = LazyModule("etcdmeta.commands.catalog")  # defining all commands takes 30 ms; many processes only read
 
 AnyDuration = str | int | Duration | timedelta
 R = TypeVar("R", bound=Record | DatabaseView | PolicyView)
@@ -121,7 +90,7 @@ class CommandMethods(ABC):
         `InvalidName`, `DatabaseExists`.
         """
         outcome = self.execute(
-            CreateDatabase(
+            commands.CreateDatabase(
                 name=name,
                 policy=policy,
                 duration=to_optional_duration(duration),
@@ -134,7 +103,7 @@ class CommandMethods(ABC):
 
     def drop_database(self, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a database and everything in it, in one transaction. Raises `DatabaseNotFound`."""
-        return self.execute(DropDatabase(name=name), timeout=timeout)
+        return self.execute(commands.DropDatabase(name=name), timeout=timeout)
 
     def create_policy(
         self,
@@ -153,7 +122,7 @@ class CommandMethods(ABC):
         time range of a shard group; by default it follows from the duration. Raises `DatabaseNotFound`, `PolicyExists`.
         """
         outcome = self.execute(
-            CreatePolicy(
+            commands.CreatePolicy(
                 database=database,
                 name=name,
                 duration=to_duration(duration),
@@ -179,7 +148,7 @@ class CommandMethods(ABC):
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed."""
         outcome = self.execute(
-            AlterPolicy(
+            commands.AlterPolicy(
                 database=database,
                 name=name,
                 new_name=new_name,
@@ -194,11 +163,11 @@ class CommandMethods(ABC):
 
     def drop_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a retention policy with its shard groups and subscriptions. Raises `PolicyNotFound`."""
-        return self.execute(DropPolicy(database=database, name=name), timeout=timeout)
+        return self.execute(commands.DropPolicy(database=database, name=name), timeout=timeout)
 
     def set_default_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
         """Make this the policy for points that name none. Raises `PolicyNotFound`."""
-        return self.execute(SetDefaultPolicy(database=database, name=name), timeout=timeout)
+        return self.execute(commands.SetDefaultPolicy(database=database, name=name), timeout=timeout)
 
     # --- Shard groups.
 
@@ -210,18 +179,22 @@ class CommandMethods(ABC):
         If many clients ask at once, one group is created and all of them get it. Raises `NodesRequired`, `InvalidTime`,
         `PolicyNotFound`.
         """
-        outcome = self.execute(CreateShardGroup(database=database, policy=policy, at=to_time(at)), timeout=timeout)
+        outcome = self.execute(
+            commands.CreateShardGroup(database=database, policy=policy, at=to_time(at)), timeout=timeout
+        )
         return _with_notices(self.snapshot().group(int(outcome.result["group_id"])), outcome)
 
     def delete_shard_group(self, group_id: int, *, timeout: float | None = None) -> Outcome:
         """Mark a shard group as deleted. `prune_shard_groups` deletes its record later."""
-        return self.execute(DeleteShardGroup(group_id=group_id), timeout=timeout)
+        return self.execute(commands.DeleteShardGroup(group_id=group_id), timeout=timeout)
 
     def precreate_shard_groups(
         self, until: AnyTime, *, database: str | None = None, timeout: float | None = None
     ) -> tuple[Outcome, ...]:
         """Create the successor of each shard group that ends by ``until``."""
-        return execute_all_steps(self, PrecreateShardGroups(until=to_time(until), database=database), timeout=timeout)
+        return execute_all_steps(
+            self, commands.PrecreateShardGroups(until=to_time(until), database=database), timeout=timeout
+        )
 
     def truncate_shard_groups(
         self, at: AnyTime, *, database: str | None = None, policy: str | None = None, timeout: float | None = None
@@ -231,12 +204,14 @@ class CommandMethods(ABC):
         Later points go to new groups, which are placed on the nodes that exist then.
         """
         return execute_all_steps(
-            self, TruncateShardGroups(at=to_time(at), database=database, policy=policy), timeout=timeout
+            self, commands.TruncateShardGroups(at=to_time(at), database=database, policy=policy), timeout=timeout
         )
 
     def prune_shard_groups(self, deleted_before: AnyTime, *, timeout: float | None = None) -> tuple[Outcome, ...]:
         """Delete the records of shard groups that were marked as deleted before a time."""
-        return execute_all_steps(self, PruneShardGroups(deleted_before=to_time(deleted_before)), timeout=timeout)
+        return execute_all_steps(
+            self, commands.PruneShardGroups(deleted_before=to_time(deleted_before)), timeout=timeout
+        )
 
     # --- Continuous queries and subscriptions.
 
@@ -245,12 +220,14 @@ class CommandMethods(ABC):
     ) -> ContinuousQuery:
         """Create a continuous query, or return the existing one if its text is the same (ignoring case, as in
         InfluxDB 1.x)."""
-        outcome = self.execute(CreateContinuousQuery(database=database, name=name, query=query), timeout=timeout)
+        outcome = self.execute(
+            commands.CreateContinuousQuery(database=database, name=name, query=query), timeout=timeout
+        )
         return _with_notices(self.snapshot().database(database).query(name), outcome)
 
     def drop_continuous_query(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a continuous query. Raises `NotFound` if there is none with this name."""
-        return self.execute(DropContinuousQuery(database=database, name=name), timeout=timeout)
+        return self.execute(commands.DropContinuousQuery(database=database, name=name), timeout=timeout)
 
     def create_subscription(
         self,
@@ -266,7 +243,7 @@ class CommandMethods(ABC):
 
         ``mode``: ANY or ALL. ``destinations``: http, https or udp URLs with host and port. Raises `SubscriptionExists`.
         """
-        command = CreateSubscription(
+        command = commands.CreateSubscription(
             database=database,
             policy=policy,
             name=name,
@@ -278,13 +255,13 @@ class CommandMethods(ABC):
 
     def drop_subscription(self, database: str, policy: str, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a subscription. Raises `SubscriptionNotFound`."""
-        return self.execute(DropSubscription(database=database, policy=policy, name=name), timeout=timeout)
+        return self.execute(commands.DropSubscription(database=database, policy=policy, name=name), timeout=timeout)
 
     # --- The cluster and its nodes.
 
     def init_cluster(self, *, timeout: float | None = None) -> ClusterRecord:
         """Initialise the cluster, or return the existing one."""
-        self.execute(InitCluster(cluster_id=_random_id(), epoch=_random_id()), timeout=timeout)
+        self.execute(commands.InitCluster(cluster_id=_random_id(), epoch=_random_id()), timeout=timeout)
         cluster = self.snapshot().cluster
         assert cluster is not None  # the local cache has the command that initialised it
         return cluster
@@ -302,7 +279,7 @@ class CommandMethods(ABC):
         ``host``: host:port. Raises `InvalidAddress`, and `NodeExists` if the host belongs to a node with another
         identity.
         """
-        command = AddNode(
+        command = commands.AddNode(
             host=host,
             labels=dict(labels or {}),
             identity_hash=identity_hash,
@@ -347,7 +324,9 @@ class CommandMethods(ABC):
         Raises `NodeNotFound`, `NodeExists`.
         """
         node_id = self.snapshot().node(node).id
-        outcome = self.execute(UpdateNode(node_id=node_id, host=host, labels=labels, state=state), timeout=timeout)
+        outcome = self.execute(
+            commands.UpdateNode(node_id=node_id, host=host, labels=labels, state=state), timeout=timeout
+        )
         return _with_notices(self.snapshot().node(node_id), outcome)
 
     def label_node(
@@ -361,7 +340,7 @@ class CommandMethods(ABC):
         """Set some labels of a node and remove those in ``without``. Raises `NodeNotFound`, `InvalidInput`."""
         node_id = self.snapshot().node(node).id
         outcome = self.execute(
-            LabelNode(node_id=node_id, labels=dict(labels or {}), without=tuple(without)), timeout=timeout
+            commands.LabelNode(node_id=node_id, labels=dict(labels or {}), without=tuple(without)), timeout=timeout
         )
         return _with_notices(self.snapshot().node(node_id), outcome)
 
@@ -371,13 +350,13 @@ class CommandMethods(ABC):
         Raises `NodeNotFound`, and `TransitionRefused` if the node is being removed.
         """
         node_id = self.snapshot().node(node).id
-        outcome = self.execute(DrainNode(node_id=node_id, reason=reason), timeout=timeout)
+        outcome = self.execute(commands.DrainNode(node_id=node_id, reason=reason), timeout=timeout)
         return _with_notices(self.snapshot().node(node_id), outcome)
 
     def undrain_node(self, node: int | str, reason: str = "", *, timeout: float | None = None) -> Node:
         """Place new shards on a node again. Raises `NodeNotFound`, and `PlanConflict` if an active plan empties it."""
         node_id = self.snapshot().node(node).id
-        outcome = self.execute(UndrainNode(node_id=node_id, reason=reason), timeout=timeout)
+        outcome = self.execute(commands.UndrainNode(node_id=node_id, reason=reason), timeout=timeout)
         return _with_notices(self.snapshot().node(node_id), outcome)
 
     def remove_node(
@@ -399,20 +378,22 @@ class CommandMethods(ABC):
         node_id = snapshot.node(node).id
         if not force:
             check_owns_no_shards(snapshot, node_id)
-        self.execute(BeginNodeRemoval(node_id=node_id), timeout=timeout)
+        self.execute(commands.BeginNodeRemoval(node_id=node_id), timeout=timeout)
         # Until now other clients could still place shards on the node. So look again at what it owns.
         owned = [shard.id for _, shard, _ in self.snapshot().shards_of(node_id)] if force else []
         for shard_id in owned:
             with suppress(OwnerNotFound, ShardNotFound):  # another client has removed it in the meantime
                 self.execute(
-                    RemoveOwner(shard_id=shard_id, node_id=node_id, force=True, reason=reason, allow_last=allow_last),
+                    commands.RemoveOwner(
+                        shard_id=shard_id, node_id=node_id, force=True, reason=reason, allow_last=allow_last
+                    ),
                     timeout=timeout,
                 )
-        new_owners = choose_first_owners(self.snapshot(), set(owned)) if owned else {}
+        new_owners = commands.choose_first_owners(self.snapshot(), set(owned)) if owned else {}
         for shard_id, owner in new_owners.items():
             with suppress(OwnerExists, ShardNotFound):  # another client has repaired or dropped it in the meantime
-                self.execute(AssignOwner(shard_id=shard_id, node_id=owner), timeout=timeout)
-        outcome = self.execute(FinishNodeRemoval(node_id=node_id), timeout=timeout)
+                self.execute(commands.AssignOwner(shard_id=shard_id, node_id=owner), timeout=timeout)
+        outcome = self.execute(commands.FinishNodeRemoval(node_id=node_id), timeout=timeout)
         return _with_notices(self.snapshot().node(node_id), outcome)
 
     # --- Shard owners.
@@ -422,12 +403,12 @@ class CommandMethods(ABC):
 
         `finish_copy` needs the owner's ``attempt``.
         """
-        self.execute(BeginCopy(shard_id=shard_id, source=source, target=target), timeout=timeout)
+        self.execute(commands.BeginCopy(shard_id=shard_id, source=source, target=target), timeout=timeout)
         return self.snapshot().shard(shard_id)
 
     def finish_copy(self, shard_id: int, node_id: int, attempt: int, *, timeout: float | None = None) -> Shard:
         """Make a copying owner active. Raises `StaleAttempt` if a newer copy has begun since."""
-        self.execute(FinishCopy(shard_id=shard_id, node_id=node_id, attempt=attempt), timeout=timeout)
+        self.execute(commands.FinishCopy(shard_id=shard_id, node_id=node_id, attempt=attempt), timeout=timeout)
         return self.snapshot().shard(shard_id)
 
     def fail_owner(
@@ -446,7 +427,8 @@ class CommandMethods(ABC):
         needs ``force``; otherwise raises `ServiceWouldEnd`.
         """
         self.execute(
-            FailOwner(shard_id=shard_id, node_id=node_id, reason=reason, attempt=attempt, force=force), timeout=timeout
+            commands.FailOwner(shard_id=shard_id, node_id=node_id, reason=reason, attempt=attempt, force=force),
+            timeout=timeout,
         )
         return self.snapshot().shard(shard_id)
 
@@ -457,7 +439,7 @@ class CommandMethods(ABC):
 
         ``attempt``: cancel only this copy. Raises `StaleAttempt` if the owner has another one.
         """
-        return self.execute(CancelCopy(shard_id=shard_id, node_id=node_id, attempt=attempt), timeout=timeout)
+        return self.execute(commands.CancelCopy(shard_id=shard_id, node_id=node_id, attempt=attempt), timeout=timeout)
 
     def set_owner_status(
         self,
@@ -472,7 +454,7 @@ class CommandMethods(ABC):
     ) -> Shard:
         """Set an owner's status by hand. Raises `TransitionRefused` if the change is not allowed."""
         self.execute(
-            SetOwnerStatus(
+            commands.SetOwnerStatus(
                 shard_id=shard_id, node_id=node_id, status=status, source=source, reason=reason, force=force
             ),
             timeout=timeout,
@@ -495,7 +477,7 @@ class CommandMethods(ABC):
         Raises `OwnerNotFound`, `ServiceWouldEnd`.
         """
         return self.execute(
-            RemoveOwner(shard_id=shard_id, node_id=node_id, force=force, reason=reason, allow_last=allow_last),
+            commands.RemoveOwner(shard_id=shard_id, node_id=node_id, force=force, reason=reason, allow_last=allow_last),
             timeout=timeout,
         )
 
@@ -519,17 +501,19 @@ class CommandMethods(ABC):
         plan_id = int(self.execute(create, timeout=timeout).result["plan_id"])
         for begin in range(_MOVES_PER_STEP, len(draft.moves), _MOVES_PER_STEP):
             moves = _encode_step(draft.moves, begin)
-            self.execute(AddPlanMoves(plan_id=plan_id, page=begin // MOVES_PER_PAGE, moves=moves), timeout=timeout)
+            self.execute(
+                commands.AddPlanMoves(plan_id=plan_id, page=begin // MOVES_PER_PAGE, moves=moves), timeout=timeout
+            )
         return self.snapshot().plan(plan_id)
 
     def start_plan(self, plan_id: int, *, timeout: float | None = None) -> MovePlan:
         """Start a proposed plan, or resume a paused one. The service "plans" carries it out. Raises `PlanConflict`."""
-        outcome = self.execute(StartPlan(plan_id=plan_id), timeout=timeout)
+        outcome = self.execute(commands.StartPlan(plan_id=plan_id), timeout=timeout)
         return _with_notices(self.snapshot().plan(plan_id), outcome)
 
     def pause_plan(self, plan_id: int, reason: str = "", *, timeout: float | None = None) -> MovePlan:
         """Start no further moves of a plan. Running copies continue. Raises `PlanConflict` if it is not running."""
-        outcome = self.execute(PausePlan(plan_id=plan_id, reason=reason), timeout=timeout)
+        outcome = self.execute(commands.PausePlan(plan_id=plan_id, reason=reason), timeout=timeout)
         return _with_notices(self.snapshot().plan(plan_id), outcome)
 
     def abort_plan(self, plan_id: int, reason: str = "", *, timeout: float | None = None) -> MovePlan:
@@ -537,7 +521,7 @@ class CommandMethods(ABC):
 
         Raises `PlanConflict` if the plan has ended.
         """
-        outcome = self.execute(AbortPlan(plan_id=plan_id, reason=reason), timeout=timeout)
+        outcome = self.execute(commands.AbortPlan(plan_id=plan_id, reason=reason), timeout=timeout)
         return _with_notices(self.snapshot().plan(plan_id), outcome)
 
     def finish_plan(self, plan_id: int, *, timeout: float | None = None) -> MovePlan:
@@ -545,7 +529,7 @@ class CommandMethods(ABC):
 
         Raises `PlanConflict`, `NodeOwnsShards`.
         """
-        outcome = self.execute(FinishPlan(plan_id=plan_id), timeout=timeout)
+        outcome = self.execute(commands.FinishPlan(plan_id=plan_id), timeout=timeout)
         return _with_notices(self.snapshot().plan(plan_id), outcome)
 
     # --- Users and their privileges.
@@ -556,7 +540,7 @@ class CommandMethods(ABC):
         An existing user is returned if password and ``admin`` are the same. Otherwise raises `UserExists`.
         """
         outcome = self.execute(
-            CreateUser(name=name, password_hash=hash_password(password), admin=admin), timeout=timeout
+            commands.CreateUser(name=name, password_hash=hash_password(password), admin=admin), timeout=timeout
         )
         if not outcome.changed:
             check_same_password(self.verify_password, name, password, timeout)
@@ -564,20 +548,21 @@ class CommandMethods(ABC):
 
     def set_password(self, name: str, password: str, *, timeout: float | None = None) -> Outcome:
         """Replace a user's password. Raises `UserNotFound`, `InvalidInput`."""
-        return self.execute(SetPassword(name=name, password_hash=hash_password(password)), timeout=timeout)
+        return self.execute(commands.SetPassword(name=name, password_hash=hash_password(password)), timeout=timeout)
 
     def set_admin(self, name: str, admin: bool, *, timeout: float | None = None) -> Outcome:
         """Make a user an administrator, or take that away. Grants do not change. Raises `UserNotFound`."""
-        return self.execute(SetAdmin(name=name, admin=admin), timeout=timeout)
+        return self.execute(commands.SetAdmin(name=name, admin=admin), timeout=timeout)
 
     def drop_user(self, name: str, *, timeout: float | None = None) -> Outcome:
         """Drop a user with the password. All grants end at once."""
-        return self.execute(DropUser(name=name), timeout=timeout)
+        return self.execute(commands.DropUser(name=name), timeout=timeout)
 
     def grant(self, user: str, database: str, privilege: Privilege | str, *, timeout: float | None = None) -> Outcome:
         """Set a user's privilege on a database: read, write or all. Raises `UserNotFound`, `DatabaseNotFound`."""
         return self.execute(
-            GrantPrivilege(user=user, database=database, privilege=parse_enum(Privilege, privilege)), timeout=timeout
+            commands.GrantPrivilege(user=user, database=database, privilege=parse_enum(Privilege, privilege)),
+            timeout=timeout,
         )
 
     def revoke(
@@ -585,7 +570,8 @@ class CommandMethods(ABC):
     ) -> Outcome:
         """Take a privilege on a database away from a user. Raises `UserNotFound`, `DatabaseNotFound`."""
         return self.execute(
-            RevokePrivilege(user=user, database=database, privilege=parse_enum(Privilege, privilege)), timeout=timeout
+            commands.RevokePrivilege(user=user, database=database, privilege=parse_enum(Privilege, privilege)),
+            timeout=timeout,
         )
 
 
@@ -600,10 +586,10 @@ def execute_all_steps(store: CommandMethods, command: Command, timeout: float | 
 
 def proposal_command(
     draft: PlanDraft, author: str, *, reason: str = "", limits: PlanLimits | None = None
-) -> CreatePlan:
+) -> commands.CreatePlan:
     """The first command of `CommandMethods.propose`, with up to 10,000 moves."""
     limits = PlanLimits() if limits is None else limits
-    return CreatePlan(
+    return commands.CreatePlan(
         kind=draft.kind,
         moves=_encode_step(draft.moves, 0),
         total=len(draft.moves),
@@ -623,9 +609,9 @@ def proposal_command(
 
 def join_command(
     host: str, identity_hash: bytes, labels: Mapping[str, str] | None = None, *, node_id: int = 0, cluster_id: int = 0
-) -> JoinNode:
+) -> commands.JoinNode:
     """The command with which a node joins. For the arguments see `CommandMethods.join_node`."""
-    return JoinNode(
+    return commands.JoinNode(
         host=host,
         labels=dict(labels or {}),
         identity_hash=identity_hash,

@@ -34,7 +34,9 @@ def test_shard_status_imports_only_what_it_uses(
     etcd_cli("cluster", "init")
     unused = {"etcd3.client", "rich", "yaml", "aiohttp", "prometheus_client", "grpc_status", "etcdmeta.influxql"}
     unused |= {f"etcdmeta.{name}" for name in ("agent", "services", "embedded", "influxdb", "rpc", "cli.shard_owners")}
-    unused |= {f"etcdmeta.{name}" for name in ("cli.shard_explain", "cli.shard_json", "cli.plan_view")}
+    unused |= {
+        f"etcdmeta.{name}" for name in ("commands.shard", "cli.shard_explain", "cli.shard_json", "cli.plan_view")
+    }
     flags = ("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix)
     assert imported_by("shard", "status", *flags, env=environ) & unused == set()
 

@@ -1,0 +1,34 @@
+"""What the methods of `MetaStore` need to build their commands, in one module that they import at its first use."""
+
+# ruff: noqa: F401
+# mypy: implicit-reexport
+
+from etcdmeta.commands.cluster import InitCluster
+from etcdmeta.commands.database import CreateDatabase, DropDatabase
+from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
+from etcdmeta.commands.group_maintenance import PrecreateShardGroups, PruneShardGroups, TruncateShardGroups
+from etcdmeta.commands.join import JoinNode
+from etcdmeta.commands.node import (
+    AddNode,
+    BeginNodeRemoval,
+    DrainNode,
+    FinishNodeRemoval,
+    LabelNode,
+    UndrainNode,
+    UpdateNode,
+)
+from etcdmeta.commands.plan import AbortPlan, AddPlanMoves, CreatePlan, FinishPlan, PausePlan, StartPlan
+from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
+from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
+from etcdmeta.commands.shard import (
+    AssignOwner,
+    BeginCopy,
+    CancelCopy,
+    FailOwner,
+    FinishCopy,
+    RemoveOwner,
+    SetOwnerStatus,
+)
+from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
+from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword
+from etcdmeta.placement import choose_first_owners
