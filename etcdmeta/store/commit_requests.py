@@ -12,7 +12,7 @@ import secrets
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from etcdmeta.cache.builder import TablesBuilder
 from etcdmeta.cache.continuity import ledger_key
@@ -108,24 +108,18 @@ class CommitRequest:
 # --- Preparing: what a request compares and writes, worked out on one snapshot.
 
 
-@dataclass(frozen=True, slots=True)
-class PreparedRequest:
+class PreparedRequest(NamedTuple):
     """A request with everything that it compares and writes. Keys are relative to the cluster's prefix."""
 
     request: CommitRequest
-    snapshot: Snapshot
-    """The snapshot on which the request was prepared."""
     transactions: Sequence[PreparedTransaction]
     """One for each operation."""
     compares: tuple[Compare, ...]
     """Of all operations together, as are ``writes``."""
     writes: tuple[Write, ...]
-    accessed: AccessedKeys
-
-    @property
-    def changes_records(self) -> bool:
-        """False if every command found the requested state already there."""
-        return any(transaction.changed for transaction in self.transactions)
+    ledger_keys: Sequence[bytes]
+    changes_records: bool
+    """False if every command found the requested state already there."""
 
     def to_outcomes(self, generation: int, revision: int) -> tuple[Outcome, ...]:
         """The outcomes of the operations. ``generation``, ``revision``: see `Outcome`."""
@@ -156,7 +150,8 @@ def prepare_request(request: CommitRequest, snapshot: Snapshot, now: int) -> Pre
     compares, writes = merge_transactions(transactions, request.command_names)
     if snapshot.unreadable:
         check_readable(snapshot.unreadable, compares, writes, request.command_names)
-    return PreparedRequest(request, snapshot, transactions, compares, writes, AccessedKeys(compares, writes))
+    changes_records = any(transaction.changed for transaction in transactions)
+    return PreparedRequest(request, transactions, compares, writes, request.ledger_keys(), changes_records)
 
 
 def prepare_commands(
@@ -298,7 +293,7 @@ def build_transaction(batch: Sequence[PreparedRequest], snapshot: Snapshot, keys
     ledger_names: list[str] = []
     for prepared in batch:
         request = prepared.request
-        for index, key in enumerate(request.ledger_keys()):
+        for index, key in enumerate(prepared.ledger_keys):
             operation = request.operations[index]
             compares.append(Compare.absent(prefix + key))
             for attempt, revisions in enumerate(request.void_revisions):
@@ -362,20 +357,20 @@ class CommitBatch:
 
     def add(self, prepared: PreparedRequest) -> bool:
         """Add a request. False if it is not compatible with the others, or if the batch would become too large."""
-        ledger_keys = prepared.request.ledger_keys()
+        ledger_keys, accessed = prepared.ledger_keys, AccessedKeys(prepared.compares, prepared.writes)
         compares = self._compares + len(prepared.compares) + len(ledger_keys)
         writes = self._writes + len(prepared.writes) + len(ledger_keys)
         if self.prepared and not (
             len(self.prepared) < MAX_BATCH_REQUESTS
             and compares <= MAX_BATCH_COMPARES
             and writes <= MAX_BATCH_WRITES
-            and self._accessed.byte_size + prepared.accessed.byte_size <= MAX_BATCH_BYTES
-            and self._accessed.is_disjoint(prepared.accessed)
+            and self._accessed.byte_size + accessed.byte_size <= MAX_BATCH_BYTES
+            and self._accessed.is_disjoint(accessed)
             and self._ledger_keys.isdisjoint(ledger_keys)  # two threads may submit the same operation
         ):
             return False
         self.prepared.append(prepared)
-        self._accessed.add(prepared.accessed)
+        self._accessed.add(accessed)
         self._ledger_keys.update(ledger_keys)
         self._compares, self._writes = compares, writes
         return True

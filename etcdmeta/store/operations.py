@@ -7,7 +7,7 @@ import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from etcdmeta.commands.base import Command
 from etcdmeta.consensus.leased_key import Fence
@@ -16,8 +16,7 @@ from etcdmeta.errors import InvalidInput, OperationIdInvalid
 MAX_CLOCK_DIFFERENCE_NS = 3_600_000_000_000
 
 
-@dataclass(frozen=True, slots=True)
-class Operation:
+class Operation(NamedTuple):
     """A command to commit, with its id and author."""
 
     id: str
