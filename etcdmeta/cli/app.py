@@ -20,6 +20,7 @@ import inspect
 import re
 import shlex
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import fields, is_dataclass
 from difflib import get_close_matches
@@ -34,7 +35,7 @@ from typer.models import OptionInfo, ParameterInfo
 from etcdmeta.cli.known_names import complete_names, find_name_kind, suggest_similar_names
 from etcdmeta.cli.session import CliSession, check_at_generation
 from etcdmeta.cli.tree import COMMANDS, OUTPUT_FORMATS, TopLevelCommand, translate_command
-from etcdmeta.errors import NotFound
+from etcdmeta.errors import NotFound, Unavailable
 
 PROGRAM = "etcdmeta"
 
@@ -248,7 +249,8 @@ class Subcommand(_GlobalOptionsMixin, TyperCommand):
             return super().invoke(ctx)
         except NotFound as error:
             if ctx.obj.has_store:
-                suggest_similar_names(error, ctx.obj.store().latest(), ctx.params.values())
+                with suppress(Unavailable):  # some commands do not wait for the data
+                    suggest_similar_names(error, ctx.obj.store().latest(), ctx.params.values())
             raise
 
 

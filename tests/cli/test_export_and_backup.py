@@ -143,6 +143,13 @@ def test_backup_through_agents_is_refused() -> None:
         agents.close()
 
 
+def test_nothing_to_abort_is_reported_before_the_cache_is_loaded(
+    etcd_cli: Cli, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("etcdmeta.store.local_cache.LocalCache._list", lambda *_: None)
+    assert etcd_cli("restore", "--abort", "--yes").code == 3
+
+
 def test_backup_and_restore(
     cli: Cli, env: dict[str, str], filled_cluster: tuple[str, MetaStore], tmp_path: Path, etcd_prefix: str
 ) -> None:
