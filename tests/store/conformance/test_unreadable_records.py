@@ -12,7 +12,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import Put
 from etcdmeta.store import MetaStore, new_operation_id
-from tests.store.worlds import HOUR, NOW, World, create_nodes, wait_for_revision, wait_until
+from tests.store.worlds import HOUR, NOW, TIMEOUT, World, create_nodes, new_deadline, wait_for_revision, wait_until
 
 INVALID_VALUE = b"\xff\xff not protobuf"
 
@@ -145,6 +145,14 @@ def test_schema_for_newer_writers_is_read_only(world: World) -> None:
     assert (world.records(), len(world.ledger())) == (records, ledger)
 
 
+def is_too_old(store: MetaStore, agent: str) -> bool:
+    try:
+        list(store.strategy.list(*store.keyspace.state_range, deadline=new_deadline(), endpoint=agent))
+    except errors.SchemaTooNew:
+        return True
+    return False
+
+
 def test_schema_for_newer_readers_stops_the_cache(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -157,7 +165,9 @@ def test_schema_for_newer_readers_stops_the_cache(world: World) -> None:
     revision = world.revision()
     with pytest.raises(errors.SchemaTooNew):
         store.create_database("metrics")
-    late = MetaStore(world.connect(), cluster=world.cluster, timeout=5)
+    if world.kind == "agent":  # the next store may ask the other one
+        wait_until(lambda: all(is_too_old(store, agent) for agent in store.strategy.endpoints), "all agents see it")
+    late = MetaStore(world.connect(), cluster=world.cluster, timeout=TIMEOUT)
     world.stores.append(late)
     with pytest.raises(errors.SchemaTooNew) as caught:
         late.wait_live()
