@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
@@ -82,6 +83,20 @@ def test_write_without_any_agent_is_not_committed(agents: Agents) -> None:
     wait_live(store)
     assert store.execute(query("q")).changed
     check_ledger(agents.world)
+
+
+def test_write_is_repeated_until_an_agent_is_back(agents: Agents, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = agents.open()
+    call, refusals = store.strategy.call, [errors.Unavailable("refused the connection")] * 2 * len(agents.addresses)
+
+    def refuse_two_rounds(method: str, request: Any, **options: Any) -> Any:
+        if method == "Execute" and refusals:
+            raise refusals.pop()
+        return call(method, request, **options)
+
+    monkeypatch.setattr(store.strategy, "call", refuse_two_rounds)
+    assert store.execute(query("q")).changed
+    assert not refusals
 
 
 def test_stores_switch_when_their_agent_stops(agents: Agents) -> None:
