@@ -49,6 +49,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import RawKeyValue, Transaction, TxnResult
 from etcdmeta.store.commit_requests import (
+    MAX_BATCH_REQUESTS,
     CommitBatch,
     CommitRequest,
     PreparedRequest,
@@ -70,6 +71,8 @@ MAX_SEND_SECONDS = 2.5
 """How long to wait for the answer to a transaction before the ledger is asked instead. If the leader of etcd dies, the
 other members answer the requests that they had sent to it only after seven seconds. The ledger can be asked as soon as
 there is a new leader."""
+LINGER_SECONDS = 0.0002
+"""About the time that a caller needs to take its answer and submit its next command. See `CommitThread._gather`."""
 
 _MAYBE_OUTDATED = (NotFound, Refused, NotInitialised)
 """Refusals that may be different on a newer snapshot."""
@@ -117,8 +120,10 @@ class CommitThread:
     def _run(self) -> None:
         waiting: list[CommitRequest] = []
         while True:
-            waiting = [request for request in waiting if request.result is None]
-            waiting += self._receive(min((request.retry_at for request in waiting), default=None))
+            if left := [request for request in waiting if request.result is None]:
+                waiting = left + self._receive(min(request.retry_at for request in left))
+            else:
+                waiting = self._gather(answered=len(waiting))
             if self.closing.is_set():
                 break
             now = time.monotonic()
@@ -135,6 +140,18 @@ class CommitThread:
                 self._answer_all(due, error)
         for request in waiting:
             self._answer(request, _store_closed())
+
+    def _gather(self, answered: int) -> list[CommitRequest]:
+        """Wait for new requests, and give the callers that were just answered a moment to add their next ones.
+
+        Otherwise busy threads form two groups that take turns, and need twice as many transactions.
+        """
+        expected = min(answered + self._submitted.qsize(), MAX_BATCH_REQUESTS)
+        until = time.monotonic() + min(answered, expected) * LINGER_SECONDS
+        requests = self._receive(None)
+        while len(requests) < expected and (more := self._receive(until)):
+            requests += more
+        return requests
 
     def _receive(self, until: float | None) -> list[CommitRequest]:
         """The requests that were submitted since the last call. Blocks until there is one, at most ``until``."""

@@ -12,6 +12,7 @@ from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import QueryExists
 from etcdmeta.records import keys
+from etcdmeta.store import commit_thread
 from tests.store.worlds import TIMEOUT, World, wait_until
 
 if TYPE_CHECKING:
@@ -42,9 +43,9 @@ class BlockedStore:
 
     def __init__(self, world: World, strategy: Gate) -> None:
         self._strategy = strategy
-        self._store: MetaStore = world.open(strategy)
-        self._store.init_cluster()
-        self._store.create_database("metrics")
+        self.store: MetaStore = world.open(strategy)
+        self.store.init_cluster()
+        self.store.create_database("metrics")
         self._pool = ThreadPoolExecutor(8)
         self._waiting = 0
         strategy.commits = 0
@@ -54,17 +55,20 @@ class BlockedStore:
     def commits(self) -> int:
         return self._strategy.commits
 
+    @property
+    def queued(self) -> int:
+        return int(self.store._committer._thread._submitted.qsize())  # type: ignore[attr-defined]
+
     def send(self, name: str, text: str) -> Future[Outcome]:
         """Execute a command in a thread of its own."""
         is_first = self._strategy.commits == 0
         command = CreateContinuousQuery(database="metrics", name=name, query=text)
-        future = self._pool.submit(self._store.execute, command, timeout=TIMEOUT)
+        future = self._pool.submit(self.store.execute, command, timeout=TIMEOUT)
         if is_first:
             wait_until(lambda: self._strategy.commits == 1, "the first transaction is in flight")
         else:
             self._waiting += 1
-            submitted = self._store._committer._thread._submitted  # type: ignore[attr-defined]
-            wait_until(lambda: submitted.qsize() == self._waiting, "the others are in the queue")
+            wait_until(lambda: self.queued == self._waiting, "the others are in the queue")
         return future
 
     def release(self) -> None:
@@ -91,6 +95,18 @@ def test_waiting_requests_share_a_transaction(blocked: BlockedStore) -> None:
     outcomes = [future.result(TIMEOUT) for future in sent]
     assert blocked.commits == 2
     assert len({outcome.generation for outcome in outcomes[1:]}) == 1
+
+
+def test_waiting_request_is_joined_by_the_next_one_of_an_answered_caller(
+    blocked: BlockedStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, waiting = blocked.send("a", "select 1"), blocked.send("b", "select 1")
+    monkeypatch.setattr(commit_thread, "LINGER_SECONDS", TIMEOUT / 2)
+    blocked.release()
+    first.result(TIMEOUT)
+    wait_until(lambda: blocked.queued == 0, "the committing thread has taken the waiting request")
+    following = blocked.store.execute(CreateContinuousQuery(database="metrics", name="c", query="select 1"))
+    assert following.generation == waiting.result(TIMEOUT).generation
 
 
 def test_waiting_request_sees_the_commit_before_it(blocked: BlockedStore) -> None:
