@@ -6,6 +6,7 @@ Start with `MetaStore`. All errors are in `etcdmeta.errors`. Names are imported 
 
 from __future__ import annotations
 
+import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,10 @@ if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Position, Snapshot
     from etcdmeta.store import Freshness, HistoryEntry, MetaStore, Outcome, new_operation_id
     from etcdmeta.store.async_store import AsyncMetaStore
+
+# gRPC's fork handlers crash in up to a third of the child processes on Debian 13. gRPC reads this variable when it is
+# imported, so it is set here, before any module of this package does that.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
 
 __version__ = "0.1.0"
 

@@ -480,7 +480,7 @@ class StoreClosed(EtcdMetaError):
 
 
 class ForkedProcess(StoreClosed):
-    """The store was opened before this process was forked. Open a new one: gRPC connections do not survive a fork."""
+    """A store was opened before this process was forked. gRPC does not survive that: fork first, or spawn."""
 
 
 class Defect(EtcdMetaError):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import threading
 from dataclasses import dataclass
@@ -180,11 +179,6 @@ def _read_pem_file(path: str | None) -> bytes | None:
             value=path,
             rule="--cacert, --cert and --key name readable PEM files",
         ) from error
-
-
-# gRPC's own handlers for forks crashed in 18 of 80 child processes on Debian 13. They are not needed, because a store
-# refuses to work in a forked process. gRPC reads this variable when it creates the first channel.
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
 
 
 def open_channel(endpoint: Endpoint, tls: ClientTls) -> Any:

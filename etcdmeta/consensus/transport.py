@@ -14,6 +14,7 @@ import random
 import threading
 import time
 from abc import ABC, abstractmethod
+from functools import cache
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import grpc
@@ -66,6 +67,12 @@ class ServerChannel(NamedTuple):
     tls_stamp: tuple[tuple[int, int], ...]
 
 
+@cache
+def _grpc_process_id() -> int:
+    """The process that connected first. gRPC's threads run only there: in its forks, new channels hang or crash."""
+    return os.getpid()
+
+
 class Transport(ABC):
     """The channels to all servers. Thread-safe, but cannot be used in a forked process.
 
@@ -86,13 +93,14 @@ class Transport(ABC):
         """The watches that have not ended."""
         self._addresses = dict(addresses)
         self._tls = tls
-        self._pid = os.getpid()
+        self._pid = _grpc_process_id()
         self._lock = threading.Lock()
         self._channels: dict[str, ServerChannel] = {}
         self._retired_channels: list[ServerChannel] = []
         self._last_errors: dict[str, EtcdMetaError] = {}
         """The latest error of each server that has not answered since."""
         self._closed = threading.Event()
+        self.check_usable()
 
     # --- what the two kinds of service supply
 
@@ -265,9 +273,9 @@ class Transport(ABC):
         """Raises `ForkedProcess` in a forked process, and `StoreClosed` after `close`."""
         if os.getpid() != self._pid:
             raise ForkedProcess(
-                f"the connection to {self.service} was opened before this process was forked",
-                rule="gRPC's channels do not work in a forked process",
-                remedy="open a store in the forked process",
+                f"cannot use {self.service}: a connection was opened before this process was forked",
+                rule="gRPC does not work in the fork of a process that has used it",
+                remedy="fork before the first store is opened, or use multiprocessing's start method 'spawn'",
             )
         if self._closed.is_set():
             raise StoreClosed(f"the connection to {self.service} is closed")

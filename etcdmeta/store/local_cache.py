@@ -243,7 +243,7 @@ class LocalCache:
             raise ForkedProcess(
                 "this store was opened before the process forked",
                 rule="the threads and gRPC channels of a store do not survive a fork",
-                remedy="open a new store in the child process",
+                remedy="fork before the first store is opened, or use multiprocessing's start method 'spawn'",
             )
         if self._closed:
             raise StoreClosed("the store was closed", remedy="open a new one")

@@ -77,8 +77,8 @@ class MetaStore(CommandMethods):
     transaction and returns when the local copy shows the result. Calls that need etcd have a deadline (``timeout``
     seconds, the store's by default) and raise only errors of `etcdmeta.errors`.
 
-    Thread-safe. Commands of several threads that wait at the same time are committed together. After a fork, the child
-    process must open its own store; the inherited one raises `ForkedProcess`. Close the store, or use it in ``with``.
+    Thread-safe. Commands of several threads that wait at the same time are committed together. Fork before the first
+    store is opened; otherwise the child process gets `ForkedProcess`. Close the store, or use it in ``with``.
     """
 
     def __init__(

@@ -567,7 +567,6 @@ def fork_and_use(endpoints: tuple[str, ...], prefix: str) -> int:
     strategy = EtcdStrategy(endpoints) if endpoints else LocalStrategy(LocalCluster())
     client = Client(strategy, f"{prefix}/".encode())
     client.put("a")
-    assert os.environ["GRPC_ENABLE_FORK_SUPPORT"] == "false", "gRPC's fork handlers crash in some children on Debian 13"
     child = os.fork()
     if child == 0:
         code = 1

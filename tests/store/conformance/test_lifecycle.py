@@ -14,6 +14,7 @@ import pytest
 
 from etcdmeta import MetaStore, errors
 from etcdmeta.commands.database import CreateDatabase
+from etcdmeta.embedded import Cluster
 from tests.store.worlds import TIMEOUT, World, running_threads, wait_until
 
 if TYPE_CHECKING:
@@ -75,13 +76,16 @@ def test_closing_wakes_waiting_threads(world: World) -> None:
 
 
 @pytest.mark.parametrize("kind", ["local", "etcd"])
-def test_child_process_cannot_use_the_store(kind: str, request: pytest.FixtureRequest, etcd_prefix: str) -> None:
+def test_child_process_cannot_use_the_store(
+    kind: str, request: pytest.FixtureRequest, etcd_prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Runs in a new process, because gRPC servers of other tests would not survive the fork.
 
     For agents see ``tests/consensus/test_agent_calls.py``.
     """
     etcd = request.getfixturevalue("etcd_cluster") if kind == "etcd" else None
     endpoints = "local://" if etcd is None else ",".join(etcd.endpoints)
+    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)  # an application does not inherit it
     call = f"import sys; from {__name__} import fork_and_use; sys.exit(fork_and_use({endpoints!r}, {etcd_prefix!r}))"
     root = Path(__file__).parents[3]
     done = subprocess.run(
@@ -91,29 +95,42 @@ def test_child_process_cannot_use_the_store(kind: str, request: pytest.FixtureRe
 
 
 def fork_and_use(endpoints: str, cluster: str) -> int:
-    """Use a store in a child process. Returns the number of calls that were not refused."""
+    """Use a store in a child process. Returns the exit code of the child."""
     with MetaStore.open(endpoints, cluster=cluster, timeout=TIMEOUT) as store:
         store.init_cluster()
         child = os.fork()
         if child == 0:
-            os._exit(_count_wrong_answers(store))
+            try:
+                _check_child(store, endpoints)
+            except BaseException:  # noqa: BLE001 - the child must not go on with the parent's code
+                traceback.print_exc()
+                os._exit(1)
+            os._exit(0)
         _, status = os.waitpid(child, 0)
         assert store.create_database("metrics").name == "metrics", "the parent can still use the store"
     return os.waitstatus_to_exitcode(status)
 
 
-def _count_wrong_answers(store: MetaStore) -> int:
-    wrong = 0
+def _check_child(store: MetaStore, endpoints: str) -> None:
+    threads = list(Path("/proc/self/task").glob("*"))
+    assert len(threads) <= 1, "gRPC's fork handlers have started threads, which crash in some children"
     for use in USES.values():
-        try:
+        with pytest.raises(errors.ForkedProcess):
             use(store)
-            wrong += 1
-        except errors.ForkedProcess:
-            pass
-        except BaseException:  # noqa: BLE001 - any other exception is a wrong answer, too
-            traceback.print_exc()
-            wrong += 1
-    return wrong
+    if endpoints != "local://":
+        with pytest.raises(errors.ForkedProcess):
+            MetaStore.open(endpoints)
+
+
+def test_child_process_can_open_the_first_store(etcd_cluster: Cluster, etcd_prefix: str) -> None:
+    script = f"""
+import os, etcdmeta.consensus.etcd
+if child := os.fork():
+    raise SystemExit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+with etcdmeta.MetaStore.open({etcd_cluster.endpoints!r}, cluster={etcd_prefix!r}, timeout={TIMEOUT}) as store:
+    store.init_cluster()
+"""
+    subprocess.run([sys.executable, "-c", script], timeout=3 * TIMEOUT, check=True)
 
 
 def test_store_without_etcd() -> None:
