@@ -98,7 +98,8 @@ def test_only_changes_of_the_cache_state_are_logged() -> None:
         (syncing, unreachable),
         (cold, Unavailable("still")),
         (cold, NotEtcd("web")),
+        (FollowerState.STALE, NotEtcd("web")),
     ]
     levels = [reported.level_for(state, problem) for state, problem in (*reports, (FollowerState.LIVE, None))]
     info, debug = logging.INFO, logging.DEBUG
-    assert levels == [info, info, debug, debug, info, info]
+    assert levels == [info, info, debug, debug, info, info, info]
