@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 # imported, so it is set here, before any module of this package does that.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = [
     "AsyncMetaStore",
