@@ -1,4 +1,4 @@
-"""What the metadata requests of a database node: which shards to copy, and which files to delete.
+"""What the metadata requests of a database node: which shards to copy.
 
 An owner with status copying requests a copy. Nothing else does: the progress record only shows how far a copy is, and
 may be missing.
@@ -7,11 +7,9 @@ may be missing.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
-from etcdmeta.cache.state import FollowerState
-from etcdmeta.errors import RecordUnreadable, TooStale
+from etcdmeta.errors import RecordUnreadable
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus
@@ -125,65 +123,3 @@ def is_copied_by_plan(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> 
         )
     except RecordUnreadable:
         return False  # nothing can carry out a plan whose moves are unreadable
-
-
-# --- Files of shards that the node no longer owns
-
-
-class UnownedShards:
-    """Finds shards whose files can be deleted, because the node has not owned them for ``grace`` seconds.
-
-    The time is measured by this process's monotonic clock, from the moment when it first sees that the node is not an
-    owner. So a wrong system clock has no effect, and a restart of the process only delays the deletion.
-
-    In addition, the snapshot must be proven to be current, and belong to the same epoch. Not thread-safe.
-    """
-
-    def __init__(self, store: MetaStore, node_id: int, grace: float, monotonic: Callable[[], float]) -> None:
-        self._store = store
-        self._node_id = node_id
-        self._grace = grace
-        self._monotonic = monotonic
-        self._unowned_since: dict[int, float] = {}
-        self._epoch = 0
-
-    def find_droppable(self, shard_ids: Collection[int]) -> list[int]:
-        """The shards among these whose files can be deleted. Raises `TooStale`, `Unavailable`."""
-        snapshot = self._store.latest()
-        epoch = snapshot.cluster.epoch if snapshot.cluster is not None else 0
-        unowned = find_unowned(snapshot, self._node_id, shard_ids) if epoch else None
-        if unowned is None or epoch != self._epoch:
-            self._unowned_since, self._epoch = {}, epoch  # etcd was restored: the grace period starts again
-        now = self._monotonic()
-        self._unowned_since = {shard_id: self._unowned_since.get(shard_id, now) for shard_id in unowned or ()}
-        due = [shard_id for shard_id, since in self._unowned_since.items() if now - since >= self._grace]
-        return self.check_unowned(due) if due else []
-
-    def check_unowned(self, shard_ids: Collection[int]) -> list[int]:
-        """The shards among these that the node does not own, according to a snapshot that is proven to be current."""
-        snapshot = self._store.read_consistent()
-        freshness = self._store.freshness()
-        is_same_epoch = snapshot.cluster is not None and snapshot.cluster.epoch == self._epoch
-        if freshness.state is not FollowerState.LIVE or not is_same_epoch:
-            raise TooStale(
-                "no files are deleted, because the local metadata may be outdated",
-                value=str(freshness.state),
-                rule="a node deletes a shard's files only if current metadata shows that it is not an owner",
-                remedy="nothing needs to be done: this is tried again later",
-            )
-        return sorted(find_unowned(snapshot, self._node_id, shard_ids) or ())
-
-
-def find_unowned(snapshot: Snapshot, node_id: int, shard_ids: Iterable[int]) -> set[int] | None:
-    """The shards among these that the node does not own, whatever the status.
-
-    None if this is unknown, because there are unreadable records, and any of them could be the shard's group.
-    """
-    if snapshot.unreadable:
-        return None
-    unowned = set()
-    for shard_id in shard_ids:
-        shard = snapshot.find_shard(shard_id)
-        if shard is None or shard.owner(node_id) is None:
-            unowned.add(shard_id)
-    return unowned

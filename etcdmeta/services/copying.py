@@ -21,7 +21,8 @@ import random
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -38,11 +39,11 @@ from etcdmeta.services.copy_requests import (
     CopyKey,
     RequestedCopies,
     RequestedCopy,
-    UnownedShards,
     is_being_emptied,
     is_copied_by_plan,
     replacement_source,
 )
+from etcdmeta.services.file_deletion import FileDeletion, NodeFiles
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.agent_status import read_agent_statuses
 from etcdmeta.store.listeners import Publication
@@ -156,13 +157,13 @@ class Copying:
         self._node_id = node_id
         self._transfer = transfer
         self._at_once = at_once
-        self._look_every = look_every
         self._fence = fence
         self._monotonic = monotonic
-        self._unowned_shards = None if grace is None else UnownedShards(store, node_id, grace, monotonic)
+        files = NodeFiles(store, node_id, transfer.shards, self._drop, self._reserve, self._require_fence)
+        self._deletion = FileDeletion(files, grace, look_every, monotonic)
         self._requested_copies = RequestedCopies(store, node_id)
         self._running: dict[CopyKey, asyncio.Task[None]] = {}
-        self._dropping: set[int] = set()
+        self._reserved: set[int] = set()
         """The shards whose files are being deleted."""
         self._last_reports: dict[CopyKey, float] = {}
         """When the progress of each copy was last reported. A restarted task of the same copy continues from there."""
@@ -210,7 +211,7 @@ class Copying:
 
     async def _follow(self) -> None:
         self._loop = asyncio.get_running_loop()
-        dropping = asyncio.ensure_future(self._drop_periodically())
+        dropping = asyncio.ensure_future(self._deletion.run())
         try:
             while not self._stopping.is_set():
                 self._changed.clear()
@@ -244,7 +245,7 @@ class Copying:
 
     def _is_shard_busy(self, shard_id: int) -> bool:
         """Whether an earlier attempt has not ended yet, or the shard's files are being deleted."""
-        return shard_id in self._dropping or any(key[0] == shard_id for key in self._running)
+        return shard_id in self._reserved or any(key[0] == shard_id for key in self._running)
 
     def _must_change(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
         return is_being_emptied(snapshot, self._node_id) or replacement_source(snapshot, copy, self._node_id) != 0
@@ -365,32 +366,21 @@ class Copying:
 
     # --- Deleting files of shards that the node no longer owns
 
-    async def _drop_periodically(self) -> None:
-        while True:
-            if self._unowned_shards is not None:
-                try:
-                    await self._drop_unowned(self._unowned_shards)
-                except StoreClosed:
-                    raise
-                except EtcdMetaError as error:
-                    log.info("no files are deleted for now: %s", error.message)
-                except Exception:
-                    log.exception("deleting files failed and will be tried again")
-            await asyncio.sleep(self._look_every)
+    async def _drop(self, shard_id: int) -> None:
+        await self._transfer.drop(shard_id)
 
-    async def _drop_unowned(self, unowned: UnownedShards) -> None:
-        for shard_id in await asyncio.to_thread(unowned.find_droppable, await self._transfer.shards()):
-            if self._is_shard_busy(shard_id):
-                continue  # a cancelled copy has not ended yet
-            self._dropping.add(shard_id)
-            try:
-                # Check again for each shard, because deleting the previous ones may have taken a long time.
-                if await asyncio.to_thread(unowned.check_unowned, [shard_id]):
-                    log.info("deleting the files of shard %d, which node %d no longer owns", shard_id, self._node_id)
-                    await self._transfer.drop(shard_id)
-            finally:
-                self._dropping.discard(shard_id)
-                self._changed.set()
+    @contextmanager
+    def _reserve(self, shard_id: int) -> Iterator[bool]:
+        """Keep copies of the shard from starting. Yields False if another task is working on the shard."""
+        if self._is_shard_busy(shard_id):
+            yield False
+            return
+        self._reserved.add(shard_id)
+        try:
+            yield True
+        finally:
+            self._reserved.discard(shard_id)
+            self._changed.set()
 
 
 def _cancel_once(task: asyncio.Task[None]) -> None:

@@ -21,8 +21,9 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Delete, Put
 from etcdmeta.services.copy_progress import ProgressReporter
-from etcdmeta.services.copy_requests import RequestedCopies, UnownedShards, find_requested_copy
+from etcdmeta.services.copy_requests import RequestedCopies, find_requested_copy
 from etcdmeta.services.copying import CopyJob
+from etcdmeta.services.file_deletion import UnownedShards
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.testing.transfers import DirectoryTransfer
 from tests.services.copying.storage import (
