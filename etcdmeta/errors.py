@@ -15,6 +15,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── MessageTooLarge
     │   ├── DeadlineInvalid
     │   ├── OperationIdInvalid
+    │   ├── PointsRefused
     │   └── ConfigurationInvalid
     ├── NotFound                            the named object does not exist
     │   ├── DatabaseNotFound
@@ -56,6 +57,8 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── CommandTooLarge
     │   ├── RecordUnreadable
     │   ├── OldAgentsRunning
+    │   ├── StaleRoute
+    │   ├── GateFileLost
     │   └── ReadOnly
     ├── ClusterProblem                      the stored cluster is missing, damaged, or not the expected one
     │   ├── NotInitialised
@@ -69,6 +72,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── NotEtcd
     │   ├── NoSpace
     │   ├── AgentBehind
+    │   ├── ShardUnavailable
     │   └── TooStale
     ├── AccessRefused                       the caller has no permission
     │   ├── Unauthenticated
@@ -81,6 +85,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   └── CopyCancelled
     ├── OperationIdReused                   the operation id belongs to another command
     ├── OutcomeUnknown                      the command may have been committed: ask again with its operation id
+    ├── NotAcknowledged                     some points of a write are not safely stored: write them again
     ├── WaitTimedOut (also TimeoutError)
     ├── StoreClosed
     │   └── ForkedProcess
@@ -92,7 +97,8 @@ Errors never contain passwords or password hashes.
 from __future__ import annotations
 
 import re
-from typing import ClassVar
+from collections.abc import Sequence
+from typing import Any, ClassVar
 
 
 class EtcdMetaError(Exception):
@@ -183,6 +189,10 @@ class DeadlineInvalid(InvalidInput):
 
 class OperationIdInvalid(InvalidInput):
     """The time in an operation id is more than an hour ahead."""
+
+
+class PointsRefused(InvalidInput):
+    """The points themselves are bad, for example a value of the wrong type. Writing them again does not help."""
 
 
 class ConfigurationInvalid(InvalidInput):
@@ -355,6 +365,14 @@ class OldAgentsRunning(Refused):
     """The schema cannot be upgraded yet, because agents are running that would not support it."""
 
 
+class StaleRoute(Refused):
+    """A gate refuses a ticket: it is for another cluster, epoch or node, or the shard's owners have changed."""
+
+
+class GateFileLost(Refused):
+    """The file of a node's gate is missing or damaged, so the node's shards may be, too."""
+
+
 class ReadOnly(Refused):
     """The cluster was set to read-only."""
 
@@ -413,6 +431,10 @@ class AgentBehind(Unavailable):
     """The caller has already seen newer metadata than the agent has, and the agent cannot catch up now. Try another."""
 
 
+class ShardUnavailable(Unavailable):
+    """Too few owners of a shard serve it, or answer."""
+
+
 class TooStale(Unavailable):
     """The local copy of the metadata is too old, or cannot be proven to be current, for what the caller asked."""
 
@@ -469,6 +491,25 @@ class OutcomeUnknown(EtcdMetaError):
     ) -> None:  # fmt: skip
         super().__init__(message, value=value, rule=rule, remedy=remedy)
         self.operation_id = operation_id
+
+
+class NotAcknowledged(EtcdMetaError):
+    """Some points of a write are not safely stored. Some owners may have them. All other points are acknowledged.
+
+    ``failures`` has pairs of points and the cause of their failure.
+    """
+
+    failures: Sequence[tuple[Sequence[Any], EtcdMetaError]] = ()
+
+    @property
+    def points(self) -> list[Any]:
+        """All points that are not acknowledged."""
+        return [point for points, _ in self.failures for point in points]
+
+    @property
+    def is_retryable(self) -> bool:
+        """Whether writing the points again can help. False if all failures are due to the input itself."""
+        return not all(isinstance(cause, InvalidInput | NotFound) for _, cause in self.failures)
 
 
 class WaitTimedOut(EtcdMetaError, TimeoutError):

@@ -48,6 +48,7 @@ ERROR_EXIT_CODES: tuple[tuple[type[errors.EtcdMetaError], int], ...] = (
     (errors.LimitReached, ETCD_UNAVAILABLE),
     (errors.AccessRefused, ACCESS_REFUSED),
     (errors.OutcomeUnknown, OUTCOME_UNKNOWN),
+    (errors.NotAcknowledged, PARTLY_DONE),
     (errors.WaitTimedOut, TIMED_OUT),
     (errors.InvalidInput, USAGE),
 )

@@ -47,7 +47,7 @@ class BeginCopy(Command):
     """Makes ``target`` an owner that copies the shard from ``source``. An owner whose copy failed begins again.
 
     Each copy is a new attempt. If the node is already copying from this source, nothing changes, and the result has the
-    number of the current attempt.
+    number of the current attempt. An owner that served the shard may catch up while its node takes no new shards.
 
     Compares: ``mod(group)``; ``mod(node/N)`` of both nodes, because the target may begin to drain;
     ``create(progress/…)=0``.
@@ -166,10 +166,14 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
             rule=rule,
         )
     require_node_unchanged(edit.builder, edit.context.snapshot, source)
-    _require_takes_shards(edit, target, rule)
+    is_catching_up = existing is not None and existing.is_catching_up
+    if not (existing is not None and is_catching_up and existing.has_served):
+        _require_takes_shards(edit, target, rule)
     shard.last_attempt += 1
     attempt, now = shard.last_attempt, edit.context.now
     edit.put_owner(target, status=OwnerStatus.COPYING, source=source, attempt=attempt, since=now, reason="")
+    if is_catching_up:
+        edit.put_owner(target, catch_up_attempt=attempt)
     progress = CopyProgress(
         database_id=edit.database_id,
         policy_id=edit.policy_id,
@@ -287,7 +291,7 @@ def change_status(edit: ShardEdit, owner: ShardOwner, status: OwnerStatus, reaso
 class FailOwner(Command):
     """Marks an owner as failed, because it cannot serve or its copy cannot continue. The reason is stored.
 
-    An active owner can only fail while another owner serves (is active or leaving), or with ``force``. ``attempt``: if
+    An owner that serves (is active or leaving) can only fail while another one does, or with ``force``. ``attempt``: if
     given, the owner only fails if it is at this attempt.
 
     Compares: ``mod(group)``.
@@ -450,12 +454,13 @@ class ShardEdit:
     Raises `ShardNotFound`, and `TransitionRefused` if the group is deleted, since its files will be deleted soon.
     """
 
-    def __init__(self, context: CommandContext, shard_id: int) -> None:
+    def __init__(self, context: CommandContext, shard_id: int, builder: TransactionBuilder | None = None) -> None:
         self.context = context
         value, self._mod_revision, _, self.database_id, self.policy_id = context.snapshot.row_of_shard(shard_id)
         self.group = parse_group(value)
-        self.shard = next(shard for shard in self.group.shards if shard.id == shard_id)
-        self.builder = TransactionBuilder()
+        self.select(shard_id)
+        self.builder = builder or TransactionBuilder()
+        self._key = keys.group(self.database_id, self.policy_id, self.group.start, self.group.id)
         if self.group.HasField("deleted_at"):
             when = format_time(self.group.deleted_at)
             raise TransitionRefused(
@@ -463,6 +468,10 @@ class ShardEdit:
                 value=shard_id,
                 rule="owners can only be changed in live groups",
             )
+
+    def select(self, shard_id: int) -> None:
+        """Continues with this shard of the same group."""
+        self.shard = next(shard for shard in self.group.shards if shard.id == shard_id)
 
     @property
     def policy(self) -> PolicyView:
@@ -494,9 +503,11 @@ class ShardEdit:
         set_fields(owners.add(node_id=node_id) if index is None else owners[index], ShardOwner, fields)
 
     def set_status(self, owner: ShardOwner, status: OwnerStatus, reason: str = "") -> None:
-        """Changes the status of an owner. Only a failed owner keeps its source."""
+        """Changes the status of an owner. Only a failed owner keeps its source, and keeps catching up."""
         source = owner.source if status == OwnerStatus.FAILED else None
         self.put_owner(owner.node_id, status=status, source=source, since=self.context.now, reason=reason)
+        if owner.catch_up_attempt is not None and not (owner.is_catching_up and status == OwnerStatus.FAILED):
+            self.put_owner(owner.node_id, catch_up_attempt=None, has_served=False)
 
     def remove_owner(self, node_id: int) -> None:
         while (index := self._index_of(node_id)) is not None:
@@ -512,10 +523,16 @@ class ShardEdit:
         policy = self.policy
         self.builder.require_mod_revision(keys.policy_info(policy.database.id, policy.id), policy.mod_revision)
 
+    def require_group_unchanged(self) -> None:
+        self.builder.require_mod_revision(self._key, self._mod_revision)
+
+    def write_group(self) -> None:
+        self.builder.put(self._key, encode_message(self.group))
+
     def build(self, summary: str, owner: ShardOwner, notices: Sequence[str] = (), **more: Any) -> PreparedTransaction:
         """Returns the transaction of a command that concerns this owner. ``more``: further values of its result."""
-        key = keys.group(self.database_id, self.policy_id, self.group.start, self.group.id)
-        self.builder.require_mod_revision(key, self._mod_revision).put(key, encode_message(self.group))
+        self.require_group_unchanged()
+        self.write_group()
         return self.builder.build(summary, self._result(owner) | more, notices=notices)
 
     def unchanged(self, summary: str, owner: ShardOwner) -> PreparedTransaction:

@@ -153,7 +153,8 @@ class ShardOwner(FrozenModel):
     """A node that has a copy of a shard, or is making one.
 
     ``attempt`` is the number of the copy that made the node an owner. ``source`` is the node it copies from. ``since``
-    is when the status changed last, and ``reason`` why it failed.
+    is when the status changed last, and ``reason`` why it failed. ``has_served``: an owner that `is_catching_up` had a
+    complete copy before it missed writes.
     """
 
     node_id: Id
@@ -162,6 +163,18 @@ class ShardOwner(FrozenModel):
     attempt: int = 0
     since: int | None = None
     reason: str = ""
+    catch_up_attempt: int | None = None
+    has_served: bool = False
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the owner is failed or copying because it missed writes. Its node copies the shard by itself."""
+        return self.catch_up_attempt == self.attempt and self.status in (OwnerStatus.FAILED, OwnerStatus.COPYING)
+
+    @property
+    def in_write_set(self) -> bool:
+        """Whether a `Router` acknowledges a point only after this owner has stored it."""
+        return self.takes_writes or self.status == OwnerStatus.COPYING
 
     @property
     def serves(self) -> bool:
@@ -304,7 +317,7 @@ class Node(Record):
 
     ``reports_liveness``: the node has an agent that reports its liveness, so a missing report means that it is down.
     ``joined_at`` is 0 if unknown. ``down_since``: when an agent first saw the node down, 0 if none has. It is reset a
-    few seconds after the node is back, so ask `Snapshot.is_live` first.
+    few seconds after the node is back, so ask `Snapshot.is_live` first. ``uses_gate``: its database has a `Gate`.
     """
 
     id: Id
@@ -315,6 +328,7 @@ class Node(Record):
     reports_liveness: bool = False
     joined_at: int = 0
     down_since: int = 0
+    uses_gate: bool = False
 
     @property
     def takes_shards(self) -> bool:

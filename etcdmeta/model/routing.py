@@ -38,11 +38,22 @@ class Route:
     """The shard that stores a point.
 
     ``owners`` can take the point now: their status takes writes, and their nodes are not down. There may be none.
+    Writing to them alone loses points when a shard moves or a node returns. `etcdmeta.replication.Router` does not.
     """
 
     group: ShardGroup
     shard: Shard
     owners: tuple[ShardOwner, ...]
+
+    @property
+    def write_set(self) -> tuple[ShardOwner, ...]:
+        """The owners that must store a point before it is acknowledged: also those that copy, or are down."""
+        return tuple(owner for owner in self.shard.owners if owner.in_write_set)
+
+    @property
+    def token(self) -> int:
+        """The fencing token of a write. It grows whenever the write set gains an owner."""
+        return self.shard.last_attempt
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,7 +115,12 @@ def _describe(status: OwnerStatus) -> OwnerStatusInfo:
             )
         case OwnerStatus.LEAVING:
             return OwnerStatusInfo(
-                next={OwnerStatus.ACTIVE: "a leaving owner can become active again", None: _OWNER_REMOVED},
+                next={
+                    OwnerStatus.ACTIVE: "a leaving owner can become active again",
+                    OwnerStatus.FAILED: "a leaving owner can be marked as failed while another owner serves the shard, "
+                    "or if forced with a reason",
+                    None: _OWNER_REMOVED,
+                },
                 serves_reads=True,
                 takes_writes=True,
                 is_replica=False,

@@ -234,6 +234,8 @@ def _read_owner(o: pb.ShardOwner) -> dict[str, Any]:
         "attempt": o.attempt,
         "since": o.since if o.HasField("since") else None,
         "reason": o.reason,
+        "catch_up_attempt": o.catch_up_attempt if o.HasField("catch_up_attempt") else None,
+        "has_served": o.has_served,
     }
 
 

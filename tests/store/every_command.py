@@ -42,6 +42,7 @@ from etcdmeta.commands.plan import (
 )
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
+from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.retarget import RetargetMoves
 from etcdmeta.commands.shard import (
     AssignOwner,
@@ -277,6 +278,9 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         FailOwner(shard_id=shard, node_id=target, reason="disk"),
         FailOwner(shard_id=shard, node_id=source, reason="disk"),
         FailOwner(shard_id=shard, node_id=second, reason="disk"),
+        MarkMissedWrites(node_id=source, marks=((shard, 0, second),), reason="silent"),
+        MarkMissedWrites(node_id=target, marks=((shard, 1, source), (other, 0, leaving)), reason="silent"),
+        SetGateUse(node_id=8, uses_gate=True),
         SetOwnerStatus(shard_id=shard, node_id=target, status=OwnerStatus.ACTIVE),
         SetOwnerStatus(shard_id=other, node_id=leaving, status=OwnerStatus.ACTIVE),
         RemoveOwner(shard_id=other, node_id=leaving),
