@@ -338,6 +338,17 @@ class Cluster:
             directory.rename(member.data)
         self._start_members(timeout)
 
+    def wipe(self, timeout: float = START_TIMEOUT_SECONDS) -> None:
+        """Restart all members without any data, users included. Their names and addresses stay the same.
+
+        Raises `MemberDidNotStart`.
+        """
+        for member in self.members:
+            member.kill()
+            shutil.rmtree(member.data)
+        self._credentials = None
+        self._start_members(timeout)
+
     def enable_auth(self, password: str, user: str = "root") -> None:
         """Create the root user and enable authentication. From then on, the methods of this class use this user.
 
