@@ -12,15 +12,17 @@ if TYPE_CHECKING:
     from etcdmeta.agent.agent import Agent
     from etcdmeta.agent.authorization import Rules
     from etcdmeta.agent.config import AgentConfig
+    from etcdmeta.agent.limits import Limits
     from etcdmeta.agent.tls import ServerTls
 
 
-__all__ = ["Agent", "AgentConfig", "Rules", "ServerTls"]
+__all__ = ["Agent", "AgentConfig", "Limits", "Rules", "ServerTls"]
 
 # Imported when they are first used, because gRPC and the store take long to import.
 _MODULES = {
     "Agent": "agent",
     "AgentConfig": "config",
+    "Limits": "limits",
     "Rules": "authorization",
     "ServerTls": "tls",
 }

@@ -368,6 +368,7 @@ class Agent:
                 self.store,
                 self._info,
                 listen=config.listen,
+                limits=config.limits,
                 authorizer=CertificateAuthorizer(config.rules, config.tls),
                 certificates=self._certificates,
             )

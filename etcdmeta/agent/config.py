@@ -10,6 +10,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
+from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress
@@ -94,6 +95,8 @@ class AgentConfig:
     """Follow etcd's member list, and keep it in ``data_dir``. False: use only the endpoints of the start."""
     reconnect_delay: float = DEFAULT_RECONNECT_DELAY
     """Longest pause in seconds between two attempts to reach etcd or another agent again."""
+    limits: Limits = field(default_factory=Limits)
+    """How much the gRPC service accepts, and how long it waits."""
 
     def __post_init__(self) -> None:
         check_listen_address(self.listen, self.tls, self.insecure)

@@ -25,8 +25,8 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 
-from etcdmeta.agent import limits
 from etcdmeta.agent.authorization import CertificateAuthorizer, client_name
+from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.watchcache import WatchCache
 from etcdmeta.commands.join import JoinNode
@@ -130,7 +130,7 @@ class Call:
         """
         pending = asyncio.ensure_future(self.write(message))
         try:
-            await asyncio.wait_for(asyncio.shield(pending), limits.STALL_TIMEOUT)
+            await asyncio.wait_for(asyncio.shield(pending), self.dispatcher.limits.stall_timeout)
         except TimeoutError:
             raise ReaderStalled(pending) from None
 
@@ -154,6 +154,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
         watch_cache: WatchCache,
         info: AgentInfo,
         authorizer: CertificateAuthorizer,
+        limits: Limits,
     ) -> None:
         """``methods``: by their names in the schema, for example ``Fetch``. ``standard_methods``: by their paths, for
         example ``/grpc.health.v1.Health/Check``."""
@@ -162,8 +163,9 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
         self._store = store
         self._watch_cache = watch_cache
         self.info = info
+        self.limits = limits
         self._authorizer = authorizer
-        self._threads = ThreadPoolExecutor(limits.MAX_REQUESTS, thread_name_prefix="etcdmeta-request")
+        self._threads = ThreadPoolExecutor(self.limits.max_requests, thread_name_prefix="etcdmeta-request")
         self._log_throttle = LogThrottle()
 
     # --- limits
@@ -172,8 +174,8 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
         """Starts work in a thread. Raises `TooManyRequests`."""
         running = self.info.requests
         clients = list(running.copy().values())  # a copy, because threads remove their entries
-        own = clients.count(client), limits.MAX_REQUESTS_PER_CLIENT
-        _check_limits(TooManyRequests, client, "requests", (len(clients), limits.MAX_REQUESTS), own)
+        own = clients.count(client), self.limits.max_requests_per_client
+        _check_limits(TooManyRequests, client, "requests", (len(clients), self.limits.max_requests), own)
         future = self._threads.submit(work)
         running[future] = client
         future.add_done_callback(running.pop)
@@ -183,8 +185,10 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
     def _count_call(self, client: str, name: str) -> Iterator[None]:
         """Counts a call while the block runs. Raises `TooManyStreams`."""
         info, is_stream = self.info, name in _STREAMING_METHODS
-        streams = info.streams if is_stream else 0, limits.MAX_STREAMS
-        _check_limits(TooManyStreams, client, "calls", streams, (info.calls[client], limits.MAX_CALLS_PER_CLIENT))
+        streams = info.streams if is_stream else 0, self.limits.max_streams
+        _check_limits(
+            TooManyStreams, client, "calls", streams, (info.calls[client], self.limits.max_streams_per_client)
+        )
         info.calls[client] += 1
         info.streams += is_stream
         try:
@@ -233,7 +237,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
                 request = await self._receive(name, context)
                 if name == "Execute" and adds_node(request):
                     self._authorizer.check("Join", context)
-                call = Call(self, context, client, caller, _check_deadline(name, request, context), via)
+                call = Call(self, context, client, caller, _check_deadline(name, request, context, self.limits), via)
                 try:
                     response = await method(call, request)
                 except ReaderStalled as stalled:
@@ -241,7 +245,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
                     # read the pending message. If the client is gone, gRPC's pings notice that and end this call.
                     await stalled.pending_write
                     raise Unavailable(
-                        f"the client did not read from this stream for {limits.STALL_TIMEOUT:g} s",
+                        f"the client did not read from this stream for {self.limits.stall_timeout:g} s",
                         rule="a client must read a snapshot without long pauses, because it occupies memory",
                         remedy="ask again",
                     ) from None
@@ -280,7 +284,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
 
     async def _receive(self, name: str, context: grpc.aio.ServicerContext) -> Any:
         """Reads a request, and checks its cluster."""
-        request = await receive(context, getattr(pb, f"{name}Request"))
+        request = await receive(context, getattr(pb, f"{name}Request"), self.limits)
         if request.cluster not in {"", self._store.cluster_name}:
             raise WrongCluster(
                 f"this agent serves the cluster {self._store.cluster_name!r}, not {request.cluster!r}",
@@ -332,32 +336,32 @@ def _check_limits(
             )
 
 
-async def receive(context: grpc.aio.ServicerContext, message_type: type[M]) -> M:
+async def receive(context: grpc.aio.ServicerContext, message_type: type[M], limits: Limits) -> M:
     """Reads the request of a call. Raises `UnreadableRequest` and `MessageTooLarge`."""
     try:
-        async with asyncio.timeout(limits.RECEIVE_TIMEOUT):
+        async with asyncio.timeout(limits.receive):
             raw = await context.read()
     except TimeoutError:
         raise UnreadableRequest(
-            f"the request did not arrive completely within {limits.RECEIVE_TIMEOUT:g} s",
-            value=limits.RECEIVE_TIMEOUT,
-            rule=f"this agent waits {limits.RECEIVE_TIMEOUT:g} s for a request",
+            f"the request did not arrive completely within {limits.receive:g} s",
+            value=limits.receive,
+            rule=f"this agent waits {limits.receive:g} s for a request",
             remedy="send the whole request at once",
         ) from None
     if raw is grpc.aio.EOF:
         raise UnreadableRequest(
             "the call contains no request", rule=f"this method takes one {message_type.DESCRIPTOR.full_name}"
         )
-    return decode_request(raw, message_type)
+    return decode_request(raw, message_type, limits)
 
 
-def decode_request(raw: bytes, message_type: type[M]) -> M:
+def decode_request(raw: bytes, message_type: type[M], limits: Limits) -> M:
     """Raises `UnreadableRequest` and `MessageTooLarge`."""
-    if len(raw) > limits.MAX_REQUEST_BYTES:
+    if len(raw) > limits.max_request_bytes:
         raise MessageTooLarge(
             f"the request is too large: {len(raw)} bytes",
             value=len(raw),
-            rule=f"this agent accepts requests of at most {limits.MAX_REQUEST_BYTES} bytes",
+            rule=f"this agent accepts requests of at most {limits.max_request_bytes} bytes",
             remedy="send fewer commands at once",
         )
     try:
@@ -380,7 +384,7 @@ def adds_node(request: pb.ExecuteRequest) -> bool:
     return any(operation.command.name in {JoinNode.NAME, AddNode.NAME} for operation in request.operations)
 
 
-def _check_deadline(name: str, request: Any, context: grpc.aio.ServicerContext) -> float:
+def _check_deadline(name: str, request: Any, context: grpc.aio.ServicerContext, limits: Limits) -> float:
     """Returns the call's deadline in monotonic seconds; infinite without one. Raises `DeadlineInvalid`.
 
     Watch and Status may have any deadline or none. Fetch needs one only if it waits for changes.
@@ -388,14 +392,14 @@ def _check_deadline(name: str, request: Any, context: grpc.aio.ServicerContext) 
     left: float | None = context.time_remaining()
     is_optional = name in {"Watch", "Status"} or (name == "Fetch" and not request.wait)
     if (left is None and not is_optional) or (
-        left is not None and left > limits.MAX_DEADLINE and name not in {"Watch", "Status"}
+        left is not None and left > limits.max_deadline and name not in {"Watch", "Status"}
     ):
         raise DeadlineInvalid(
             f"the call of {name} has no deadline"
             if left is None
             else f"the deadline of {name} is too long: {left:.0f} s",
             value=None if left is None else round(left),
-            rule=f"a call that waits needs a deadline of at most {limits.MAX_DEADLINE:g} s",
+            rule=f"a call that waits needs a deadline of at most {limits.max_deadline:g} s",
             remedy="set such a deadline (grpcurl: -max-time SECONDS), and repeat the call when it has passed",
         )
     return math.inf if left is None else time.monotonic() + left

@@ -11,10 +11,10 @@ import grpc
 from grpc_health.v1 import health, health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from etcdmeta.agent import limits
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.calls import UnaryMethods
 from etcdmeta.agent.dispatcher import SERVICE_NAME, Dispatcher, Method, StandardMethod, decode_request, receive
+from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.node_keys import NodeKeys
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.streams import StreamingMethods
@@ -40,6 +40,7 @@ class AgentServer:
         listen: str,
         authorizer: CertificateAuthorizer | None = None,
         certificates: ServerCertificates | None = None,
+        limits: Limits | None = None,
     ) -> None:
         """Arguments:
 
@@ -49,9 +50,10 @@ class AgentServer:
         """
         self._listen = listen
         self._certificates = certificates
-        cache = self._watch_cache = WatchCache(store, info)
-        freshness_check = FreshnessCheck(store, cache, info)
-        streaming = self._streaming = StreamingMethods(cache, freshness_check, store.keyspace)
+        limits = self._limits = limits or Limits()
+        cache = self._watch_cache = WatchCache(store, info, limits)
+        freshness_check = FreshnessCheck(store, cache, info, limits)
+        streaming = self._streaming = StreamingMethods(cache, freshness_check, store.keyspace, limits)
         unary = UnaryMethods(store, cache, freshness_check, info)
         node_keys = NodeKeys(store, info, certificates)
         methods: dict[str, Method] = {
@@ -69,7 +71,8 @@ class AgentServer:
             "Status": unary.status,
         }
         authorizer = authorizer or CertificateAuthorizer(Rules(), None)
-        self._dispatcher = Dispatcher(methods, StandardServices(cache).methods(), store, cache, info, authorizer)
+        standard_methods = StandardServices(cache, limits).methods()
+        self._dispatcher = Dispatcher(methods, standard_methods, store, cache, info, authorizer, limits)
         self._server: grpc.aio.Server | None = None
 
     async def start(self) -> int:
@@ -77,10 +80,10 @@ class AgentServer:
         server = self._server = grpc.aio.server(
             options=(
                 *SERVER_OPTIONS.items(),
-                ("grpc.max_receive_message_length", 2 * limits.MAX_REQUEST_BYTES),
+                ("grpc.max_receive_message_length", 2 * self._limits.max_request_bytes),
                 ("grpc.max_send_message_length", -1),
             ),
-            maximum_concurrent_rpcs=2 * limits.MAX_STREAMS,
+            maximum_concurrent_rpcs=self._limits.max_streams + self._limits.max_requests + _SPARE_CALLS,
         )
         server.add_generic_rpc_handlers((self._dispatcher,))
         try:
@@ -133,7 +136,8 @@ class StandardServices:
     serve.
     """
 
-    def __init__(self, watch_cache: WatchCache) -> None:
+    def __init__(self, watch_cache: WatchCache, limits: Limits) -> None:
+        self._limits = limits
         self._watch_cache = watch_cache
         names = SERVICE_NAME, health.SERVICE_NAME, reflection.SERVICE_NAME
         self._reflection = reflection.ReflectionServicer(names)
@@ -146,13 +150,13 @@ class StandardServices:
         }
 
     async def check(self, context: grpc.aio.ServicerContext) -> None:
-        status = self._status(await receive(context, health_pb2.HealthCheckRequest))
+        status = self._status(await receive(context, health_pb2.HealthCheckRequest, self._limits))
         if status == _Status.SERVICE_UNKNOWN:
             await context.abort(grpc.StatusCode.NOT_FOUND, "no such service")
         await context.write(_Status(status=status).SerializeToString())
 
     async def watch(self, context: grpc.aio.ServicerContext) -> None:
-        request, sent = await receive(context, health_pb2.HealthCheckRequest), None
+        request, sent = await receive(context, health_pb2.HealthCheckRequest, self._limits), None
         while True:
             if (status := self._status(request)) != sent:
                 await context.write(_Status(status=status).SerializeToString())
@@ -162,7 +166,7 @@ class StandardServices:
     async def reflect(self, context: grpc.aio.ServicerContext) -> None:
         """Answers any number of requests."""
         while (raw := await context.read()) is not grpc.aio.EOF:
-            request = decode_request(raw, reflection_pb2.ServerReflectionRequest)
+            request = decode_request(raw, reflection_pb2.ServerReflectionRequest, self._limits)
             for response in self._reflection.ServerReflectionInfo((request,), context):
                 await context.write(response.SerializeToString())
 
@@ -178,7 +182,7 @@ class StandardServices:
 # tests/agent/test_garbage.py fails without those whose effect it can observe.
 
 MAX_CONNECTIONS = 4096
-"""Further connections are closed at once. Twice `limits.MAX_STREAMS`, in case each stream has its own connection."""
+"""Further connections are closed at once. Twice `Limits.max_streams`, in case each stream has its own connection."""
 
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 """Time for TLS and HTTP/2's first SETTINGS frame. A client on a busy machine needs about a second. gRPC's default is
@@ -186,6 +190,9 @@ two minutes, during which a client could keep a connection open by sending a byt
 
 IDLE_TIMEOUT_SECONDS = 300.0
 """A connection without calls is closed after this time. Clients reconnect when they need it."""
+
+_SPARE_CALLS = 2000
+"""Calls that gRPC admits beyond the limits, so that their clients get our error instead of gRPC's."""
 
 _OTHER_OPEN_FILES = 256
 """Files for other purposes than clients: etcd, the cache file, metrics, logs, libraries."""
@@ -195,7 +202,7 @@ SERVER_OPTIONS = {
     "grpc.server_handshake_timeout_ms": round(HANDSHAKE_TIMEOUT_SECONDS * 1000),
     "grpc.max_connection_idle_ms": round(IDLE_TIMEOUT_SECONDS * 1000),
     "grpc.max_allowed_incoming_connections": MAX_CONNECTIONS,
-    # Per connection. More than limits.MAX_CALLS_PER_CLIENT, so that a client gets our error instead of gRPC's.
+    # Per connection. More than Limits.max_streams_per_client, so that a client gets our error instead of gRPC's.
     "grpc.max_concurrent_streams": 1024,
     # The streams of a client that has disappeared end after 30 + 10 s.
     "grpc.keepalive_time_ms": 30_000,

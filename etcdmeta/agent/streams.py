@@ -16,8 +16,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from etcdmeta.agent import limits
 from etcdmeta.agent.dispatcher import Call
+from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.watchcache import FreshnessCheck, LatestSnapshot, LogBatch, WatchCache
 from etcdmeta.cache.diff import list_records
 from etcdmeta.errors import InvalidInput, TooManyRequests
@@ -31,7 +31,10 @@ from etcdmeta.rpc.position import decode_position, encode_position
 class StreamingMethods:
     """Implements Fetch and Watch for one agent. Belongs to its event loop."""
 
-    def __init__(self, watch_cache: WatchCache, freshness_check: FreshnessCheck, keyspace: Keyspace) -> None:
+    def __init__(
+        self, watch_cache: WatchCache, freshness_check: FreshnessCheck, keyspace: Keyspace, limits: Limits
+    ) -> None:
+        self._limits = limits
         self._watch_cache = watch_cache
         self._freshness_check = freshness_check
         self._keyspace = keyspace
@@ -49,7 +52,11 @@ class StreamingMethods:
             await self._send_fetched_snapshot(call)
             return
         batches = self._batches_after(offset)
-        while request.wait and batches == [] and await cache.wait_for_change(call.deadline_within(limits.MAX_DEADLINE)):
+        while (
+            request.wait
+            and batches == []
+            and await cache.wait_for_change(call.deadline_within(self._limits.max_deadline))
+        ):
             cache.check_open()
             cache.check_max_age()
             batches = self._batches_after(offset)
@@ -142,7 +149,7 @@ class StreamingMethods:
                     offset, min_revision = latest.offset, 0
                     position, generation = latest.snapshot.position, latest.snapshot.generation
                     await call.write(pb.WatchResponse(complete=True).SerializeToString() + end_of_message())
-                elif batch.payload or time.monotonic() - sent_at >= limits.HEARTBEAT_INTERVAL * 0.75:
+                elif batch.payload or time.monotonic() - sent_at >= self._limits.heartbeat * 0.75:
                     if not batch.payload:
                         cache.check_max_age()
                     offset, position, generation, payload = batch
@@ -176,21 +183,21 @@ class StreamingMethods:
     ) -> AsyncIterator[EncodedSnapshot]:
         """Provides a snapshot while the block runs: a suitable one that other clients are getting, or the newest.
 
-        Raises `TooManyRequests` if `limits.MAX_ENCODED_SNAPSHOTS` are in memory.
+        Raises `TooManyRequests` if `Limits.max_encoded_snapshots` are in memory.
         """
         shared = self._encoded_snapshots
         for encoded in reversed(shared):
             if encoded.message_type is message_type and is_suitable(encoded.latest):
                 break
         else:
-            if len(shared) >= limits.MAX_ENCODED_SNAPSHOTS:
+            if len(shared) >= self._limits.max_encoded_snapshots:
                 raise TooManyRequests(
                     f"this agent is already sending {len(shared)} complete snapshots",
                     value=len(shared),
                     rule="snapshots are large, so an agent sends only a few at a time",
                     remedy="try again in a moment, or ask another agent",
                 )
-            encoded = EncodedSnapshot(self._watch_cache.latest(), self._keyspace, message_type)
+            encoded = EncodedSnapshot(self._watch_cache.latest(), self._keyspace, message_type, self._limits)
             shared.append(encoded)
         encoded.readers += 1
         try:
@@ -221,7 +228,8 @@ class EncodedSnapshot:
     Encoding 100,000 records takes a second. So each chunk is encoded in a thread, when the first client needs it.
     """
 
-    def __init__(self, latest: LatestSnapshot, keyspace: Keyspace, message_type: Any) -> None:
+    def __init__(self, latest: LatestSnapshot, keyspace: Keyspace, message_type: Any, limits: Limits) -> None:
+        self._limits = limits
         self.latest = latest
         self.message_type = message_type
         self.readers = 0
@@ -244,7 +252,7 @@ class EncodedSnapshot:
         message, size = self.message_type(), 0
         for key, value, mod, create in list_records(snapshot):
             length = len(key) + len(value) + _RECORD_OVERHEAD
-            if size and size + length > limits.CHUNK_BYTES:
+            if size and size + length > self._limits.piece_bytes:
                 yield message.SerializeToString()
                 message, size = self.message_type(), 0
             message.records.add(

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from etcdmeta.agent import limits
+from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.status import AgentInfo, read_freshness
 from etcdmeta.cache.connection import EPHEMERAL_RANGES, find_divergence
 from etcdmeta.consensus.base import Compacted, FutureRevision
@@ -50,8 +50,9 @@ class LatestSnapshot(NamedTuple):
 class WatchCache:
     """Connects the store with the tasks that serve clients."""
 
-    def __init__(self, store: MetaStore, info: AgentInfo) -> None:
-        self.log = RevisionLog()
+    def __init__(self, store: MetaStore, info: AgentInfo, limits: Limits) -> None:
+        self._limits = limits
+        self.log = RevisionLog(limits)
         self.stream_count = 0
         """Open watches. Each watch counts itself."""
         self.is_closing = False
@@ -150,7 +151,7 @@ class WatchCache:
             return False
 
     async def wait_for_batch(self) -> None:
-        """Returns when all watches should send: some time after a publication (`limits.BATCH_INTERVAL`), or at a
+        """Returns when all watches should send: some time after a publication (`Limits.combine`), or at a
         heartbeat."""
         await self._batch_due.wait()
 
@@ -162,7 +163,7 @@ class WatchCache:
             self.log.reset(publication.snapshot)
         _wake(self._changed)
         if self._batch_timer is None and not self.is_closing:
-            delay = limits.BATCH_INTERVAL if self.stream_count > limits.MAX_UNBATCHED_STREAMS else 0.0
+            delay = self._limits.combine if self.stream_count > self._limits.max_unbatched_streams else 0.0
             self._batch_timer = asyncio.get_running_loop().call_later(delay, self._on_batch)
 
     def _on_batch(self) -> None:
@@ -176,7 +177,7 @@ class WatchCache:
             problem = closed
         self._permanent_failure = problem if isinstance(problem, _PERMANENT_FAILURES) else None
         loop = asyncio.get_running_loop()
-        self._heartbeat_timer = loop.call_later(limits.HEARTBEAT_INTERVAL / 2, self._on_heartbeat)
+        self._heartbeat_timer = loop.call_later(self._limits.heartbeat / 2, self._on_heartbeat)
         _wake(self._changed)
         _wake(self._batch_due)
 
@@ -224,7 +225,8 @@ class RevisionLog:
     Payloads can be concatenated, because concatenated protobuf messages are one message.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
         self.snapshot: Snapshot | None = None
         """The newest one. None until the store has a snapshot."""
         self.bytes = 0
@@ -246,12 +248,14 @@ class RevisionLog:
             return
         if events:  # otherwise the store has listed the metadata again and found no difference
             payload = encode_revision(snapshot, joined, events)
-            if len(payload) > limits.MAX_ENTRY_BYTES:
+            if len(payload) > self._limits.max_entry_bytes:
                 self.reset(snapshot)
                 return
             self._entries.append(_create_entry(snapshot, payload, before.revision if joined else None))
             self.bytes += len(payload)
-            while len(self._entries) > 1 and (self.bytes > limits.LOG_BYTES or len(self._entries) > limits.LOG_ENTRIES):
+            while len(self._entries) > 1 and (
+                self.bytes > self._limits.log_bytes or len(self._entries) > self._limits.log_entries
+            ):
                 self.bytes -= len(self._entries.pop(0).payload)
                 self._start += 1
         self.snapshot = snapshot
@@ -287,7 +291,7 @@ class RevisionLog:
         size = 0
         for entry in self._entries[offset - self._start + 1 :]:
             size += len(entry.payload)
-            if payloads and size > limits.CHUNK_BYTES:
+            if payloads and size > self._limits.piece_bytes:
                 break
             payloads.append(entry.payload)
         if not payloads:
@@ -372,11 +376,12 @@ class FreshnessCheck:
       changed in between. That is common, because the ledger and other users of etcd move the revision, too, and a
       caller that has just listed the metadata is at such a revision.
 
-    If etcd cannot be reached, the agent waits up to `limits.ETCD_TIMEOUT` for its own watch to catch up. Then it
+    If etcd cannot be reached, the agent waits up to `Limits.patience` for its own watch to catch up. Then it
     refuses with `AgentBehind` and names other agents.
     """
 
-    def __init__(self, store: MetaStore, watch_cache: WatchCache, info: AgentInfo) -> None:
+    def __init__(self, store: MetaStore, watch_cache: WatchCache, info: AgentInfo, limits: Limits) -> None:
+        self._limits = limits
         self._store = store
         self._watch_cache = watch_cache
         self._info = info
@@ -402,8 +407,8 @@ class FreshnessCheck:
             return any_epoch or latest.snapshot.position.epoch == position.epoch
 
         started_at = time.monotonic()
-        deadline = min(deadline, started_at + limits.CATCH_UP_TIMEOUT)
-        watch_deadline = min(deadline, started_at + limits.WATCH_DELAY)
+        deadline = min(deadline, started_at + self._limits.catch_up)
+        watch_deadline = min(deadline, started_at + self._limits.watch_delay)
         while is_same_epoch() and latest.snapshot.revision < position.revision:
             if not await self._watch_cache.wait_for_change(watch_deadline):
                 break
@@ -415,7 +420,7 @@ class FreshnessCheck:
                 etcd = await self._read_etcd()
                 latest = self._watch_cache.latest()
                 if isinstance(etcd, EtcdMetaError):
-                    deadline = min(deadline, started_at + limits.ETCD_TIMEOUT)
+                    deadline = min(deadline, started_at + self._limits.patience)
                 elif before > etcd.revision:
                     etcd = None  # etcd was restored, and our own snapshot is from before: wait until the store notices
             if isinstance(etcd, EtcdRevisions) and self._has_all_of(etcd, latest.snapshot):
@@ -453,7 +458,7 @@ class FreshnessCheck:
             if self._result is None or self._read_at < asked_at:
                 read_at = time.monotonic()
                 try:
-                    self._result = await asyncio.to_thread(self._read_revisions, read_at + limits.ETCD_TIMEOUT)
+                    self._result = await asyncio.to_thread(self._read_revisions, read_at + self._limits.patience)
                 except EtcdMetaError as error:
                     self._result = error
                 self._read_at = read_at

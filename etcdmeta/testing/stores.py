@@ -11,6 +11,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from etcdmeta.agent.authorization import CertificateAuthorizer
+from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.server import AgentServer
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.tls import ServerCertificates
@@ -116,6 +117,7 @@ def serve_agent(
     certificates: ServerCertificates | None = None,
     facts: AgentInfo | None = None,
     listen: str | None = None,
+    limits: Limits | None = None,
 ) -> Iterator[InProcessAgent]:
     """Run an agent for a store until the end of the ``with`` block. The store is not closed.
 
@@ -129,7 +131,8 @@ def serve_agent(
             lease = PortLease("127.0.0.1", 1)
             resources.callback(lease.release)
             listen = f"127.0.0.1:{lease.ports[0]}"
-        serving = InProcessAgent(store, info, listen, {"authorizer": authorise, "certificates": certificates})
+        options = {"authorizer": authorise, "certificates": certificates, "limits": limits}
+        serving = InProcessAgent(store, info, listen, options)
         serving.start()
         resources.callback(serving.stop)
         yield serving

@@ -6,11 +6,10 @@ import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
-from unittest import mock
 
 import pytest
 
-from etcdmeta.agent import limits
+from etcdmeta.agent import Limits
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.store import MetaStore
 from etcdmeta.testing import local_store
@@ -25,6 +24,7 @@ class Agents:
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
+        self._limits = Limits()
         self.cluster = LocalCluster()
         self.links: list[LocalStrategy] = []
         self.stores: list[MetaStore] = []
@@ -34,15 +34,15 @@ class Agents:
         """Starts an agent and returns a client of it."""
         link = LocalStrategy(self.cluster)
         store = self._stack.enter_context(local_store(link, init=not self.stores))
-        serving = self._stack.enter_context(serve_agent(store, **options))
+        serving = self._stack.enter_context(serve_agent(store, limits=self._limits, **options))
         self.links.append(link)
         self.stores.append(store)
         self.served.append(serving)
         return self.client(len(self.served) - 1)
 
     def set_limits(self, **values: float) -> None:
-        """Changes constants of `etcdmeta.agent.limits` until the end of the test."""
-        self._stack.enter_context(mock.patch.multiple(limits, **values))
+        """Sets the limits of the agents that are added afterwards."""
+        self._limits = Limits(**values)
 
     def client(self, agent: int = 0, **options: Any) -> Client:
         return self._stack.enter_context(Client(self.served[agent].address, **options))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from etcdmeta.agent import limits
+from etcdmeta.agent import Limits
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.server import SERVER_OPTIONS, raise_open_files
 from etcdmeta.agent.tls import ServerCertificates, ServerTls
@@ -20,7 +20,6 @@ from etcdmeta.testing.stores import local_store, serve_agent
 def main(directory: str | None = None) -> None:
     raise_open_files()
     SERVER_OPTIONS.update({"grpc.server_handshake_timeout_ms": 3000, "grpc.max_connection_idle_ms": 2000})
-    limits.RECEIVE_TIMEOUT = 2.0
     tls = None
     if directory is not None:
         path = Path(directory)
@@ -29,6 +28,7 @@ def main(directory: str | None = None) -> None:
         local_store() as store,
         serve_agent(
             store,
+            limits=Limits(receive=2.0),
             authorise=CertificateAuthorizer(Rules(), tls),
             certificates=None if tls is None else ServerCertificates(tls),
         ) as serving,

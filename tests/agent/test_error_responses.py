@@ -133,7 +133,7 @@ def test_unknown_methods_services_and_versions_are_refused(client: Client, path:
 
 
 def test_requests_that_are_too_large_are_refused(agents: Agents) -> None:
-    agents.set_limits(MAX_REQUEST_BYTES=1000)
+    agents.set_limits(max_request_bytes=1000)
     client = agents.add()
     error, _ = expect_error(lambda: send_raw(client, f"/{SERVICE_NAME}/Status", b"\0" * 1001))
     assert isinstance(error, MessageTooLarge)

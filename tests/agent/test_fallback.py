@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import pytest
 
 from etcdmeta import errors
-from etcdmeta.agent import limits, sources
+from etcdmeta.agent import Limits, sources
 from etcdmeta.agent.sources import PEERS_ENDPOINT, FallbackStrategy
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.cache.state import FollowerState
@@ -56,7 +56,7 @@ class AgentGroup:
         link = LocalStrategy(self._cluster)
         store = self._running.enter_context(MetaStore(link, timeout=TIMEOUT, follower=_FAST_FOLLOWER))
         store.wait_live()
-        serving = self._running.enter_context(serve_agent(store))
+        serving = self._running.enter_context(serve_agent(store, limits=Limits(heartbeat=0.1)))
         peer = Peer(link, store, serving.address)
         self.peers.append(peer)
         return peer
@@ -73,7 +73,6 @@ class AgentGroup:
 @pytest.fixture
 def group(monkeypatch: pytest.MonkeyPatch) -> Iterator[AgentGroup]:
     monkeypatch.setattr(sources, "ETCD_CHECK_INTERVAL_SECONDS", 0.05)
-    monkeypatch.setattr(limits, "HEARTBEAT_INTERVAL", 0.1)
     with ExitStack() as running:
         yield AgentGroup(running)
 

@@ -63,7 +63,7 @@ def test_without_a_position_the_complete_snapshot_is_returned(agents: Agents, cl
 
 
 def test_a_snapshot_is_split_into_messages_of_limited_size(agents: Agents) -> None:
-    agents.set_limits(CHUNK_BYTES=1000)
+    agents.set_limits(piece_bytes=1000)
     client = agents.add()
     for number in range(12):
         client.create(f"db{number}")
@@ -106,7 +106,7 @@ def test_with_a_position_only_the_changes_since_then_are_returned(client: Client
 
 
 def test_changes_are_split_into_messages_of_limited_size(agents: Agents) -> None:
-    agents.set_limits(CHUNK_BYTES=1500)
+    agents.set_limits(piece_bytes=1500)
     client = agents.add()
     start = client.fetch().head
     for number in range(8):
@@ -118,7 +118,7 @@ def test_changes_are_split_into_messages_of_limited_size(agents: Agents) -> None
 
 
 def test_a_position_before_the_log_gets_a_snapshot(agents: Agents) -> None:
-    agents.set_limits(LOG_ENTRIES=4)
+    agents.set_limits(log_entries=4)
     client = agents.add()
     start = client.fetch().head
     for number in range(6):
@@ -202,7 +202,7 @@ def test_an_agent_that_is_behind_answers_after_it_has_caught_up(agents: Agents) 
 
 
 def test_an_agent_that_cannot_catch_up_names_other_agents(agents: Agents, monkeypatch: pytest.MonkeyPatch) -> None:
-    agents.set_limits(ETCD_TIMEOUT=0.3)
+    agents.set_limits(patience=0.3)
     monkeypatch.setattr(AgentInfo, "live_agents", lambda _: ("10.0.0.7:8188",))
     first, second = agents.add(), agents.add()
     agents.links[1].disconnect()
@@ -231,7 +231,7 @@ def test_revisions_of_other_keys_in_etcd_are_not_waited_for(agents: Agents, clie
 
 
 def test_callers_that_are_ahead_share_one_read_of_etcd(agents: Agents, client: Client) -> None:
-    agents.set_limits(WATCH_DELAY=0.0, ETCD_TIMEOUT=SECONDS)
+    agents.set_limits(watch_delay=0.0, patience=SECONDS)
     start = client.fetch().head
     link = agents.links[0]
     link.transact(Transaction((), (Put(b"/elsewhere", b"1"),)), deadline=time.monotonic() + SECONDS)
@@ -257,7 +257,7 @@ def test_callers_that_are_ahead_share_one_read_of_etcd(agents: Agents, client: C
 
 def test_a_change_of_liveness_is_waited_for_although_it_is_no_commit(agents: Agents) -> None:
     """The caller has seen a live/ record at another agent. This agent does not get changes, but can read from etcd."""
-    agents.set_limits(CATCH_UP_TIMEOUT=0.5)
+    agents.set_limits(catch_up=0.5)
     client = agents.add()
     start = client.fetch().head
     store = agents.stores[0]
@@ -284,7 +284,7 @@ def test_a_position_of_another_epoch_gets_a_snapshot(client: Client) -> None:
 
 
 def test_a_position_of_another_epoch_is_refused_while_etcd_is_unreachable(agents: Agents) -> None:
-    agents.set_limits(ETCD_TIMEOUT=0.3)
+    agents.set_limits(patience=0.3)
     client = agents.add()
     start = client.fetch().head
     agents.links[0].disconnect()

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import threading
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import grpc
 import pytest
 
-from etcdmeta.agent import limits, streams
+from etcdmeta import MetaStore
+from etcdmeta.agent import Agent, AgentConfig, Limits, streams
 from etcdmeta.agent.watchcache import RevisionLog
-from etcdmeta.errors import DeadlineInvalid, TooManyRequests, TooManyStreams, Unavailable
+from etcdmeta.errors import (
+    ConfigurationInvalid,
+    DeadlineInvalid,
+    MessageTooLarge,
+    TooManyRequests,
+    TooManyStreams,
+    Unavailable,
+)
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.rpc.errors import error_from_status
@@ -25,8 +34,28 @@ if TYPE_CHECKING:
     from tests.agent.conftest import Agents
 
 
+def test_each_agent_has_the_limits_of_its_configuration(single_etcd, etcd_prefix: str) -> None:
+    config = AgentConfig(endpoints=tuple(single_etcd.endpoints), cluster=etcd_prefix, listen="127.0.0.1:0")
+    with (
+        Agent(replace(config, limits=Limits(max_request_bytes=1000))) as strict,
+        Agent(config) as usual,
+        MetaStore.open(f"agent://{strict.address}", cluster=etcd_prefix) as refused,
+        MetaStore.open(f"agent://{usual.address}", cluster=etcd_prefix) as accepted,
+    ):
+        labels = {f"label{number}": "x" * 60 for number in range(17)}
+        accepted.add_node("db-1:8088", labels=labels)
+        with pytest.raises(MessageTooLarge, match="at most 1000 bytes"):
+            refused.add_node("db-2:8088", labels=labels)
+
+
+@pytest.mark.parametrize("values", [{"max_requests": 0}, {"heartbeat": 0}, {"log_bytes": -1}])
+def test_invalid_limits_are_refused(values: dict[str, int]) -> None:
+    with pytest.raises(ConfigurationInvalid, match=next(iter(values))):
+        Limits(**values)
+
+
 def test_requests_of_one_client_are_limited(agents: Agents) -> None:
-    agents.set_limits(MAX_REQUESTS_PER_CLIENT=0)
+    agents.set_limits(max_requests_per_client=0)
     client = agents.add()
     error, _ = expect_error(lambda: client.create("metrics"))
     assert isinstance(error, TooManyRequests)
@@ -34,7 +63,7 @@ def test_requests_of_one_client_are_limited(agents: Agents) -> None:
 
 
 def test_streams_of_all_clients_are_limited(agents: Agents) -> None:
-    agents.set_limits(MAX_STREAMS=3)
+    agents.set_limits(max_streams=3)
     client = agents.add()
     watches = [client.watch() for _ in range(3)]
     error, _ = expect_error(client.watch)
@@ -46,7 +75,7 @@ def test_streams_of_all_clients_are_limited(agents: Agents) -> None:
 
 
 def test_requests_in_progress_are_limited(agents: Agents) -> None:
-    agents.set_limits(MAX_REQUESTS=3)
+    agents.set_limits(max_requests=3)
     client = agents.add()
     link, server = agents.links[0], agents.served[0]
     original, may_continue = link.read, threading.Event()
@@ -85,7 +114,7 @@ def test_requests_in_progress_are_limited(agents: Agents) -> None:
     ["Read", "Execute", "Conclude", "VerifyPassword", "PruneLedger", "Join", "Leave", "Lease", "Advise"],
 )
 def test_unary_methods_require_a_deadline_within_the_limit(agents: Agents, method: str) -> None:
-    agents.set_limits(MAX_DEADLINE=100)
+    agents.set_limits(max_deadline=100)
     client = agents.add()
     call, request = getattr(client.stub, method), getattr(pb, f"{method}Request")()
     error, _ = expect_error(lambda: call(request))
@@ -104,7 +133,7 @@ def test_status_fetch_and_watch_require_no_deadline(client: Client) -> None:
 
 
 def test_encoded_snapshots_are_limited_and_shared(agents: Agents, monkeypatch: pytest.MonkeyPatch) -> None:
-    agents.set_limits(MAX_ENCODED_SNAPSHOTS=1)
+    agents.set_limits(max_encoded_snapshots=1)
     client = agents.add()
     may_continue = threading.Event()
     list_records = streams.list_records
@@ -128,7 +157,7 @@ def test_encoded_snapshots_are_limited_and_shared(agents: Agents, monkeypatch: p
 
 
 def test_a_client_that_does_not_read_its_snapshot_is_stopped(agents: Agents) -> None:
-    agents.set_limits(CHUNK_BYTES=50_000, STALL_TIMEOUT=0.5)
+    agents.set_limits(piece_bytes=50_000, stall_timeout=0.5)
     agents.add()
     store = agents.stores[0]
     mark = agents.links[0].read(store.keyspace.absolute(keys.GENERATION), deadline=time.monotonic() + SECONDS).kvs[0]
@@ -146,10 +175,10 @@ def test_a_client_that_does_not_read_its_snapshot_is_stopped(agents: Agents) -> 
     assert isinstance(error_from_status(status_of(caught.value)), Unavailable)
 
 
-@pytest.mark.parametrize("bounds", [{"LOG_BYTES": 2000}, {"LOG_ENTRIES": 5}])
-def test_the_revision_log_is_limited_by_bytes_and_by_entries(agents: Agents, bounds: dict[str, int]) -> None:
-    agents.set_limits(CHUNK_BYTES=1000, **bounds)
-    log = RevisionLog()
+@pytest.mark.parametrize("bounds", [{"log_bytes": 2000}, {"log_entries": 5}])
+def test_the_revision_log_is_limited_by_bytes_and_by_entries(bounds: dict[str, int]) -> None:
+    limits = Limits(piece_bytes=1000, **bounds)
+    log = RevisionLog(limits)
     with local_store() as store:
         published: list[Publication] = []
         unsubscribe = store.internal.tap(published.append)
@@ -158,8 +187,8 @@ def test_the_revision_log_is_limited_by_bytes_and_by_entries(agents: Agents, bou
         unsubscribe()
     for publication in published:
         log.append(publication)
-        assert len(log._entries) <= limits.LOG_ENTRIES
-        assert log.bytes <= limits.LOG_BYTES
+        assert len(log._entries) <= limits.log_entries
+        assert log.bytes <= limits.log_bytes
     newest = published[-1].snapshot
     assert log.offset_at(published[0].snapshot.revision) is None
     assert log.offset_at(newest.revision) == log.end

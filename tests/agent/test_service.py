@@ -157,7 +157,7 @@ def test_the_history_has_the_actor_the_agent_and_the_certificate(agents: Agents)
 
 
 def test_an_agent_with_older_data_than_its_caller_refuses_to_execute(agents: Agents) -> None:
-    agents.set_limits(ETCD_TIMEOUT=0.3)
+    agents.set_limits(patience=0.3)
     first, second = agents.add(), agents.add()
     agents.links[1].disconnect()
     made = first.create("metrics")

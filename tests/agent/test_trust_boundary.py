@@ -14,7 +14,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from etcdmeta.agent import limits
+from etcdmeta.agent import Limits
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.datadir import SECRET_BYTES
 from etcdmeta.agent.node_keys import MAX_LEASE_SECONDS, MAX_LEASES
@@ -179,6 +179,18 @@ def test_a_node_proves_its_identity_with_its_secret(agents: Agents, nodes: tuple
     assert isinstance(error, NodeRemoved)
 
 
+@pytest.mark.parametrize("kind", ["mutual TLS", "agent of a node", "agent without a node"])
+def test_a_delegating_agent_that_sends_no_secret_is_told_to_upgrade(
+    agent: SecureAgent, agents: Agents, nodes: tuple[Node, Node], kind: str
+) -> None:
+    old, other = nodes
+    if kind != "mutual TLS":
+        old.stub = agents.add().stub
+        agents.served[-1].info.node_id = other.id if kind == "agent of a node" else 0
+    error, _ = expect_error(lambda: old.put(keys.liveness(old.id), liveness(old.id), **NO_IDENTITY))
+    assert "upgrade delegating agents first" in error.remedy
+
+
 def test_leases_are_limited(nodes: tuple[Node, Node]) -> None:
     for seconds in (0, -5, MAX_LEASE_SECONDS + 1):
         error, _ = expect_error(lambda: nodes[0].lease(grant=seconds))  # noqa: B023
@@ -260,12 +272,12 @@ def check_health(channel: grpc.Channel) -> None:
 def test_one_client_cannot_lock_others_out_with_health_watches(agent: SecureAgent) -> None:
     """The limit of a client counts the calls of all its connections and certificates, and of all methods."""
     connections = [agent.connect("guest.example") for _ in range(2)]
-    calls = [watch_health(connections[number % 2]) for number in range(limits.MAX_CALLS_PER_CLIENT)]
+    calls = [watch_health(connections[number % 2]) for number in range(Limits().max_streams_per_client)]
     for method in (watch_health, check_health, reflect, watch):
         error, _ = expect_error(lambda: method(connections[0]))  # noqa: B023
         assert isinstance(error, TooManyStreams)
         assert "guest.example" in error.message
         method(agent.connect("node-1.db.example"))
     calls.pop().cancel()
-    wait_until(lambda: agent.serving.info.calls["guest.example"] < limits.MAX_CALLS_PER_CLIENT, "a call has ended")
+    wait_until(lambda: agent.serving.info.calls["guest.example"] < Limits().max_streams_per_client, "a call has ended")
     check_health(connections[0])

@@ -108,7 +108,7 @@ def test_a_position_and_a_revision_exclude_each_other(client: Client) -> None:
 
 
 def test_with_many_streams_changes_are_sent_in_batches(agents: Agents) -> None:
-    agents.set_limits(MAX_UNBATCHED_STREAMS=0, BATCH_INTERVAL=1.5, HEARTBEAT_INTERVAL=60.0)
+    agents.set_limits(max_unbatched_streams=0, combine=1.5, heartbeat=60.0)
     client = agents.add()
     stream = client.watch()
     for number in range(10):
@@ -121,7 +121,7 @@ def test_with_many_streams_changes_are_sent_in_batches(agents: Agents) -> None:
 
 
 def test_with_few_streams_changes_are_sent_at_once(agents: Agents) -> None:
-    agents.set_limits(BATCH_INTERVAL=60.0, HEARTBEAT_INTERVAL=120.0)
+    agents.set_limits(combine=60.0, heartbeat=120.0)
     client = agents.add()
     stream = client.watch()
     client.create("metrics")
@@ -148,7 +148,7 @@ def test_a_revision_is_encoded_once_for_all_streams(agents: Agents, monkeypatch:
 
 
 def test_an_idle_stream_gets_heartbeats(agents: Agents) -> None:
-    agents.set_limits(HEARTBEAT_INTERVAL=0.2)
+    agents.set_limits(heartbeat=0.2)
     client = agents.add()
     stream = client.watch()
     for _ in range(3):
@@ -168,7 +168,7 @@ def test_an_idle_stream_gets_heartbeats(agents: Agents) -> None:
 
 
 def test_a_position_before_the_log_gets_a_snapshot(agents: Agents) -> None:
-    agents.set_limits(LOG_ENTRIES=4, CHUNK_BYTES=1000)
+    agents.set_limits(log_entries=4, piece_bytes=1000)
     client = agents.add()
     copy = ClientCopy(client)
     for number in range(10):
@@ -191,7 +191,7 @@ def test_a_position_before_the_log_gets_a_snapshot(agents: Agents) -> None:
 
 
 def test_a_slow_client_gets_a_snapshot_and_costs_no_memory(agents: Agents) -> None:
-    agents.set_limits(LOG_BYTES=200_000, CHUNK_BYTES=20_000, HEARTBEAT_INTERVAL=0.2)
+    agents.set_limits(log_bytes=200_000, piece_bytes=20_000, heartbeat=0.2)
     client = agents.add()
     fast_stream = client.watch()
     # With such a small window, gRPC soon makes the agent wait for this client, which does not read.
@@ -250,7 +250,7 @@ def test_a_watch_resumed_at_another_agent_loses_and_repeats_nothing(agents: Agen
 
 
 def test_an_agent_without_etcd_refuses_to_resume_a_newer_position(agents: Agents) -> None:
-    agents.set_limits(ETCD_TIMEOUT=0.3)
+    agents.set_limits(patience=0.3)
     first, second = agents.add(), agents.add()
     agents.links[1].disconnect()
     encoded = first.create("metrics")
@@ -263,7 +263,7 @@ def test_an_agent_without_etcd_refuses_to_resume_a_newer_position(agents: Agents
 
 
 def test_a_client_ahead_of_the_snapshot_gets_no_lower_revision(agents: Agents) -> None:
-    agents.set_limits(HEARTBEAT_INTERVAL=0.2)
+    agents.set_limits(heartbeat=0.2)
     client = agents.add()
     start = client.fetch().head
     for _ in range(3):

@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from etcdmeta import MetaStore, errors
-from etcdmeta.agent import limits
+from etcdmeta.agent import Limits
 from etcdmeta.cache.changes import Change
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.query import CreateContinuousQuery
@@ -105,9 +105,8 @@ def test_agents_do_not_accept_etcd_users() -> None:
         MetaStore.open("agent://localhost", user="root", password="x")
 
 
-def test_busy_agent_is_skipped(one_agent: Agents, monkeypatch: pytest.MonkeyPatch) -> None:
-    full = one_agent.add()
-    monkeypatch.setattr(limits, "MAX_REQUESTS", 1)
+def test_busy_agent_is_skipped(one_agent: Agents) -> None:
+    full = one_agent.add(limits=Limits(max_requests=1))
     only = one_agent.open(full)
     gate = one_agent.strategies[full].hold()
     ended = in_thread(lambda: only.execute(query("held")))
@@ -148,11 +147,8 @@ def test_a_node_keeps_its_lease_through_agents(one_agent: Agents) -> None:
         strategy.close()
 
 
-def test_snapshot_may_take_longer_than_the_timeout_of_a_page(
-    one_agent: Agents, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "CHUNK_BYTES", 1)
-    small_pages = one_agent.add()
+def test_snapshot_may_take_longer_than_the_timeout_of_a_page(one_agent: Agents) -> None:
+    small_pages = one_agent.add(limits=Limits(piece_bytes=1))
     strategy = AgentStrategy(one_agent.addresses[small_pages])
     records = one_agent.world.keyspace.state_range
     try:
