@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 import sys
 import time
 from collections.abc import Iterable, Mapping
@@ -35,6 +33,7 @@ from etcdmeta.store.importer import (
     ImportPreview,
     ImportRequest,
     abort_import,
+    compute_digests,
     preview_import,
     read_id_map,
     run_import,
@@ -138,8 +137,8 @@ def _import(session: CliSession, name: str, options: ImportOptions, *, every_pro
     source.metadata = replace_records(source.metadata, unlimited_policies)
     store = session.store()
     nodes = _parse_node_map(session, store.snapshot(), source, options)
-    digest = hashlib.sha256(source.digest + json.dumps(asdict(options), sort_keys=True).encode()).digest()
-    request = ImportRequest(f"{source.name} ({source.kind})", digest, source.metadata, nodes)
+    digest, *earlier = compute_digests(source.digest, **asdict(options))
+    request = ImportRequest(f"{source.name} ({source.kind})", digest, source.metadata, nodes, tuple(earlier))
     with session.show_progress("preparing"):
         preview = preview_import(store, request, timeout=session.remaining_seconds())
     if expired and not preview.is_begun:

@@ -12,6 +12,8 @@ the same steps. So an interrupted import is continued by the same call, from any
 
 from __future__ import annotations
 
+import hashlib
+import json
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -57,6 +59,30 @@ class ImportRequest:
     """Which existing node replaces a node of the source: node id in the source → node id in this cluster.
 
     `NO_OWNER` maps to the node that becomes the owner of shards that have none."""
+    earlier_digests: tuple[bytes, ...] = ()
+    """Digests under which earlier versions stored the same import."""
+
+
+def compute_digests(
+    content: bytes,
+    *,
+    strict: bool = False,
+    owner: str | None = None,
+    nodes: Sequence[str] | None = None,
+    db: Sequence[str] | None = None,
+    as_: str | None = None,
+    keep_expired: bool = False,
+) -> list[bytes]:
+    """Returns the digest of an import, followed by those that earlier versions computed for it.
+
+    ``content``: SHA-256 of the source. The other arguments are the options of ``etcdmeta import``. Digests are stored,
+    so a new option may be hashed only if it is set.
+    """
+    common: dict[str, object] = {"strict": strict, "owner": owner}
+    forms = [{**common, "nodes": nodes, "db": db, "as_": as_, "keep_expired": keep_expired}]
+    if not keep_expired:
+        forms.append({**common, "nodes": sorted(nodes or ()), "db": {name: as_ or name for name in db or ()}})
+    return [hashlib.sha256(content + json.dumps(form, sort_keys=True).encode()).digest() for form in forms]
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +137,7 @@ def run_import(
     committed remain.
     """
     snapshot = _read_target(store, timeout)
-    record = find_same_import(snapshot, request.digest)
+    record = _find_begun(snapshot, request)
     if record is None:
         preview, begin = _prepare_import(store, snapshot, request, timeout, reserve_ids=True)
         preview.check_no_conflicts()
@@ -133,7 +159,7 @@ def preview_import(store: MetaStore, request: ImportRequest, *, timeout: float |
     Raises `ImportConflict` if another import is active, and `Unavailable`.
     """
     snapshot = _read_target(store, timeout)
-    record = find_same_import(snapshot, request.digest)
+    record = _find_begun(snapshot, request)
     if record is not None:
         return ImportPreview(
             record, True, 0 if record.state == ImportState.DONE else len(make_steps(request.metadata, record))
@@ -156,6 +182,13 @@ def abort_import(store: MetaStore, reason: str = "") -> tuple[Import, tuple[str,
     outcomes = execute_all_steps(store, AbortImport(import_id=record.id, reason=reason))
     notices = tuple(notice for outcome in outcomes for notice in outcome.notices)
     return store.snapshot().import_by_id(record.id), notices
+
+
+def _find_begun(snapshot: Snapshot, request: ImportRequest) -> Import | None:
+    """Like `find_same_import`, whichever version began the import."""
+    digests = {request.digest, *request.earlier_digests}
+    stored = [record.digest for record in snapshot.imports() if record.digest in digests]
+    return find_same_import(snapshot, stored[-1] if stored else request.digest)
 
 
 def _read_target(store: MetaStore, timeout: float | None) -> Snapshot:
@@ -336,7 +369,8 @@ class _ImportedRecords:
         self._metadata = metadata
         self._source = source = metadata.snapshot
         self._record = record
-        self._nodes = record.nodes
+        # Instead of `NO_OWNER`, the first release stored an id that no node of the source has.
+        self._nodes = {(old if old in source.tables.nodes else NO_OWNER): new for old, new in record.nodes.items()}
         policies = [policy.id for database in source.databases() for policy in database.policies()]
         self._databases = {database.id: new for new, database in enumerate(source.databases(), record.first_database)}
         self._policies = dict(
