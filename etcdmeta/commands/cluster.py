@@ -8,12 +8,12 @@ from typing import ClassVar
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.errors import InvalidInput, NotInitialised, OldAgentsRunning, PrefixNotEmpty
 from etcdmeta.model.entities import ClusterRecord
+from etcdmeta.model.epochs import ID_KINDS as ID_KINDS  # noqa: PLC0414 - programs import it from here
+from etcdmeta.model.epochs import ID_MARGIN, KnownHistory, begin_epoch, unaccepted_restore
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_id_counter, encode_record
 
-ID_KINDS = ("database", "policy", "group", "shard", "node", "user", "plan", "import")
-"""The kinds of records that have ids. Each kind has a counter under ``ids/``."""
 MAX_AGENTS_NAMED = 10
 """In the error of `UpgradeSchema`."""
 
@@ -86,6 +86,8 @@ class AcceptRestore(Command):
       lost commits are not used again for something else.
     - ``counters``: for each kind, the mod revision of the counter when it was read; 0 if it did not exist.
 
+    What agents have announced counts, too. The cluster is held afterwards: see `begin_epoch`.
+
     Compares: ``mod(ids/<kind>)`` for each kind. As for every command, also ``mod(cluster)``.
     Writes: ``cluster``, ``ids/<kind>``.
     Result: ``epoch``, ``highest``.
@@ -102,20 +104,35 @@ class AcceptRestore(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         cluster = _require_cluster(context)
-        if not 0 < self.epoch < 2**64 or self.epoch == cluster.epoch:
-            raise InvalidInput(f"invalid epoch: {self.epoch}", value=self.epoch, rule="a new random 64-bit number")
-        record = context.snapshot.generation_record
-        base = max(cluster.generation_base, self.generation - (record.version if record else 0))
-        changed = cluster.model_copy(update={"epoch": self.epoch, "generation_base": base})
-        builder = TransactionBuilder()
-        builder.put(keys.CLUSTER, encode_record(changed))
-        for kind, value in self.highest.items():
-            builder.require_mod_revision(keys.id_counter(kind), self.counters[kind])
-            builder.put(keys.id_counter(kind), encode_id_counter(value))
+        snapshot = context.snapshot
+        known = KnownHistory.of(snapshot)
+        # An agent may have announced higher ids than the caller knew.
+        highest = {
+            kind: value if value >= known.highest_id(kind) else known.highest_id(kind) + ID_MARGIN
+            for kind, value in self.highest.items()
+        }
+        changed = begin_epoch(
+            cluster,
+            epoch=self.epoch,
+            generation=snapshot.generation,
+            known=known | KnownHistory(generation=self.generation, highest_ids=highest),
+            now=context.now,
+            id_margin=0,
+            commits=snapshot.generation - cluster.generation_base,
+        )
+        builder = TransactionBuilder().put(keys.CLUSTER, encode_record(changed))
+        put_id_counters(builder, highest, self.counters)
         return builder.build(
             "accepted the restored etcd: started a new epoch, and raised the id counters above the ids in use before",
-            {"epoch": str(self.epoch), "highest": {kind: str(value) for kind, value in self.highest.items()}},
+            {"epoch": str(self.epoch), "highest": {kind: str(value) for kind, value in highest.items()}},
         )
+
+
+def put_id_counters(builder: TransactionBuilder, highest: Mapping[str, int], revisions: Mapping[str, int]) -> None:
+    """Sets id counters, provided that they still have the mod revisions at which they were read."""
+    for kind, value in highest.items():
+        builder.require_mod_revision(keys.id_counter(kind), revisions.get(kind, 0))
+        builder.put(keys.id_counter(kind), encode_id_counter(value))
 
 
 class SetReadOnly(Command):
@@ -125,7 +142,7 @@ class SetReadOnly(Command):
 
     Writes: ``cluster``.
     Result: ``read_only``.
-    Errors: `NotInitialised`.
+    Errors: `NotInitialised`; `ClusterRestored` for allowing writes before a restore is accepted.
     """
 
     NAME: ClassVar[str] = "set read-only"
@@ -137,9 +154,13 @@ class SetReadOnly(Command):
         cluster = _require_cluster(context)
         summary = "the cluster is read-only" if self.read_only else "the cluster accepts writes"
         result = {"read_only": self.read_only}
-        if cluster.read_only == self.read_only:
+        notice = cluster.restore_notice
+        if context.snapshot.has_unaccepted_restore and not self.read_only:
+            raise unaccepted_restore(notice.lost_generation if notice else 0)
+        if cluster.read_only == cluster.is_read_only_by_operator == self.read_only:
             return unchanged(summary, result)
-        changed = cluster.model_copy(update={"read_only": self.read_only})
+        notice = notice and notice.model_copy(update={"was_read_only": self.read_only})
+        changed = cluster.model_copy(update={"read_only": self.read_only, "restore_notice": notice})
         return TransactionBuilder().put(keys.CLUSTER, encode_record(changed)).build(summary, result)
 
 

@@ -287,6 +287,33 @@ class CopyProgress(Record):
 # --- The cluster and its nodes
 
 
+class EpochStart(FrozenModel):
+    """How a restore began an epoch: it branched off ``parent`` at ``parent_generation``. Each is 0 if unknown.
+
+    ``supersedes``: the epochs on other branches that were given up.
+    """
+
+    epoch: Id
+    parent: Id = 0
+    parent_generation: int = 0
+    began_at: int = 0
+    supersedes: tuple[int, ...] = ()
+
+
+class RestoreNotice(FrozenModel):
+    """The announcement that etcd was restored to ``restored_generation`` of ``epoch``.
+
+    ``lost_generation``, ``lost_epochs``: what agents had seen before. ``was_read_only``: the operator's flag.
+    """
+
+    epoch: Id
+    restored_generation: int = 0
+    lost_generation: int = 0
+    lost_epochs: tuple[int, ...] = ()
+    noticed_at: int = 0
+    was_read_only: bool = False
+
+
 class ClusterRecord(Record):
     """The cluster record. Every commit of a command compares it, so a change stops all writers that have not seen it.
 
@@ -294,6 +321,10 @@ class ClusterRecord(Record):
     - ``oldest_reader``, ``oldest_writer``: the lowest schema versions that may read and write this cluster.
     - ``generation_base``: added to the version of etcd's generation key, it gives the generation.
     - ``ledger_floor``: a revision. Ledger entries that were written before it may have been deleted.
+    - ``read_only``: set by an operator, or together with ``restore_notice``.
+    - ``epochs``: the restores that led to this state, oldest first. See `etcdmeta.model.epochs`.
+    - ``held``: set by every restore, until an operator releases the cluster.
+    - ``ids_before_restore``: for each kind, the highest id that may be from before the last restore.
     """
 
     cluster_id: Id
@@ -303,6 +334,33 @@ class ClusterRecord(Record):
     generation_base: int = 0
     ledger_floor: int = 0
     read_only: bool = False
+    epochs: tuple[EpochStart, ...] = ()
+    restore_notice: RestoreNotice | None = None
+    held: bool = False
+    ids_before_restore: FrozenMapping[str, int] = Field(default_factory=dict, validate_default=True)
+
+    def __hash__(self) -> int:
+        return hash((self.cluster_id, self.epoch, self.mod_revision))  # a mapping has no hash
+
+    @property
+    def epoch_start(self) -> EpochStart | None:
+        """How the current epoch began. None for the first one, and for one that an older release began."""
+        return self.epochs[-1] if self.epochs and self.epochs[-1].epoch == self.epoch else None
+
+    @property
+    def announced_restore(self) -> RestoreNotice | None:
+        """The notice of a restore that is not accepted yet. An older release leaves the notice when it accepts."""
+        notice = self.restore_notice
+        return notice if notice is not None and notice.epoch == self.epoch else None
+
+    @property
+    def is_read_only_by_operator(self) -> bool:
+        return self.read_only and (self.restore_notice is None or self.restore_notice.was_read_only)
+
+    @property
+    def highest_shard_before_restore(self) -> int:
+        """Shards with higher ids were created after the last restore. 0 if no restore is recorded."""
+        return self.ids_before_restore.get("shard", 0)
 
 
 ZONE_LABEL = "zone"
@@ -356,6 +414,7 @@ class Liveness(Record):
     - ``lease_seconds``: how long the record outlives its last renewal, 0 if unknown.
     - ``clock``: the node's clock when it wrote the record, 0 if unknown. Cluster services compare it with their own.
     - ``schema_version``: the newest version of the schema that the agent reads and writes.
+    - ``epoch``: the one that ``generation`` belongs to, 0 if unknown.
     """
 
     node_id: Id
@@ -370,6 +429,7 @@ class Liveness(Record):
     lease_seconds: int = 0
     clock: int = 0
     schema_version: int = 1
+    epoch: Id = 0
 
     def recent_interruptions(self, now: int) -> int:
         """The number of interruptions within `FLAPPING_WINDOW` before ``now``."""

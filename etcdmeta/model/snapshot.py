@@ -146,6 +146,15 @@ class Snapshot:
         return Position(((cluster.epoch if cluster else 0) + self.restores) % 2**64, self.revision)
 
     @property
+    def has_unaccepted_restore(self) -> bool:
+        """Whether these are the data of a restored etcd that no operator has accepted yet.
+
+        This process or its agent has noticed the restore, or it is announced in the cluster record.
+        """
+        cluster = self.cluster
+        return cluster is not None and (self.restores > 0 or cluster.announced_restore is not None)
+
+    @property
     def unreadable(self) -> Mapping[bytes, str]:
         """The quarantined records: key relative to the cluster's prefix → why it could not be decoded."""
         return self.tables.unreadable

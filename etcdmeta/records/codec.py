@@ -22,12 +22,14 @@ from etcdmeta.model.entities import (
     ContinuousQuery,
     CopyProgress,
     Database,
+    EpochStart,
     FrozenModel,
     Grant,
     Import,
     Liveness,
     Node,
     Record,
+    RestoreNotice,
     RetentionPolicy,
     ShardGroup,
     ShardOwner,
@@ -150,6 +152,8 @@ def set_fields(message: Message, model: type[FrozenModel], values: Mapping[str, 
             setattr(message, name, value)
         elif isinstance(value, str):
             setattr(message, name, "" if value == default else value)
+        elif isinstance(value, FrozenModel):
+            set_fields(getattr(message, name), type(value), vars(value))
         elif is_list:
             _set_list(getattr(message, name), value)
         elif isinstance(value, tuple):
@@ -185,14 +189,22 @@ def decode_record(model: type[R], row: Row | PolicyChildRow, ids: Iterable[int |
     return model(stored=row[0], mod_revision=row[1], create_revision=row[2], **fields)
 
 
-def _read_fields(message: Message, model: type[Record]) -> dict[str, Any]:
+_PARTS: dict[type[Message], type[FrozenModel]] = {pb.EpochStart: EpochStart, pb.RestoreNotice: RestoreNotice}
+"""The models of messages within records."""
+
+
+def _read_fields(message: Message, model: type[FrozenModel]) -> dict[str, Any]:
     found: dict[str, Any] = {}
-    for name, _, is_optional, is_name, default in _common_fields(model, message.DESCRIPTOR):
+    for name, is_list, is_optional, is_name, default in _common_fields(model, message.DESCRIPTOR):
         if is_optional and not message.HasField(name):
             continue
         value = getattr(message, name)
         if is_name:
             value = text_from_bytes(value)
+        elif isinstance(value, Message):
+            value = _read_fields(value, _PARTS[type(value)])
+        elif is_list:
+            value = tuple(_read_fields(part, _PARTS[type(part)]) for part in value)
         elif hasattr(value, "items"):
             value = dict(sorted(value.items()))
         elif not isinstance(value, (str, bytes, int)):

@@ -72,9 +72,9 @@ def test_every_kind_of_incompatible_change_is_found() -> None:
     del removed["Grant"]
     for schema in (renumbered, retyped, renamed, removed):
         assert len(find_changes(baseline, schema)) == 1
-    added = {**baseline, "ShardOwner": {**baseline["ShardOwner"], "7": "bytes digest"}}
+    added = {**baseline, "ShardOwner": {**baseline["ShardOwner"], "77": "bytes digest"}}
     assert find_changes(baseline, added) == []
-    assert find_changes(added, baseline) == ["ShardOwner 7: was 'bytes digest', is 'missing'"]
+    assert find_changes(added, baseline) == ["ShardOwner 77: was 'bytes digest', is 'missing'"]
 
 
 if __name__ == "__main__":

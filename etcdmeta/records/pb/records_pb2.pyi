@@ -7,7 +7,14 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Cluster(_message.Message):
-    __slots__ = ("cluster_id", "epoch", "oldest_reader", "oldest_writer", "generation_base", "ledger_floor", "read_only")
+    __slots__ = ("cluster_id", "epoch", "oldest_reader", "oldest_writer", "generation_base", "ledger_floor", "read_only", "epochs", "restore_notice", "held", "ids_before_restore")
+    class IdsBeforeRestoreEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     OLDEST_READER_FIELD_NUMBER: _ClassVar[int]
@@ -15,6 +22,10 @@ class Cluster(_message.Message):
     GENERATION_BASE_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FLOOR_FIELD_NUMBER: _ClassVar[int]
     READ_ONLY_FIELD_NUMBER: _ClassVar[int]
+    EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_NOTICE_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    IDS_BEFORE_RESTORE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     epoch: int
     oldest_reader: int
@@ -22,7 +33,41 @@ class Cluster(_message.Message):
     generation_base: int
     ledger_floor: int
     read_only: bool
-    def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: bool = ...) -> None: ...
+    epochs: _containers.RepeatedCompositeFieldContainer[EpochStart]
+    restore_notice: RestoreNotice
+    held: bool
+    ids_before_restore: _containers.ScalarMap[str, int]
+    def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: bool = ..., epochs: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., restore_notice: _Optional[_Union[RestoreNotice, _Mapping]] = ..., held: bool = ..., ids_before_restore: _Optional[_Mapping[str, int]] = ...) -> None: ...
+
+class EpochStart(_message.Message):
+    __slots__ = ("epoch", "parent", "parent_generation", "began_at", "supersedes")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    PARENT_FIELD_NUMBER: _ClassVar[int]
+    PARENT_GENERATION_FIELD_NUMBER: _ClassVar[int]
+    BEGAN_AT_FIELD_NUMBER: _ClassVar[int]
+    SUPERSEDES_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    parent: int
+    parent_generation: int
+    began_at: int
+    supersedes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, epoch: _Optional[int] = ..., parent: _Optional[int] = ..., parent_generation: _Optional[int] = ..., began_at: _Optional[int] = ..., supersedes: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RestoreNotice(_message.Message):
+    __slots__ = ("epoch", "restored_generation", "lost_generation", "lost_epochs", "noticed_at", "was_read_only")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_GENERATION_FIELD_NUMBER: _ClassVar[int]
+    LOST_GENERATION_FIELD_NUMBER: _ClassVar[int]
+    LOST_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    NOTICED_AT_FIELD_NUMBER: _ClassVar[int]
+    WAS_READ_ONLY_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    restored_generation: int
+    lost_generation: int
+    lost_epochs: _containers.RepeatedScalarFieldContainer[int]
+    noticed_at: int
+    was_read_only: bool
+    def __init__(self, epoch: _Optional[int] = ..., restored_generation: _Optional[int] = ..., lost_generation: _Optional[int] = ..., lost_epochs: _Optional[_Iterable[int]] = ..., noticed_at: _Optional[int] = ..., was_read_only: bool = ...) -> None: ...
 
 class Generation(_message.Message):
     __slots__ = ("nonce", "operation_ids")
@@ -182,7 +227,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -194,6 +239,7 @@ class Liveness(_message.Message):
     LEASE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     CLOCK_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_VERSION_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -205,7 +251,8 @@ class Liveness(_message.Message):
     lease_seconds: int
     clock: int
     schema_version: int
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ...) -> None: ...
+    epoch: int
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class Progress(_message.Message):
     __slots__ = ("attempt", "bytes_done", "bytes_total", "bytes_per_second", "updated")

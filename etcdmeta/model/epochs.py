@@ -1,0 +1,195 @@
+"""The chain of epochs: how the histories of a cluster before and after a restore relate to each other.
+
+Every restore begins an epoch, which branches off an earlier one at the restored generation. The commits that the
+earlier epoch had after that generation are lost. So generations are comparable only along one branch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import NamedTuple
+
+from etcdmeta.errors import ClusterRestored, InvalidInput
+from etcdmeta.model.entities import ClusterRecord, EpochStart
+from etcdmeta.model.snapshot import Snapshot
+
+ID_MARGIN = 100_000
+"""How many ids of each kind a restore skips above the known ones: lost commits may have used ids that nobody knows."""
+MAX_ID_MARGIN = 10**12
+ID_KINDS = ("database", "policy", "group", "shard", "node", "user", "plan", "import")
+"""The kinds of records that have ids. Each kind has a counter under ``ids/``."""
+
+
+@dataclass(frozen=True, slots=True)
+class KnownHistory:
+    """The epochs, the highest generation and the highest ids that are known to have existed. ``a | b`` combines two."""
+
+    epochs: frozenset[int] = frozenset()
+    generation: int = 0
+    highest_ids: Mapping[str, int] = field(default_factory=dict)
+
+    @classmethod
+    def of_record(cls, cluster: ClusterRecord, generation: int = 0) -> KnownHistory:
+        """What a cluster record says about earlier epochs, and about an announced restore."""
+        epochs = {cluster.epoch}
+        for start in cluster.epochs:
+            epochs |= {start.epoch, start.parent, *start.supersedes}
+        if (notice := cluster.restore_notice) is not None:
+            epochs |= {notice.epoch, *notice.lost_epochs}
+            generation = max(generation, notice.lost_generation)
+        return cls(frozenset(epochs - {0}), generation, cluster.ids_before_restore)
+
+    @classmethod
+    def of(cls, snapshot: Snapshot) -> KnownHistory:
+        """Like `of_record`, and the ids that are in use in the snapshot."""
+        tables = snapshot.tables
+        in_use: dict[str, Iterable[int]] = {
+            "database": tables.databases.keys(),
+            "policy": (policy_id for _, database in tables.databases.items() for policy_id in database.policies),
+            "group": tables.groups.keys(),
+            "shard": tables.shards.keys(),
+            "node": tables.nodes.keys(),
+            "user": tables.users.keys(),
+            "plan": tables.plans.keys(),
+            "import": tables.imports.keys(),
+        }
+        known = cls(highest_ids={kind: max(ids, default=0) for kind, ids in in_use.items()})
+        return known if snapshot.cluster is None else known | cls.of_record(snapshot.cluster, snapshot.generation)
+
+    def __or__(self, other: KnownHistory) -> KnownHistory:
+        ids = {kind: max(self.highest_id(kind), other.highest_id(kind)) for kind in ID_KINDS}
+        return KnownHistory(self.epochs | other.epochs, max(self.generation, other.generation), ids)
+
+    def highest_id(self, kind: str) -> int:
+        return self.highest_ids.get(kind, 0)
+
+    def has_ids_above(self, other: KnownHistory) -> bool:
+        return any(self.highest_id(kind) > other.highest_id(kind) for kind in ID_KINDS)
+
+    def ids_with_margin(self, id_margin: int = ID_MARGIN) -> dict[str, int]:
+        """The values for the id counters after a restore. Raises `InvalidInput`."""
+        if not 0 <= id_margin <= MAX_ID_MARGIN:
+            raise InvalidInput(
+                f"invalid id margin: {id_margin}",
+                value=id_margin,
+                rule=f"a restore skips 0 to {MAX_ID_MARGIN} ids of each kind",
+                remedy=f"leave it out to skip {ID_MARGIN}",
+            )
+        return {kind: self.highest_id(kind) + id_margin for kind in ID_KINDS}
+
+
+def begin_epoch(
+    cluster: ClusterRecord,
+    *,
+    epoch: int,
+    generation: int,
+    known: KnownHistory,
+    now: int,
+    id_margin: int = ID_MARGIN,
+    commits: int = 0,
+) -> ClusterRecord:
+    """The cluster record after a restore. The caller must set the id counters to its ``ids_before_restore``.
+
+    ``cluster``, ``generation``: the restored state. ``epoch``: a new random number. ``known``: the ids and counters of
+    the restored state, and all that is known of other states; the new epoch supersedes these. ``commits``: etcd's
+    version of ``state/generation`` before the commit that writes the record.
+
+    The cluster is held. An announcement of the restore ends, and the read-only flag is the operator's again.
+    Raises `InvalidInput`.
+    """
+    known |= KnownHistory.of_record(cluster, generation)
+    if not 0 < epoch < 2**64 or epoch in known.epochs:
+        raise InvalidInput(f"invalid epoch: {epoch}", value=epoch, rule="a new random 64-bit number")
+    recorded = KnownHistory.of_record(cluster.model_copy(update={"restore_notice": None})).epochs
+    start = EpochStart(
+        epoch=epoch,
+        parent=cluster.epoch,
+        parent_generation=ClusterState(cluster, generation).data_generation,
+        began_at=now,
+        supersedes=tuple(sorted(known.epochs - recorded)),
+    )
+    return cluster.model_copy(
+        update={
+            "epoch": epoch,
+            "epochs": (*cluster.epochs, start),
+            "generation_base": known.generation - commits,
+            "ids_before_restore": known.ids_with_margin(id_margin),
+            "held": True,
+            "read_only": cluster.is_read_only_by_operator,
+            "restore_notice": None,
+        }
+    )
+
+
+# --- Comparing states
+
+
+class ClusterState(NamedTuple):
+    """A state of the metadata: that of etcd, of a cache or of a backup."""
+
+    cluster: ClusterRecord
+    generation: int
+
+    @property
+    def data_generation(self) -> int:
+        """The generation without the commits that only announce a restore."""
+        notice = self.cluster.announced_restore
+        return self.generation if notice is None else notice.restored_generation
+
+
+class Ancestry(StrEnum):
+    """How a state relates to another one."""
+
+    SAME = "same"
+    DESCENDANT = "descendant"
+    """It has all commits of the other one, and more."""
+    ANCESTOR = "ancestor"
+    FORKED = "forked"
+    """Each has commits that the other one lacks, or an older release did not record where an epoch began."""
+    UNRELATED = "unrelated"
+    """They have different cluster ids."""
+
+
+def compare_states(state: ClusterState, other: ClusterState) -> Ancestry:
+    """What ``state`` is to ``other``.
+
+    Commits to a restored etcd before anybody noticed the restore are in the old epoch. They do not show as a fork.
+    """
+    if state.cluster.cluster_id != other.cluster.cluster_id:
+        return Ancestry.UNRELATED
+    if _contains(state, other):
+        return Ancestry.SAME if _contains(other, state) else Ancestry.DESCENDANT
+    return Ancestry.ANCESTOR if _contains(other, state) else Ancestry.FORKED
+
+
+def _contains(state: ClusterState, other: ClusterState) -> bool:
+    reached = {start.parent: start.parent_generation for start in state.cluster.epochs}
+    reached[state.cluster.epoch] = state.data_generation
+    return reached.get(other.cluster.epoch, -1) >= other.data_generation
+
+
+def supersedes(cluster: ClusterRecord, other: ClusterRecord) -> bool:
+    """Whether an operator began the epoch of ``cluster`` after that of ``other``, and so gave the other one up."""
+    if cluster.cluster_id != other.cluster_id or cluster.epoch in KnownHistory.of_record(other).epochs:
+        return False
+    if any(other.epoch in (start.epoch, start.parent, *start.supersedes) for start in cluster.epochs):
+        return True
+    start, other_start = cluster.epoch_start, other.epoch_start
+    if start is None:
+        # Older releases begin epochs without recording them. But a record as it was initialised has the first epoch.
+        return bool(cluster.generation_base) or cluster.mod_revision != cluster.create_revision
+    # Two restores that did not know of each other. Only the clocks can tell which was the later one.
+    return other_start is None or start.began_at > other_start.began_at
+
+
+def unaccepted_restore(lost_generation: int = 0) -> ClusterRestored:
+    """The error for a restore that another process has noticed. ``lost_generation``: 0 if it is unknown."""
+    loss = f" and lost the changes up to generation {lost_generation}" if lost_generation else ""
+    return ClusterRestored(
+        f"etcd was restored from a backup{loss}",
+        value=lost_generation or None,
+        rule="after a restore of etcd, writes are refused until the restore is accepted",
+        remedy="check what was lost, then run `etcdmeta cluster accept-restore`",
+    )
