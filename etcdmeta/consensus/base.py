@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
@@ -20,6 +21,10 @@ from etcdmeta.records.transaction import RawWatchResponse, ReadResult, Transacti
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
+
+WAITS_FOR_CONNECTION = ContextVar("waits_for_connection", default=True)
+"""A thread that works for several callers sets this to False. Its reads then fail at once if there is no connection to
+any member, as transactions do, instead of trying again until their deadline."""
 
 
 class Ambiguous(Exception):

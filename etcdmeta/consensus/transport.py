@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import grpc
 
-from etcdmeta.consensus.base import Ambiguous
+from etcdmeta.consensus.base import WAITS_FOR_CONNECTION, Ambiguous
 from etcdmeta.consensus.channels import (
     ClientTls,
     Endpoint,
@@ -181,6 +181,7 @@ class Transport(ABC):
         """
         reasons: dict[str, EtcdMetaError] = {}
         rounds = 0
+        wait_for_connection = wait_for_connection and WAITS_FOR_CONNECTION.get()
         try:
             while True:
                 for endpoint, until in _split_time(self.preferred_endpoints(), deadline, small=small):

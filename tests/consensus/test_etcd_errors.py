@@ -93,6 +93,11 @@ def test_a_transaction_that_exceeds_the_quota_may_be_committed() -> None:
     assert isinstance(found.refusal, errors.NoSpace)
 
 
+def test_a_transaction_without_a_connection_was_not_sent() -> None:
+    error = RpcError(Code.UNAVAILABLE, "failed to connect to all addresses; last error: Connection refused")
+    assert type(etcd_errors.call_error(error, "h:1", repeatable=False)) is errors.Unavailable
+
+
 AMBIGUOUS = [
     (Code.UNAVAILABLE, "etcdserver: no leader"),
     (Code.UNAVAILABLE, "etcdserver: leader changed"),
@@ -101,7 +106,6 @@ AMBIGUOUS = [
     (Code.UNAVAILABLE, "etcdserver: request timed out, possibly due to connection lost"),
     (Code.UNAVAILABLE, "etcdserver: server stopped"),
     (Code.UNAVAILABLE, "etcdserver: unhealthy cluster"),
-    (Code.UNAVAILABLE, "failed to connect to all addresses; last error: Connection refused"),
     (Code.UNAVAILABLE, "Socket closed"),
     (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"),
     (Code.RESOURCE_EXHAUSTED, "CLIENT: Received message larger than max (5 vs. 4)"),

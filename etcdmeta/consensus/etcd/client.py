@@ -191,7 +191,11 @@ class EtcdStrategy(Strategy):
         self._transport.check_usable()
         request = encode_transaction(txn)
         endpoint = self._transport.ready_member(deadline)
-        response = self._transport.call(endpoint, "txn", request, deadline, repeatable=False)
+        try:
+            response = self._transport.call(endpoint, "txn", request, deadline, repeatable=False)
+        except Unavailable:  # the member has gone since its last answer, and has not received the transaction
+            endpoint = self._transport.ready_member(deadline)
+            response = self._transport.call(endpoint, "txn", request, deadline, repeatable=False)
         return decode_transaction(txn, response)
 
     def read(

@@ -2,8 +2,8 @@
 
 Some errors are definite: the request certainly had no effect. These are invalid argument, permission denied,
 unauthenticated, failed precondition, out of range, duplicate key, too many operations, too large and invalid token
-(schemas/README.md, "Outcomes"). **Every other error of a transaction is ambiguous**: it may have been committed. For
-requests that may be repeated, every other error is `Unavailable`.
+(schemas/README.md, "Outcomes"), and a failure to connect. **Every other error of a transaction is ambiguous**: it may
+have been committed. For requests that may be repeated, every other error is `Unavailable`.
 
 "Database space exceeded" is not definite for a transaction: etcd checks its quota again when it applies the
 transaction, applies it, and then gives this answer (measured: 16 of 76 such answers).
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from etcdmeta.consensus.base import Ambiguous, Compacted, FutureRevision
-from etcdmeta.consensus.channels import code_and_message, connection_error, wrong_server
+from etcdmeta.consensus.channels import code_and_message, connection_error, could_not_connect, wrong_server
 from etcdmeta.errors import (
     CommandTooLarge,
     EtcdMetaError,
@@ -128,7 +128,7 @@ def call_error(error: grpc.RpcError, endpoint: str, *, repeatable: bool) -> Exce
         return Ambiguous(definite.message, refusal=definite)
     if definite is not None:
         return definite
-    if not repeatable:
+    if not repeatable and not could_not_connect(error):
         return Ambiguous(f"{endpoint}: {code.name}: {_strip_prefixes(message)}")
     other = wrong_server(error)
     if other is not None:

@@ -30,6 +30,8 @@ _METHODS_WITHOUT_LEADER = frozenset({"txn", "status"})
 """Methods that are sent without `_HAS_LEADER`. A transaction may wait for an election, and a member can report its
 status without a leader."""
 _PROBE_REQUEST = rpc.RangeRequest(key=b"\0", count_only=True)
+_SUSPICIOUS_SILENCE = 0.15
+"""If a call fails after at least these seconds, the member may be waiting for the index in its token."""
 
 
 class EtcdTransport(Transport):
@@ -38,6 +40,10 @@ class EtcdTransport(Transport):
     If there is a user, the transport signs in and sends the token with each call. A token is valid on every member.
     etcd3 passes it to gRPC as call credentials, which newer versions of gRPC refuse on a channel without TLS. Plain
     metadata works on both.
+
+    A simple token contains the raft index of its sign-in. An etcd that was restored from a snapshot does not refuse it,
+    but waits for that index (failure mode F17, schemas/README.md). So the token is also renewed after a watch has
+    failed, and before the next call to a member that has not answered.
     """
 
     service, server = "etcd", "etcd member"
@@ -48,7 +54,10 @@ class EtcdTransport(Transport):
         self._user, self._password = user, password
         self._token: str | None = None if user else ""
         """None before the sign-in; empty if none is needed."""
-        self._sign_in_lock = threading.Lock()
+        self._doubted: dict[str, str] = {}
+        """For each member, the token that must be renewed before it is sent there again."""
+        self._sign_in_locks: dict[str, threading.Lock] = {}
+        """One for each member, so that a frozen one does not keep other threads from signing in."""
 
     def make_stub(self, channel: Any) -> Any:
         lease = rpc.LeaseStub(channel)
@@ -70,7 +79,7 @@ class EtcdTransport(Transport):
 
     def metadata(self, method: str) -> Metadata:
         if method == "authenticate":
-            return ()
+            return (_HAS_LEADER,)
         token = (("token", self._token),) if self._token else ()
         return token if method in _METHODS_WITHOUT_LEADER else (*token, _HAS_LEADER)
 
@@ -83,43 +92,51 @@ class EtcdTransport(Transport):
         Such a request had no effect, because etcd checks the token before it proposes a change, and again before it
         applies it.
         """
-        token = self.sign_in(endpoint, deadline)
+        # A member reports its status even without the majority that a new sign-in needs.
+        token = self._token if method == "status" and self._token else self.sign_in(endpoint, deadline)
+        sent_at = time.monotonic()
         try:
             return super().start_call(endpoint, method, request, deadline)
         except grpc.RpcError as error:
+            if token and time.monotonic() - sent_at >= _SUSPICIOUS_SILENCE:
+                self._doubted[endpoint] = token
             if not self._user or not errors.needs_new_token(*code_and_message(error)):
                 raise
             drop_traceback(error)
         self.sign_in(endpoint, deadline, refused=token)
         return super().start_call(endpoint, method, request, deadline)
 
-    def sign_in(self, endpoint: str, deadline: float, refused: str | None = None) -> str:
-        """Gets a token from this member if there is none yet, or only the refused one. Raises an `EtcdMetaError`.
+    def doubt_token(self) -> None:
+        """Renews the token before the next call to any member."""
+        if token := self._token:
+            self._doubted = dict.fromkeys(self.endpoints, token)
 
-        If several threads need a new token, one signs in.
+    def sign_in(self, endpoint: str, deadline: float, refused: str | None = None) -> str:
+        """Gets a token from this member if there is none yet, or only a refused or doubted one.
+
+        If several threads need a new token from a member, one signs in. Raises an `EtcdMetaError`.
         """
-        if self._token is not None and self._token != refused:
+        if self._token is not None and self._token not in (refused, self._doubted.get(endpoint)):
             return self._token
+        lock = self._sign_in_locks.setdefault(endpoint, threading.Lock())
         timeout = max(0.0, min(deadline - time.monotonic(), threading.TIMEOUT_MAX))
-        # The thread that holds the lock signs in with the same timeout, so that nobody waits for more than one sign-in.
-        if not self._sign_in_lock.acquire(timeout=timeout):
+        if not lock.acquire(timeout=timeout):
             raise Unavailable("another thread is signing in to etcd, and did not finish in time")
         try:
-            if self._token is None or self._token == refused:
+            if self._token in (None, refused, self._doubted.get(endpoint)):
                 request = rpc.AuthenticateRequest(name=self._user, password=self._password)
                 try:
-                    self._token = (
-                        super().start_call(endpoint, "authenticate", request, time.monotonic() + timeout).token
-                    )
+                    self._token = super().start_call(endpoint, "authenticate", request, deadline).token
                 except grpc.RpcError as error:
                     # Like etcd's own clients, accept a user although this etcd does not require one.
                     if "authentication is not enabled" not in code_and_message(error)[1]:
                         raise self.record_failure(error, endpoint) from error
                     self._token = ""
+                self._doubted = {}  # a new JWT can be equal to the old one
             assert self._token is not None
             return self._token
         finally:
-            self._sign_in_lock.release()
+            lock.release()
 
     def stream_range(self, endpoint: str, request: Any, deadline: float) -> Iterator[Any]:
         """The key-values of a range in chunks, none of them empty. They may end at any key, without an error.

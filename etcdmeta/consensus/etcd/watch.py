@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from etcdmeta.consensus.etcd import errors
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.consensus.transport import GrpcWatchStream
-from etcdmeta.errors import PermissionDenied, Unauthenticated
+from etcdmeta.errors import PermissionDenied, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -57,13 +57,22 @@ class EtcdWatchStream(GrpcWatchStream):
         yield from self._stream()
 
     def _stream(self) -> Iterator[RawWatchResponse]:
-        with closing(self._messages()) as messages:
-            for response in messages:
-                if response.canceled and not response.compact_revision:
-                    raise errors.cancelled_watch_error(response.cancel_reason, self.endpoint)
-                yield response
-                if response.canceled:
-                    return
+        is_answering = False
+        try:
+            with closing(self._messages()) as messages:
+                for response in messages:
+                    is_answering = True
+                    if response.canceled and not response.compact_revision:
+                        raise errors.cancelled_watch_error(response.cancel_reason, self.endpoint)
+                    yield response
+                    if response.canceled:
+                        return
+        except Unavailable:
+            is_answering = False
+            raise
+        finally:
+            if not is_answering:
+                self._etcd.doubt_token()
 
     def _open(self, stub: Any) -> Any:
         return stub.watch(self._request, metadata=self._transport.metadata("watch"))
