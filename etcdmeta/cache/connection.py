@@ -36,6 +36,8 @@ class ReadPurpose(Enum):
     LEDGER_ENTRY = "ledger entry"
     """Reads the ledger entry of the last published commit, for the same purpose, if etcd has compacted that
     revision."""
+    ACKNOWLEDGED_COMMIT = "acknowledged commit"
+    """Reads the ledger entry of a commit that etcd has acknowledged, but that no watch has delivered yet."""
     PROBE = "probe"
     """Reads the current generation, to find out whether the watch delivers all commits."""
     EPHEMERAL_KEYS = "ephemeral keys"
@@ -50,6 +52,8 @@ class PendingRead(NamedTuple):
     snapshot: Snapshot
     kind: RecordKind | None = None
     """For `ReadPurpose.EPHEMERAL_KEYS`: which kind is read."""
+    commit_revision: int = 0
+    """For `ReadPurpose.ACKNOWLEDGED_COMMIT`: the revision that the entry must have."""
 
 
 class MemberConnection:
@@ -116,6 +120,10 @@ class MemberConnection:
 
     def request_ledger_entry(self, now: float, snapshot: Snapshot, key: bytes) -> None:
         self._request_read(PendingRead(ReadPurpose.LEDGER_ENTRY, now, snapshot), key)
+
+    def request_acknowledged_commit(self, now: float, snapshot: Snapshot, commit: messages.CommitAcknowledged) -> None:
+        pending = PendingRead(ReadPurpose.ACKNOWLEDGED_COMMIT, now, snapshot, commit_revision=commit.position.revision)
+        self._request_read(pending, commit.ledger_key)
 
     def request_probe(self, now: float, snapshot: Snapshot) -> None:
         self._request_read(PendingRead(ReadPurpose.PROBE, now, snapshot), keys.GENERATION)

@@ -123,6 +123,7 @@ class Follower:
         self._loader = SnapshotLoader(len(prefix))
         self._list_revision = 0
         self._unverified_list: Snapshot | None = None
+        self._acknowledged: messages.CommitAcknowledged | None = None
         self._revisions: deque[Revision] = deque()
         """Revisions from the watch that are not published yet."""
         self._held_events = 0
@@ -136,6 +137,7 @@ class Follower:
             messages.Tick: self._on_tick,
             messages.Close: self._on_close,
             messages.InconsistencyFound: self._on_inconsistency_found,
+            messages.CommitAcknowledged: self._on_commit_acknowledged,
             messages.EndpointsChanged: self._on_endpoints_changed,
             messages.ListPage: self._on_list_page,
             messages.ListEnded: self._on_list_ended,
@@ -366,7 +368,26 @@ class Follower:
     def _verify(self, phase: Phase) -> None:
         """Asks whether etcd still has the published snapshot in its history. `_finish_verification` continues."""
         self._enter(phase, self._config.request_timeout)
-        self._connection.request_published_generation(self._now, self._published.current)
+        snapshot, commit = self._published.current, self._acknowledged
+        if commit and commit.position.epoch == snapshot.position.epoch and commit.position.revision > snapshot.revision:
+            self._connection.request_acknowledged_commit(self._now, snapshot, commit)
+        else:
+            self._connection.request_published_generation(self._now, snapshot)
+
+    def _on_commit_acknowledged(self, item: messages.CommitAcknowledged) -> None:
+        self._acknowledged = item
+
+    def _acknowledged_commit_answered(self, pending: PendingRead, item: messages.ReadAnswered) -> None:
+        """If the ledger entry is missing, etcd was restored. Only a list can show that it was pruned instead."""
+        listing, revision = self._unverified_list, pending.commit_revision
+        is_pruned = listing is not None and listing.cluster is not None and listing.cluster.ledger_floor > revision
+        if is_pruned or any(kv.mod_revision == revision for kv in item.result.kvs):
+            self._enter(self.phase, self._config.request_timeout)
+            self._connection.request_published_generation(self._now, pending.snapshot)
+        elif listing is None:
+            self._relist("alarms", f"etcd does not have the commit that it acknowledged at revision {revision}")
+        else:
+            self._publish_list(listing, Continuity.BROKEN)
 
     def _on_read(self, item: messages.ReadOutcome) -> None:
         pending = self._connection.take_read(item.request_id)
@@ -379,7 +400,9 @@ class Follower:
                 self._probe_failed(item.error)
             case ReadPurpose.EPHEMERAL_KEYS, messages.ReadAnswered():
                 self._ephemeral_keys_answered(pending, item)
-            case ((ReadPurpose.PUBLISHED_GENERATION | ReadPurpose.LEDGER_ENTRY), _):
+            case ReadPurpose.ACKNOWLEDGED_COMMIT, messages.ReadAnswered():
+                self._acknowledged_commit_answered(pending, item)
+            case ((ReadPurpose.PUBLISHED_GENERATION | ReadPurpose.LEDGER_ENTRY | ReadPurpose.ACKNOWLEDGED_COMMIT), _):
                 self._verification_answered(pending, item)
             case _:  # a comparison of ephemeral keys failed; the next one follows in a minute
                 pass
@@ -517,6 +540,8 @@ class Follower:
             self._mark_following()
 
     def _publish(self, outcome: Accepted, *, joined: bool) -> None:
+        if self._acknowledged and self._acknowledged.position.epoch != outcome.snapshot.position.epoch:
+            self._acknowledged = None
         self._connection.actions.append(messages.Publish(outcome.snapshot, outcome.changes, joined, outcome.events))
         self._connection.report_quarantined(outcome.snapshot)
 

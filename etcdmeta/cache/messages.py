@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from etcdmeta.cache.changes import Change
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import EtcdMetaError
-from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.snapshot import Position, Snapshot
 from etcdmeta.records.transaction import RawEvent, RawWatchResponse, ReadResult
 
 # --- Actions
@@ -134,6 +134,17 @@ class InconsistencyFound:
 
 
 @dataclass(slots=True)
+class CommitAcknowledged:
+    """etcd has acknowledged a commit of this process. Until it is published, verifications check that etcd has it.
+
+    ``position``: its revision, in the epoch on which it was prepared. ``ledger_key``: relative to the cluster's prefix.
+    """
+
+    position: Position
+    ledger_key: bytes
+
+
+@dataclass(slots=True)
 class EndpointsChanged:
     """Members were added to etcd, or removed. ``endpoints``: all that are to be used from now on."""
 
@@ -223,6 +234,7 @@ Input = (
     | Tick
     | Close
     | InconsistencyFound
+    | CommitAcknowledged
     | EndpointsChanged
     | ListPage
     | ListEnded

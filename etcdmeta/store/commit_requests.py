@@ -25,7 +25,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import Compare, Delete, DeleteRange, Put, Read, Transaction, Write
-from etcdmeta.store.ledger import encode_entry, encode_generation
+from etcdmeta.store.ledger import HistoryEntry, encode_entry, encode_generation
 from etcdmeta.store.operations import Operation, Outcome
 
 
@@ -64,13 +64,20 @@ class CommitRequest:
     """How many transactions failed because another writer was faster."""
     retry_at: float = 0.0
     """When to try again after a conflict, in seconds of ``time.monotonic()``."""
-    void_revisions: list[tuple[int, ...]] = field(default_factory=list)
-    """For each attempt that was declared void in the ledger: the create revisions of its void entries."""
+    attempt: int = 0
+    """Number of the current attempt. It is part of the ledger keys and grows only when an attempt is void."""
+    last_void: Compare | None = None
+    """Proves that etcd has the newest void entry, and with it the earlier ones."""
+    unsettled: Exception | None = None
+    """Set while it is not known what became of the transaction that was sent: the reason."""
+    ended_void: bool = False
+    """Whether the request ended by declaring its attempt void. Then no earlier submission was committed either."""
 
-    @property
-    def attempt(self) -> int:
-        """Number of the current attempt. It is part of the ledger keys and grows only when an attempt is void."""
-        return len(self.void_revisions)
+    def begin_next_attempt(self, voids: Sequence[HistoryEntry]) -> None:
+        """``voids``: the ledger entries of the current attempt."""
+        revision, key = max(zip((entry.revision for entry in voids), self.ledger_keys(), strict=True))
+        self.last_void = Compare.create_revision(key, revision)
+        self.attempt += 1
 
     @property
     def is_repeatable(self) -> bool:
@@ -150,6 +157,8 @@ def prepare_request(request: CommitRequest, snapshot: Snapshot, now: int) -> Pre
     compares, writes = merge_transactions(transactions, request.command_names)
     if snapshot.unreadable:
         check_readable(snapshot.unreadable, compares, writes, request.command_names)
+    if request.last_void is not None:
+        compares = (*compares, request.last_void)
     changes_records = any(transaction.changed for transaction in transactions)
     return PreparedRequest(request, transactions, compares, writes, request.ledger_keys(), changes_records)
 
@@ -296,8 +305,6 @@ def build_transaction(batch: Sequence[PreparedRequest], snapshot: Snapshot, keys
         for index, key in enumerate(prepared.ledger_keys):
             operation = request.operations[index]
             compares.append(Compare.absent(prefix + key))
-            for attempt, revisions in enumerate(request.void_revisions):
-                compares.append(Compare.create_revision(prefix + keys.ledger(operation.id, attempt), revisions[index]))
             ledger_puts.append(Put(prefix + key, encode_entry(operation, prepared.transactions[index])))
             ledger_names.append(key.removeprefix(b"ledger/").decode())
         compares += [_to_absolute_compare(compare, keyspace) for compare in prepared.compares]
@@ -358,7 +365,7 @@ class CommitBatch:
     def add(self, prepared: PreparedRequest) -> bool:
         """Add a request. False if it is not compatible with the others, or if the batch would become too large."""
         ledger_keys, accessed = prepared.ledger_keys, AccessedKeys(prepared.compares, prepared.writes)
-        compares = self._compares + len(prepared.compares) + len(ledger_keys)
+        compares = self._compares + len(prepared.compares) + len(ledger_keys) + len(prepared.request.fences)
         writes = self._writes + len(prepared.writes) + len(ledger_keys)
         if self.prepared and not (
             len(self.prepared) < MAX_BATCH_REQUESTS

@@ -12,6 +12,9 @@ Each round takes all requests that wait:
 3. It sends the prepared requests in one transaction ("group commit"), as far as they are compatible.
 4. Requests without a result stay for the next round: after a conflict, or if etcd did not receive the transaction.
 
+The thread never waits for a connection to etcd, because all other requests would wait with it. A transaction whose
+answer was lost is put aside while etcd is down, and settled between later rounds.
+
 One transaction in flight was measured to be faster than two, and commands on the same keys wait for each other instead
 of conflicting.
 """
@@ -24,10 +27,12 @@ import queue
 import random
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
+from etcdmeta.cache.messages import CommitAcknowledged
 from etcdmeta.commands.base import IdsNotReserved
-from etcdmeta.consensus.base import Ambiguous, Strategy
+from etcdmeta.consensus.base import WAITS_FOR_CONNECTION, Ambiguous, Strategy
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import (
     ClusterDestroyed,
@@ -42,6 +47,7 @@ from etcdmeta.errors import (
     ReadOnly,
     Refused,
     StoreClosed,
+    Unavailable,
 )
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.snapshot import Position, Snapshot
@@ -61,7 +67,14 @@ from etcdmeta.store.ids import IdReserver
 from etcdmeta.store.ledger import HistoryEntry, decode_entry
 from etcdmeta.store.local_cache import LocalCache, is_other_history
 from etcdmeta.store.operations import Clock, Operation, Outcome, check_operation_id, operation_time
-from etcdmeta.store.outcome_resolver import OutcomeResolver, is_own_void, unknown_outcome, voided_by_other_submission
+from etcdmeta.store.outcome_resolver import (
+    OutcomeResolver,
+    deadline_passed,
+    is_own_void,
+    resolution_deadline,
+    unknown_outcome,
+    voided_by_other_submission,
+)
 
 log = logging.getLogger("etcdmeta.commit")
 
@@ -71,6 +84,10 @@ MAX_SEND_SECONDS = 2.5
 """How long to wait for the answer to a transaction before the ledger is asked instead. If the leader of etcd dies, the
 other members answer the requests that they had sent to it only after seven seconds. The ledger can be asked as soon as
 there is a new leader."""
+SETTLE_INTERVAL_SECONDS = 0.1
+"""How often the thread tries to settle a lost answer while etcd is down or full."""
+WATCH_DELAY_SECONDS = 0.5
+"""How long a round waits for the watch to deliver a commit before it asks etcd whether that commit still exists."""
 LINGER_SECONDS = 0.0002
 """About the time that a caller needs to take its answer and submit its next command. See `CommitThread._gather`."""
 
@@ -82,6 +99,14 @@ for the moment until the cache receives that writes are allowed again."""
 
 FoundKeys = Mapping[bytes, Sequence[RawKeyValue]]
 """What a failed transaction has read: for each key one value, or none if the key does not exist."""
+
+
+class _LostTransaction(NamedTuple):
+    """A transaction that was put aside, because its answer was lost and etcd cannot be asked."""
+
+    requests: Sequence[CommitRequest]
+    snapshot: Snapshot
+    error: Ambiguous
 
 
 class CommitThread:
@@ -100,13 +125,15 @@ class CommitThread:
         self._submitted: queue.SimpleQueue[CommitRequest | None] = queue.SimpleQueue()
         self._required: Position | None = None
         """What the next snapshot must contain: the last commit of this store, or one that caused a conflict."""
+        self._last_commit: Position | None = None
+        self._unsettled: list[_LostTransaction] = []
         self._thread = threading.Thread(target=self._run, name="etcdmeta-commit", daemon=True)
         self._thread.start()
 
     def submit(self, request: CommitRequest) -> None:
         """Let the thread commit a request. It sets `CommitRequest.result` and then releases `CommitRequest.answered`.
 
-        A request that is not decided at its deadline gets no answer any more.
+        At its deadline, the caller must withdraw it. If it is on its way then, the answer follows when it is settled.
         """
         self._submitted.put(request)
         if self.closing.is_set() and request.decision.acquire(blocking=False):
@@ -118,6 +145,7 @@ class CommitThread:
         self._submitted.put(None)
 
     def _run(self) -> None:
+        WAITS_FOR_CONNECTION.set(False)
         waiting: list[CommitRequest] = []
         while True:
             if left := [request for request in waiting if request.result is None]:
@@ -127,19 +155,26 @@ class CommitThread:
             if self.closing.is_set():
                 break
             now = time.monotonic()
-            # This thread holds no `decision` here. So if one is locked, its caller has withdrawn the request.
-            waiting = [r for r in waiting if now < r.deadline and not r.decision.locked()]
-            due = [request for request in waiting if request.retry_at <= now]
-            try:
-                if due:
-                    self._commit(due)
-            except EtcdMetaError as error:
-                self._answer_all(due, error)
-            except BaseException as error:  # otherwise the thread would end, and all later commands would time out
-                log.exception("a commit failed with an unexpected error")
-                self._answer_all(due, error)
+            # Here this thread holds only the `decision` of unsettled requests. Others were withdrawn by their callers.
+            waiting = [r for r in waiting if r.unsettled or (now < r.deadline and not r.decision.locked())]
+            due = [request for request in waiting if request.retry_at <= now and not request.unsettled]
+            for lost in [lost for lost in self._unsettled if lost.requests[0].retry_at <= now]:
+                self._unsettled.remove(lost)
+                self._attempt(self._settle_again, *lost)
+            if due:
+                self._attempt(self._commit, due)
         for request in waiting:
             self._answer(request, _store_closed())
+
+    def _attempt(self, work: Callable[..., None], requests: Sequence[CommitRequest], *more: object) -> None:
+        """Work on requests. An error is their answer."""
+        try:
+            work(requests, *more)
+        except EtcdMetaError as error:
+            self._answer_all(requests, error)
+        except BaseException as error:  # otherwise the thread would end, and all later commands would time out
+            log.exception("a commit failed with an unexpected error")
+            self._answer_all(requests, error)
 
     def _gather(self, answered: int) -> list[CommitRequest]:
         """Wait for new requests, and give the callers that were just answered a moment to add their next ones.
@@ -168,6 +203,7 @@ class CommitThread:
         """Try once to commit these requests. Those without a result afterwards must be tried again."""
         snapshot = self._wait_for_snapshot(min(request.deadline for request in requests))
         if snapshot is None:
+            self._check_required(requests)
             return
         if self._ids_base is not None and is_other_history(self._ids_base, snapshot):
             self._ids = IdReserver(self._strategy, self._keyspace)  # ids that were reserved before are not unique
@@ -210,12 +246,34 @@ class CommitThread:
     def _wait_for_snapshot(self, deadline: float) -> Snapshot | None:
         """A snapshot with everything that is required. None if the local cache does not have it in time."""
         snapshot, required = self._cache.snapshot(), self._required
-        if required is None or snapshot.revision >= required.revision or snapshot.position.epoch != required.epoch:
-            return snapshot
-        self._cache.waiters.wait(required.revision, deadline)
-        snapshot = self._cache.snapshot()
-        # In another epoch the commit may be lost, because etcd was restored.
-        return snapshot if snapshot.revision >= required.revision or snapshot.position.epoch != required.epoch else None
+        if required is not None and _is_behind(snapshot, required):
+            self._cache.waiters.wait(required.revision, min(deadline, time.monotonic() + WATCH_DELAY_SECONDS))
+            snapshot = self._cache.snapshot()
+            if _is_behind(snapshot, required):
+                return None
+        self._required = None
+        return snapshot
+
+    def _check_required(self, requests: Sequence[CommitRequest]) -> None:
+        """The watch is late. Raise the reason if etcd is down or empty, and stop waiting for a commit that is lost."""
+        if not any(request.is_repair for request in requests):
+            self._cache.check_writable()
+        deadline = max(request.deadline for request in requests)
+        if self._required is None or time.monotonic() >= deadline:
+            return
+        kvs = self._strategy.read(self._keyspace.absolute(keys.GENERATION), deadline=deadline).kvs
+        if not kvs or kvs[0].mod_revision < self._required.revision:
+            self._cache.relist(f"etcd does not have the commit of revision {self._required.revision}")
+            if self._required != self._last_commit:  # the follower reports the loss of that one as a restore
+                self._required = None
+
+    def _require(self, snapshot: Snapshot, revision: int, ledger_key: bytes) -> None:
+        """Let the next round wait for a commit of this store, and the follower notice if a restore loses it."""
+        position, required = Position(snapshot.position.epoch, revision), self._required
+        is_newest = required is None or required.epoch != position.epoch or required.revision <= revision
+        if is_newest and _is_behind(self._cache.snapshot(), position):
+            self._required = self._last_commit = position
+            self._cache.expect(CommitAcknowledged(position, ledger_key))
 
     def _prepare(self, request: CommitRequest, snapshot: Snapshot, now: int) -> PreparedRequest | None:
         """Prepare a request, and reserve the ids that it needs. None if an earlier submission of it was committed.
@@ -273,15 +331,21 @@ class CommitThread:
                 self._report_committed(batch, snapshot, result)
             else:
                 self._report_failed(requests, snapshot, txn, result)
+        self._hand_back(requests)
+
+    def _hand_back(self, requests: Sequence[CommitRequest]) -> None:
+        """Let callers withdraw the requests that are not on their way any more, and wake those who have tried to."""
         for request in requests:
-            if request.result is None:
+            if request.result is None and not request.unsettled:
                 request.decision.release()
+                if time.monotonic() >= request.deadline:
+                    self._answer(request, deadline_passed(request))
 
     def _report_committed(self, batch: Sequence[PreparedRequest], snapshot: Snapshot, result: TxnResult) -> None:
         previous = result.previous.get(self._keyspace.absolute(keys.GENERATION))
         base = snapshot.cluster.generation_base if snapshot.cluster else 0
         generation = base + (previous.version if previous is not None else 0) + 1
-        self._required = Position(snapshot.position.epoch, result.header.revision)
+        self._require(snapshot, result.header.revision, batch[0].ledger_keys[0])
         for prepared in batch:
             self._answer(prepared.request, prepared.to_outcomes(generation, result.header.revision))
 
@@ -334,24 +398,36 @@ class CommitThread:
         """Find out what became of a transaction whose answer was lost, or was a refusal that proves nothing."""
         for request in requests:
             request.commit_alone = True
+            request.unsettled = lost
         try:
             if lost.refusal is None:
                 entries_by_request = self.resolver.resolve(requests)
             else:
                 entries_by_request = [self.resolver.read_attempt(request) for request in requests]
         except (EtcdMetaError, Ambiguous) as problem:
+            retry_at = time.monotonic() + SETTLE_INTERVAL_SECONDS
             for request in requests:
-                self._answer(request, unknown_outcome(request, problem))
+                request.unsettled, request.retry_at = problem, retry_at
+            if isinstance(problem, Unavailable) and retry_at < max(map(resolution_deadline, requests)):
+                self._unsettled.append(_LostTransaction(requests, snapshot, lost))
+            else:
+                self._answer_all(requests, problem)
             return
         for request, entries in zip(requests, entries_by_request, strict=True):
+            request.unsettled = None
             if entries:
                 self._use_entries(request, entries, snapshot)
             elif lost.refusal is not None:
                 self._answer(request, lost.refusal)
 
+    def _settle_again(self, requests: Sequence[CommitRequest], snapshot: Snapshot, lost: Ambiguous) -> None:
+        self._settle(requests, snapshot, lost)
+        self._hand_back(requests)
+
     def _use_entries(self, request: CommitRequest, entries: Sequence[HistoryEntry], snapshot: Snapshot) -> None:
         """Answer a request from its ledger entries. If they are void, the next attempt follows."""
         if not any(entry.void for entry in entries):
+            self._require(snapshot, entries[0].revision, request.ledger_keys()[0])
             try:
                 self._answer(request, self.resolver.to_outcomes(request, entries, snapshot))
             except EtcdMetaError as error:
@@ -359,7 +435,8 @@ class CommitThread:
         elif any(operation.external for operation in request.operations) and not is_own_void(request, entries):
             self._answer(request, voided_by_other_submission(request))
         else:
-            request.void_revisions.append(tuple(entry.revision for entry in entries))
+            request.begin_next_attempt(entries)
+            request.ended_void = time.monotonic() >= request.deadline
 
     # --- Repeatable operations: another submission with the same id may exist.
 
@@ -369,7 +446,7 @@ class CommitThread:
         Collects the void attempts on the way, so that the request continues with the next one. Raises `OutcomeUnknown`
         if the operation id is older than the ledger.
         """
-        request.void_revisions.clear()
+        request.attempt, request.last_void = 0, None
         entries_by_operation = [
             self.resolver.read_entries(operation.id, deadline=request.deadline) for operation in request.operations
         ]
@@ -382,9 +459,10 @@ class CommitThread:
                 # client has asked for the outcome of a single operation.
                 attempt = list(self._resolve_alone(request))
             if not any(entry.void for entry in attempt):
+                self._require(snapshot, attempt[0].revision, request.ledger_keys()[0])
                 self._answer(request, self.resolver.to_outcomes(request, attempt, snapshot))
                 return True
-            request.void_revisions.append(tuple(entry.revision for entry in attempt))
+            request.begin_next_attempt(attempt)
         for operation in request.operations:
             check_operation_id(operation.id)
             check_within_ledger(operation, self._clock.now())
@@ -419,6 +497,8 @@ class CommitThread:
         """Set the result. Wakes the caller when the local cache shows the commit, so that it reads its own writes."""
         if request.result is not None:
             return
+        if request.unsettled and isinstance(result, EtcdMetaError | Ambiguous):
+            result = unknown_outcome(request, result)
         request.result = result
         if isinstance(result, tuple) and time.monotonic() < request.deadline:
             self._cache.waiters.release_at(result[0].revision, request.answered)
@@ -443,6 +523,11 @@ def check_within_ledger(operation: Operation, now: int) -> None:
             rule="an operation can be submitted again under the same id for 30 days",
             remedy="check whether the change was made, and create a new id if it was not",
         )
+
+
+def _is_behind(snapshot: Snapshot, position: Position) -> bool:
+    """Whether a later snapshot will contain a position. In another epoch it may be lost, because etcd was restored."""
+    return snapshot.revision < position.revision and snapshot.position.epoch == position.epoch
 
 
 def _is_satisfied(key: bytes, revision: int, found: FoundKeys, *, created: bool = False) -> bool:

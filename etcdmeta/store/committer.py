@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -12,9 +13,9 @@ from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import (
     ClusterRestored,
     ConflictPersists,
-    EtcdMetaError,
     LimitReached,
     OutcomeUnknown,
+    StoreClosed,
     Unavailable,
     WaitTimedOut,
 )
@@ -27,14 +28,11 @@ from etcdmeta.store.commit_thread import LEDGER_RETENTION_NS, CommitThread
 from etcdmeta.store.ids import read_next_ids
 from etcdmeta.store.ledger import PruneResult, delete_entries, find_prunable
 from etcdmeta.store.listeners import seconds_until
-from etcdmeta.store.local_cache import LocalCache
+from etcdmeta.store.local_cache import LocalCache, is_other_history
 from etcdmeta.store.operations import Clock, Operation, Outcome, new_operation_id
-from etcdmeta.store.outcome_resolver import unknown_outcome
+from etcdmeta.store.outcome_resolver import deadline_passed, resolution_deadline, unknown_outcome
 from etcdmeta.store.passwords import UNKNOWN_USER_HASH, verify_password
 
-MAX_ANSWER_DELAY_SECONDS = 30.0
-"""How long a caller waits after its deadline if its transaction is already on its way. The outcome is resolved within
-`RESOLUTION_GRACE_SECONDS` after the latest deadline of all requests in the transaction."""
 TEMPORARY_PROBLEMS = (Unavailable, LimitReached, ConflictPersists, ClusterRestored)
 """With these errors, this submission was not committed. They say nothing about another one with the same operation id,
 so the outcome of a repeatable operation is unknown."""
@@ -87,20 +85,30 @@ class EtcdCommitter:
             request.answered.acquire(timeout=seconds_until(deadline))
             is_withdrawn = request.result is None and request.decision.acquire(blocking=False)
             if request.result is None and not is_withdrawn:
-                request.answered.acquire(timeout=MAX_ANSWER_DELAY_SECONDS)
+                request.answered.acquire(timeout=seconds_until(resolution_deadline(request)))
         except BaseException:  # raised by a signal handler
             request.decision.acquire(blocking=False)  # withdraw the request, unless it is on its way
+            request.deadline = min(deadline, time.monotonic())  # in that case, no further attempt follows
             raise
         result = request.result
         if result is None:
-            raise _deadline_passed(request) if is_withdrawn else unknown_outcome(request, None)
-        if isinstance(result, TEMPORARY_PROBLEMS) and request.is_repeatable:
+            raise deadline_passed(request) if is_withdrawn else unknown_outcome(request, request.unsettled)
+        if isinstance(result, TEMPORARY_PROBLEMS) and request.is_repeatable and not request.ended_void:
             raise unknown_outcome(request, result)
         if isinstance(result, BaseException):
             raise result
+        # A repair may begin the new epoch itself.
+        if request.base is not None and self._was_restored_since(request.base) and not request.is_repair:
+            raise unknown_outcome(request, ClusterRestored("etcd was restored after it had acknowledged the commit"))
         if not self._cache.waiters.wait(result[0].revision, deadline):
             raise not_visible(request.command_names, result[0].operation_id, result[0].revision)
         return result
+
+    def _was_restored_since(self, snapshot: Snapshot) -> bool:
+        try:
+            return is_other_history(snapshot, self._cache.snapshot())
+        except StoreClosed:  # this error would mean that nothing was committed
+            return False
 
     def preview(self, operation: Operation, snapshot: Snapshot, deadline: float) -> PreparedTransaction:
         return preview_operation(operation, snapshot, self._strategy, self._keyspace, self._clock.now(), deadline)
@@ -167,24 +175,4 @@ def not_visible(command_names: str, operation_id: str, revision: int) -> WaitTim
         value=operation_id,
         rule="a command returns when the local cache shows its result",
         remedy="do not repeat the command; wait for the cache, or use read_consistent()",
-    )
-
-
-def _deadline_passed(request: CommitRequest) -> EtcdMetaError:
-    """The error for a request that was withdrawn at its deadline: no transaction with it is on its way."""
-    operation_id = request.operations[0].id
-    if request.is_repeatable:
-        return unknown_outcome(request, None)  # another submission may have been committed
-    if request.conflicts:
-        return ConflictPersists(
-            f"{request.command_names!r} could not be committed in time after {request.conflicts} conflicts: other "
-            "writers changed records that the command depends on",
-            value=operation_id,
-            remedy="try again, or with a longer timeout; nothing was changed",
-        )
-    return Unavailable(
-        f"{request.command_names!r} was not committed in time",
-        value=operation_id,
-        rule="it is certain that nothing was changed, and that nothing will be",
-        remedy="look at `etcdmeta health`, and try again with a longer timeout",
     )

@@ -17,6 +17,7 @@ import os
 import random
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -107,6 +108,7 @@ class LocalCache:
         self._pid = os.getpid()
         self._snapshot = self._follower.snapshot
         self._closed = False
+        self._acknowledged: deque[messages.CommitAcknowledged] = deque(maxlen=1)
         self._log_levels = StateLogLevel()
         self._state_changed = Signal()
         self._streams: dict[int, WatchStream | None] = {}
@@ -286,6 +288,10 @@ class LocalCache:
         """Read all records again, because the cache seems to differ from etcd."""
         self._handle(messages.InconsistencyFound(reason))
 
+    def expect(self, commit: messages.CommitAcknowledged) -> None:
+        """Treat it as a restore if etcd loses this commit before the watch delivers it. Does not wait for a lock."""
+        self._acknowledged.append(commit)
+
     # --- The follower: inputs and actions.
 
     def _handle(self, event: messages.Input) -> None:
@@ -293,6 +299,9 @@ class LocalCache:
         with self._mutex:
             if self._closed:
                 return
+            # Events are the frequent input. They start a verification only on a watch that was verified before.
+            if self._acknowledged and not (isinstance(event, messages.WatchMessage) and event.response.events):
+                self._handle(self._acknowledged.pop())
             has_changed = False
             for action in self._follower.receive(event, time.monotonic()):
                 has_changed |= isinstance(action, messages.Publish | messages.ReportState)

@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 
 from etcdmeta.consensus.base import Ambiguous, Compacted, FutureRevision, Strategy
-from etcdmeta.errors import OperationIdReused, OutcomeUnknown, Unavailable
+from etcdmeta.errors import ConflictPersists, EtcdMetaError, OperationIdReused, OutcomeUnknown, Unavailable
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
@@ -50,8 +50,8 @@ class OutcomeResolver:
         """Settle requests that were sent in one transaction whose answer was lost.
 
         Returns the ledger entries of each request, one for each operation. Either all entries are void or none is,
-        because the operations shared one transaction. Raises the problem if etcd refuses to answer, or does not answer
-        by the latest deadline plus `RESOLUTION_GRACE_SECONDS`: the outcome is not known then.
+        because the operations shared one transaction. Raises the problem if etcd refuses, if there is no connection to
+        it, or if it does not answer by the latest `resolution_deadline`: the outcome is not known then.
         """
         voids = [
             (self._keyspace.absolute(key), encode_void(operation))
@@ -59,7 +59,7 @@ class OutcomeResolver:
             for key, operation in zip(request.ledger_keys(), request.operations, strict=True)
         ]
         txn = void_all = _void_missing_entries(voids, [False] * len(voids))
-        deadline = max(request.deadline for request in requests) + RESOLUTION_GRACE_SECONDS
+        deadline = max(map(resolution_deadline, requests))
         problem: Exception = Unavailable("there was no time left to ask etcd")
         failures = 0
         while not self._closing.is_set() and time.monotonic() < deadline:
@@ -68,6 +68,11 @@ class OutcomeResolver:
                     txn, deadline=min(deadline, time.monotonic() + _ATTEMPT_TIMEOUT_SECONDS)
                 )
             except (Ambiguous, Unavailable) as error:
+                if isinstance(error, Unavailable):
+                    # Waits while etcd is slow or elects a leader, and raises if there is no connection.
+                    self._strategy.read(voids[0][0], deadline=deadline, keys_only=True)
+                elif error.refusal is not None:
+                    raise error.refusal from error
                 problem = error
                 failures += 1
                 delay = backoff_delay(failures, random.random(), first=0.02, maximum=1.0)
@@ -91,7 +96,7 @@ class OutcomeResolver:
 
         Only conclusive if the transaction has certainly ended. Raises `Unavailable` and other errors of the strategy.
         """
-        deadline = request.deadline + RESOLUTION_GRACE_SECONDS
+        deadline = resolution_deadline(request)
         entries = []
         for key in request.ledger_keys():
             kvs = self._strategy.read(self._keyspace.absolute(key), deadline=deadline).kvs
@@ -112,7 +117,9 @@ class OutcomeResolver:
                 raise _operation_id_reused(operation, entry)
         revision = entries[0].revision
         base = snapshot.cluster.generation_base if snapshot.cluster else 0
-        generation = self.generation_at(revision, base=base, deadline=time.monotonic() + 1.0)
+        now = time.monotonic()
+        timeout = min(1.0, (resolution_deadline(request) - now) / 2)  # the outcome matters more than its generation
+        generation = self.generation_at(revision, base=base, deadline=now + timeout)
         return tuple(entry.to_outcome(generation) for entry in entries)
 
     def read_entries(self, operation_id: str, *, deadline: float) -> list[HistoryEntry]:
@@ -154,6 +161,11 @@ class OutcomeResolver:
         except (Compacted, FutureRevision, Unavailable):
             return None
         return base + result.kvs[0].version if result.kvs else None
+
+
+def resolution_deadline(request: CommitRequest) -> float:
+    """When the caller of a request that was sent stops waiting for its outcome."""
+    return request.deadline + RESOLUTION_GRACE_SECONDS
 
 
 def is_own_void(request: CommitRequest, entries: Sequence[HistoryEntry]) -> bool:
@@ -215,6 +227,26 @@ def unknown_outcome(request: CommitRequest, problem: Exception | None) -> Outcom
     )
     error.__cause__ = problem
     return error
+
+
+def deadline_passed(request: CommitRequest) -> EtcdMetaError:
+    """The error for a request that has run out of time while no transaction with it is on its way."""
+    operation_id = request.operations[0].id
+    if request.is_repeatable and not request.ended_void:
+        return unknown_outcome(request, None)  # another submission may have been committed
+    if request.conflicts:
+        return ConflictPersists(
+            f"{request.command_names!r} could not be committed in time after {request.conflicts} conflicts: other "
+            "writers changed records that the command depends on",
+            value=operation_id,
+            remedy="try again, or with a longer timeout; nothing was changed",
+        )
+    return Unavailable(
+        f"{request.command_names!r} was not committed in time",
+        value=operation_id,
+        rule="it is certain that nothing was changed, and that nothing will be",
+        remedy="look at `etcdmeta health`, and try again with a longer timeout",
+    )
 
 
 def voided_by_other_submission(request: CommitRequest) -> OutcomeUnknown:

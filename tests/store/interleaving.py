@@ -98,6 +98,9 @@ class ManualCache:
     def check_writable(self) -> None:
         """Writing is always allowed."""
 
+    def expect(self, commit: object) -> None:
+        """No commit is lost."""
+
     def relist(self, reason: str) -> None:
         raise AssertionError(f"a compare failed without a reason: {reason}")
 

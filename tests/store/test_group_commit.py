@@ -12,7 +12,7 @@ from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import QueryExists
 from etcdmeta.records import keys
-from etcdmeta.store import commit_thread
+from etcdmeta.store import Fence, commit_thread
 from tests.store.worlds import TIMEOUT, World, wait_until
 
 if TYPE_CHECKING:
@@ -46,10 +46,13 @@ class BlockedStore:
         self.store: MetaStore = world.open(strategy)
         self.store.init_cluster()
         self.store.create_database("metrics")
-        self._pool = ThreadPoolExecutor(8)
+        self._pool = ThreadPoolExecutor(40)
         self._waiting = 0
-        strategy.commits = 0
-        strategy.open.clear()
+        self.block()
+
+    def block(self) -> None:
+        self._strategy.commits = 0
+        self._strategy.open.clear()
 
     @property
     def commits(self) -> int:
@@ -59,11 +62,11 @@ class BlockedStore:
     def queued(self) -> int:
         return int(self.store._committer._thread._submitted.qsize())  # type: ignore[attr-defined]
 
-    def send(self, name: str, text: str) -> Future[Outcome]:
+    def send(self, name: str, text: str, fence: Fence | None = None, database: str = "metrics") -> Future[Outcome]:
         """Execute a command in a thread of its own."""
         is_first = self._strategy.commits == 0
-        command = CreateContinuousQuery(database="metrics", name=name, query=text)
-        future = self._pool.submit(self.store.execute, command, timeout=TIMEOUT)
+        command = CreateContinuousQuery(database=database, name=name, query=text)
+        future = self._pool.submit(self.store.execute, command, timeout=TIMEOUT, fence=fence)
         if is_first:
             wait_until(lambda: self._strategy.commits == 1, "the first transaction is in flight")
         else:
@@ -124,3 +127,14 @@ def test_requests_that_are_too_large_together_are_committed_one_by_one(blocked: 
     blocked.release()
     assert all(future.result(TIMEOUT).changed for future in sent)
     assert blocked.commits == 4
+
+
+def test_fences_count_towards_the_size_of_a_shared_transaction(blocked: BlockedStore) -> None:
+    """Each command has three compares and a fence. With the store's own, 32 of them exceed etcd's limit of 128."""
+    blocked.release()
+    for number in range(33):
+        blocked.store.create_database(f"db{number}")
+    blocked.block()
+    sent = [blocked.send("q", "select 1", Fence(b"lead/%d" % n, 0, "a lock"), f"db{n}") for n in range(33)]
+    blocked.release()
+    assert all(future.result(TIMEOUT).changed for future in sent)
