@@ -38,6 +38,7 @@ from etcdmeta.model.entities import (
     ClusterRecord,
     ContinuousQuery,
     Database,
+    DataLoss,
     Grant,
     Node,
     Record,
@@ -103,6 +104,8 @@ class DocumentOwner:
     """A node that holds a shard.
 
     ``status``: active, copying, leaving, failed, or a status of a later version. ``source``: the node it copies from.
+    A failed or copying owner catches up by itself if ``catchUpAttempt`` equals ``attempt``; ``hasServed`` then says
+    whether it had a complete copy before.
     """
 
     node_id: Id
@@ -111,6 +114,17 @@ class DocumentOwner:
     attempt: int = 0
     since: _Time | None = None
     reason: str = ""
+    catch_up_attempt: int | None = None
+    has_served: bool = False
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentDataLoss:
+    """The node began to serve the shard without a complete copy. Points written before ``time`` may be missing."""
+
+    time: _Time
+    node_id: Id
+    cause: str
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -120,6 +134,7 @@ class DocumentShard:
     id: Id
     last_attempt: int = 0
     owners: list[DocumentOwner] = field(default_factory=list)
+    data_losses: tuple[DocumentDataLoss, ...] = ()
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -279,16 +294,18 @@ def _policy_to_document(view: PolicyView) -> DocumentPolicy:
         shard_group_duration_ns=int(view.group_duration),
         subscriptions=[_convert(subscription, DocumentSubscription) for subscription in view.subscriptions()],
         groups=[
-            _convert(
-                group,
-                DocumentGroup,
-                shards=[
-                    _convert(shard, DocumentShard, owners=[_convert(owner, DocumentOwner) for owner in shard.owners])
-                    for shard in group.shards
-                ],
-            )
+            _convert(group, DocumentGroup, shards=[_shard_to_document(shard) for shard in group.shards])
             for group in view.groups(include_deleted=True)
         ],
+    )
+
+
+def _shard_to_document(shard: Shard) -> DocumentShard:
+    return _convert(
+        shard,
+        DocumentShard,
+        owners=[_convert(owner, DocumentOwner) for owner in shard.owners],
+        data_losses=[_convert(loss, DocumentDataLoss) for loss in shard.data_losses],
     )
 
 
@@ -384,8 +401,7 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
                 yield from _store(_convert(subscription, Subscription, **ids, place=place))
             _check_groups(policy, nodes, ids_seen)
             for group in policy.groups:
-                made = [_convert(s, Shard, owners=[_convert(o, ShardOwner) for o in s.owners]) for s in group.shards]
-                record = _convert(group, ShardGroup, **ids, shards=made)
+                record = _convert(group, ShardGroup, **ids, shards=[_shard_from_document(s) for s in group.shards])
                 yield KeyValue(keys.group(database.id, policy.id, group.start, group.id), encode_record(record))
     database_ids = {database.name: database.id for database in document.databases}
     for user in document.users:
@@ -395,6 +411,15 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
             if grant.database not in database_ids:
                 raise _invalid_error(f"user {user.name!r} has a privilege on {grant.database!r}, which does not exist")
             yield from _store(_convert(grant, Grant, database_id=database_ids[grant.database], user_id=user.id))
+
+
+def _shard_from_document(shard: DocumentShard) -> Shard:
+    return _convert(
+        shard,
+        Shard,
+        owners=[_convert(owner, ShardOwner) for owner in shard.owners],
+        data_losses=[_convert(loss, DataLoss) for loss in shard.data_losses],
+    )
 
 
 def _store(entity: Record) -> Iterator[KeyValue]:

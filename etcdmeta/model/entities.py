@@ -192,16 +192,29 @@ class ShardOwner(FrozenModel):
         return self.status in REPLICA_STATUSES
 
 
+class DataLoss(FrozenModel):
+    """An owner began to serve a shard without a copy that was known to be complete.
+
+    Points that were written before ``time`` may be missing, also in later copies. ``cause`` continues a sentence about
+    the node: "became the owner without a copy".
+    """
+
+    time: int
+    node_id: int
+    cause: str
+
+
 class Shard(FrozenModel):
     """A part of a shard group's data, stored on each of its owners.
 
     ``last_attempt`` is the number of the newest copy. It never decreases, so that a delayed result of an older copy can
-    be recognised and refused.
+    be recognised and refused. ``data_losses``: the latest ones, oldest first.
     """
 
     id: Id
     owners: tuple[ShardOwner, ...] = ()
     last_attempt: int = 0
+    data_losses: tuple[DataLoss, ...] = ()
 
     def owner(self, node_id: int) -> ShardOwner | None:
         return next((owner for owner in self.owners if owner.node_id == node_id), None)
@@ -406,7 +419,7 @@ FLAPPING_WINDOW = 10 * MINUTE
 
 
 class Liveness(Record):
-    """A node's liveness record. It exists under an etcd lease while the node is live.
+    """A node's liveness record. It exists under an etcd lease while the node's agent runs.
 
     - ``instance``: a random number that distinguishes processes. ``since``: when this process became live.
     - ``generation``, ``cache_age``: the state of the node's local cache. An age of 0 means that it is up to date.
@@ -414,6 +427,8 @@ class Liveness(Record):
     - ``lease_seconds``: how long the record outlives its last renewal, 0 if unknown.
     - ``clock``: the node's clock when it wrote the record, 0 if unknown. Cluster services compare it with their own.
     - ``schema_version``: the newest version of the schema that the agent reads and writes.
+    - ``database_problem``: why the agent's check of its database fails, since ``database_down_since``. The node is
+      down then. Empty if the check passes, or if there is none.
     - ``epoch``: the one that ``generation`` belongs to, 0 if unknown.
     """
 
@@ -429,6 +444,8 @@ class Liveness(Record):
     lease_seconds: int = 0
     clock: int = 0
     schema_version: int = 1
+    database_problem: str = ""
+    database_down_since: int = 0
     epoch: Id = 0
 
     def recent_interruptions(self, now: int) -> int:

@@ -91,7 +91,7 @@ class Snapshot:
     epoch, so that positions from before a restore are not comparable with later ones.
     """
 
-    __slots__ = ("_cache", "_cluster", "cached_owner_counts", "decoder", "restores", "revision", "tables")
+    __slots__ = ("_cache", "_cluster", "_live", "cached_owner_counts", "decoder", "restores", "revision", "tables")
 
     def __init__(
         self,
@@ -109,6 +109,7 @@ class Snapshot:
         self.restores = restores
         self._cache = DecodedRecordCache() if cache is None else cache
         self._cluster: ClusterRecord | None = None
+        self._live: dict[int, bool | None] = {}
         self.cached_owner_counts: Mapping[int, int] | None = None
         """The result of `owner_counts` if it is already known."""
 
@@ -381,17 +382,40 @@ class Snapshot:
     def is_live(self, node_id: int) -> bool | None:
         """Whether the node is live. None if it never reported its liveness.
 
-        A removed or unknown node is not live, even if a process still reports for it.
+        A removed or unknown node is not live, even if a process still reports for it. Neither is one whose agent
+        reports that its database is down; see `database_problem`.
         """
+        if node_id not in self._live:  # routing asks for each point
+            self._live[node_id] = self._find_live(node_id)
+        return self._live[node_id]
+
+    def _find_live(self, node_id: int) -> bool | None:
         node = self.find_node(node_id)
         if node is None or node.state == NodeState.REMOVED:
             return False
         if node_id in self.tables.liveness:
-            return True
+            return not self.database_problem(node_id)
         return False if node.reports_liveness else None
 
+    def database_problem(self, node_id: int) -> str:
+        """Why the node's database is down although its agent runs. Empty in all other cases."""
+        liveness = self.liveness(node_id)
+        return "" if liveness is None else liveness.database_problem
+
+    def down_since(self, node_id: int) -> int | None:
+        """Since when the node or its database is down, in nanoseconds. None if it is live, or if that is unknown."""
+        node, liveness = self.find_node(node_id), self.liveness(node_id)
+        if node is None or self.is_live(node_id):
+            return None
+        return (node.down_since if liveness is None else liveness.database_down_since) or None
+
+    def down_databases(self) -> tuple[Liveness, ...]:
+        """The reports of all agents whose database is down, ordered by node id."""
+        reports = (self.liveness(node.id) for node in self.nodes())
+        return tuple(report for report in reports if report is not None and report.database_problem)
+
     def liveness(self, node_id: int) -> Liveness | None:
-        """The liveness record of a node. None if it is not live."""
+        """The liveness record of a node. None if its agent does not run."""
         row = self.tables.liveness.get(node_id)
         return None if row is None else self.decode(Liveness, row, node_id)
 

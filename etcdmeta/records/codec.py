@@ -225,13 +225,15 @@ def _read_group(m: pb.ShardGroup) -> dict[str, Any]:
         "end": m.end,
         "deleted_at": m.deleted_at if m.HasField("deleted_at") else None,
         "truncated_at": m.truncated_at if m.HasField("truncated_at") else None,
-        "shards": tuple(
-            [
-                {"id": s.id, "last_attempt": s.last_attempt, "owners": tuple([_read_owner(o) for o in s.owners])}
-                for s in m.shards
-            ]
-        ),
+        "shards": tuple([_read_shard(s) for s in m.shards]),
     }
+
+
+def _read_shard(s: pb.Shard) -> dict[str, Any]:
+    fields = {"id": s.id, "last_attempt": s.last_attempt, "owners": tuple([_read_owner(o) for o in s.owners])}
+    if s.data_losses:
+        fields["data_losses"] = [{"time": d.time, "node_id": d.node_id, "cause": d.cause} for d in s.data_losses]
+    return fields
 
 
 def decode_owner(message: pb.ShardOwner) -> ShardOwner:

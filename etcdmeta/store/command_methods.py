@@ -17,6 +17,7 @@ import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, TypeVar
@@ -390,11 +391,12 @@ class CommandMethods(ABC):
                     timeout=timeout,
                 )
         new_owners = commands.choose_first_owners(self.snapshot(), set(owned)) if owned else {}
+        notices: list[str] = []
         for shard_id, owner in new_owners.items():
             with suppress(OwnerExists, ShardNotFound):  # another client has repaired or dropped it in the meantime
-                self.execute(commands.AssignOwner(shard_id=shard_id, node_id=owner), timeout=timeout)
+                notices += self.execute(commands.AssignOwner(shard_id=shard_id, node_id=owner), timeout=timeout).notices
         outcome = self.execute(commands.FinishNodeRemoval(node_id=node_id), timeout=timeout)
-        return _with_notices(self.snapshot().node(node_id), outcome)
+        return _with_notices(self.snapshot().node(node_id), replace(outcome, notices=(*notices, *outcome.notices)))
 
     # --- Shard owners.
 
@@ -452,7 +454,10 @@ class CommandMethods(ABC):
         force: bool = False,
         timeout: float | None = None,
     ) -> Shard:
-        """Set an owner's status by hand. Raises `TransitionRefused` if the change is not allowed."""
+        """Set an owner's status by hand. Raises `TransitionRefused` if the change is not allowed.
+
+        With ``force`` and a ``reason``, a failed owner becomes active if no other can serve. All others fail then.
+        """
         self.execute(
             commands.SetOwnerStatus(
                 shard_id=shard_id, node_id=node_id, status=status, source=source, reason=reason, force=force

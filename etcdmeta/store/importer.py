@@ -422,6 +422,8 @@ class _ImportedRecords:
                 owner.node_id = self._nodes[owner.node_id]
                 if owner.source:
                     owner.source = self._nodes.get(owner.source, 0)
+            for loss in shard.data_losses:
+                loss.node_id = self._nodes.get(loss.node_id, 0)
 
     def published(self) -> Iterator[Sequence[EncodedRecord]]:
         """Yields the records of one node, user or database at a time.
@@ -430,8 +432,8 @@ class _ImportedRecords:
         """
         for node in self._source.nodes(include_removed=True):
             if (node_id := self._nodes[node.id]) in self._record.new_nodes:
-                # The node has no agent in this cluster yet.
-                changes = {"id": node_id, "identity_hash": b"", "reports_liveness": False}
+                # The node has no agent and no gate in this cluster yet.
+                changes = {"id": node_id, "identity_hash": b"", "reports_liveness": False, "uses_gate": False}
                 yield [*encode_entity(node.model_copy(update=changes))]
         for user in self._source.users():
             user_id = self._users[user.id]

@@ -176,7 +176,7 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
         (ShardOwner, cluster_document.DocumentOwner, set()),
         (User, cluster_document.DocumentUser, set()),
         (Grant, cluster_document.DocumentGrant, set()),
-        (Node, cluster_document.DocumentNode, {"identity_hash", "reports_liveness", "down_since"}),
+        (Node, cluster_document.DocumentNode, {"identity_hash", "reports_liveness", "down_since", "uses_gate"}),
     ],
 )
 def test_no_field_of_a_record_is_forgotten(model: type[FrozenModel], in_document: Any, exceptions: set[str]) -> None:

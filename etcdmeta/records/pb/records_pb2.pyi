@@ -169,14 +169,26 @@ class ShardGroup(_message.Message):
     def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., deleted_at: _Optional[int] = ..., truncated_at: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("id", "owners", "last_attempt")
+    __slots__ = ("id", "owners", "last_attempt", "data_losses")
     ID_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    DATA_LOSSES_FIELD_NUMBER: _ClassVar[int]
     id: int
     owners: _containers.RepeatedCompositeFieldContainer[ShardOwner]
     last_attempt: int
-    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ...) -> None: ...
+    data_losses: _containers.RepeatedCompositeFieldContainer[DataLoss]
+    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ...) -> None: ...
+
+class DataLoss(_message.Message):
+    __slots__ = ("time", "node_id", "cause")
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    time: int
+    node_id: int
+    cause: str
+    def __init__(self, time: _Optional[int] = ..., node_id: _Optional[int] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class ShardOwner(_message.Message):
     __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served")
@@ -227,7 +239,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -240,6 +252,8 @@ class Liveness(_message.Message):
     CLOCK_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_VERSION_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_DOWN_SINCE_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -252,7 +266,9 @@ class Liveness(_message.Message):
     clock: int
     schema_version: int
     epoch: int
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ...) -> None: ...
+    database_problem: str
+    database_down_since: int
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ...) -> None: ...
 
 class Progress(_message.Message):
     __slots__ = ("attempt", "bytes_done", "bytes_total", "bytes_per_second", "updated")
