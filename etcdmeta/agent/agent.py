@@ -26,6 +26,7 @@ from aiohttp import web
 from etcdmeta import __version__
 from etcdmeta.agent.authorization import CertificateAuthorizer
 from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port
+from etcdmeta.agent.database_check import DatabaseMonitor, DatabaseState
 from etcdmeta.agent.datadir import DataDirectory
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
@@ -388,6 +389,10 @@ class Agent:
         if membership is not None and self._directory is not None:
             node_id = self._info.node_id = membership.identity.node_id
             save_sources(self._directory.sources_file, MetadataSources(self._sources.etcd, self._other_agents()))
+            if config.database_check is not None:
+                monitor = DatabaseMonitor(config.database_check, config.ttl, self._on_database_state)
+                self._create_task(monitor.run())
+                await monitor.wait_for_first_check()
             heartbeat = self._info.heartbeat = Heartbeat(
                 store,
                 node_id,
@@ -397,6 +402,7 @@ class Agent:
                 ttl=config.ttl,
                 starts=self._directory.starts_file,
                 on_refused=self._on_identity_refused,
+                database=lambda: self._info.database,
             )
             heartbeat.start()
             if not await run_in_daemon_thread(heartbeat.wait_live, ATTEMPT_TIMEOUT_SECONDS):
@@ -405,6 +411,11 @@ class Agent:
             services = [SERVICE_CLASSES[name]() for name in config.services]
             self._info.services = ServiceRunner(store, services, holder=f"agent {self.address}", node_id=self.node_id)
             self._info.services.start()
+
+    def _on_database_state(self, state: DatabaseState) -> None:
+        self._info.database = state
+        if self._info.heartbeat is not None:
+            self._info.heartbeat.wake()
 
     def _node_identity(self) -> pb.NodeIdentity:
         """Proves to other agents which node this is. Empty if there is none."""

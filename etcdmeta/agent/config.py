@@ -97,6 +97,9 @@ class AgentConfig:
     """Longest pause in seconds between two attempts to reach etcd or another agent again."""
     limits: Limits = field(default_factory=Limits)
     """How much the gRPC service accepts, and how long it waits."""
+    database_check: str | Callable[[], object] | None = None
+    """A URL that must answer GET with a 2xx status, or a function, plain or async, that must neither raise nor return
+    False. While it fails, the node is down; see `etcdmeta.agent.database_check`."""
 
     def __post_init__(self) -> None:
         check_listen_address(self.listen, self.tls, self.insecure)
@@ -113,6 +116,8 @@ class AgentConfig:
                 rule="an http or https URL without credentials and parameters; each client's credentials are passed on",
                 remedy="for example http://127.0.0.1:8086",
             )
+        if self.database_check is not None:
+            self._check_database_check()
         for address in (*self.join, *([self.advertise] if self.advertise is not None else [])):
             check_node_address(address)
         if self.data_dir is not None:
@@ -150,6 +155,21 @@ class AgentConfig:
                 raise ConfigurationInvalid(
                     f"invalid {name}: {seconds:g} s", value=seconds, rule=f"the {name} must be greater than 0"
                 )
+
+    def _check_database_check(self) -> None:
+        check = self.database_check
+        url = _DATA_URL.fullmatch(check) if isinstance(check, str) else None
+        if not callable(check) and (url is None or int((url[2] or ":0")[1:]) > 65535):
+            raise ConfigurationInvalid(
+                "invalid value for --database-check",  # which is not shown, because it may contain a password
+                rule="an http or https URL without credentials and parameters; in Python also a function",
+                remedy="for example http://127.0.0.1:8086/ping",
+            )
+        if self.data_dir is None:
+            raise ConfigurationInvalid(
+                "--database-check has no effect: the agent does not belong to a database node",
+                remedy="add --data-dir and --host",
+            )
 
     def _check_node(self) -> None:
         if not self.host:

@@ -85,6 +85,7 @@ class HealthMonitor:
             "live": status.live_revision > 0,
             "streams": status.streams,
             "version": status.version,
+            "databaseProblem": self._info.database.problem or None,
         }
 
     def status_line(self) -> str:
@@ -92,4 +93,5 @@ class HealthMonitor:
         details = self.details()
         age = details["ageSeconds"]
         cache = f"{details['state']}, generation {details['generation']}" + (f", {age:.0f} s old" if age else "")
-        return f"{cache}, {details['streams']} streams" + (f"; {details['problem']}" if details["problem"] else "")
+        database = details["databaseProblem"] and f"the database is down: {details['databaseProblem']}"
+        return "; ".join(filter(None, (f"{cache}, {details['streams']} streams", details["problem"], database)))

@@ -8,6 +8,8 @@ Rules ("Leases and clocks" in schemas/README.md):
 - Only one process at a time may act as a node. If another process holds the key, that process may have died. So the new
   one waits until the old lease must have expired. If the key still exists then, it gives up with `NodeAlreadyRunning`.
 - After its lease has expired, a process gets a new lease and creates the key again.
+- While the check of the database fails, the process keeps the key and says so in its value. The key must stay: it keeps
+  a second process out, and it is the fence of a database that commits while it starts.
 - After a process has died, its node is down after one TTL at the earliest and two TTLs at the latest. The lease lasts
   one renewal interval longer than the TTL, because a process can die just before it renews. It takes longer only if
   etcd elects a new leader meanwhile, because a new leader restarts all leases.
@@ -24,6 +26,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from etcdmeta.agent.database_check import DatabaseState
 from etcdmeta.agent.datadir import InterruptionHistory
 from etcdmeta.consensus.leased_key import LeasedKey
 from etcdmeta.errors import (
@@ -82,6 +85,7 @@ class Heartbeat:
         on_refused: Callable[[NodeIdentityRefused], None] | None = None,
         clock: Clock | None = None,
         monotonic: Callable[[], float] = time.monotonic,
+        database: Callable[[], DatabaseState] = DatabaseState,
     ) -> None:
         """Arguments:
 
@@ -90,6 +94,7 @@ class Heartbeat:
         - ``on_refused``: called once, in the heartbeat's thread, if another live process is this node
           (`NodeAlreadyRunning`) or the node was removed (`NodeRemoved`). The heartbeat has ended then.
         - ``clock``, ``monotonic``: replaced by tests.
+        - ``database``: returns the state of the node's database, without waiting. Call `wake` when it changes.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -125,6 +130,7 @@ class Heartbeat:
         self._on_refused = on_refused
         self._clock = clock or SystemClock()
         self._monotonic = monotonic
+        self._database = database
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._stored_record: Liveness | None = None  # value of the key; None: not known
@@ -293,6 +299,8 @@ class Heartbeat:
         record = self._build_record(self._live_since, self._interruptions.interruptions())
         needs_update = self._needs_update(record)
         update_due = self._stored_at + self._ttl / 2
+        if self._stored_record is None or self._stored_record.database_problem != record.database_problem:
+            update_due = self._stored_at  # routing depends on it
         if (needs_update and self._monotonic() >= update_due) or self._snapshot_shows_other_holder():
             self._stored_record = None
             if not self.key.write(encode_record(record)):
@@ -333,6 +341,7 @@ class Heartbeat:
         if math.isfinite(freshness.age):
             # Ages below the TTL are reported as 0: they are normal, and each change of the record costs a write.
             cache_age = 0 if freshness.age < self._ttl else int(freshness.age) * SECOND
+        database = self._database()
         return Liveness(
             node_id=self._node_id,
             instance=self.instance,
@@ -346,6 +355,8 @@ class Heartbeat:
             lease_seconds=lease_seconds(self._ttl),
             clock=self._clock.now(),
             schema_version=SCHEMA_VERSION,
+            database_problem=database.problem,
+            database_down_since=database.down_since,
         )
 
 

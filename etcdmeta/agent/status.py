@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
+from etcdmeta.agent.database_check import DatabaseState
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.sources import PEERS_ENDPOINT, FallbackStrategy
 from etcdmeta.cache.state import FollowerState
@@ -45,6 +46,7 @@ class AgentInfo:
     is gone."""
     bytes_sent: int = 0
     """Size of all messages sent to clients, before encryption."""
+    database: DatabaseState = field(default_factory=DatabaseState)
 
     @property
     def name(self) -> str:
@@ -128,8 +130,8 @@ def read_freshness(store: MetaStore) -> pb.Freshness:
 
 
 def live_agent_addresses(snapshot: Snapshot) -> tuple[str, ...]:
-    """Addresses of the agents of all live nodes, ordered by node id."""
-    records = (snapshot.liveness(node.id) for node in snapshot.nodes() if snapshot.is_live(node.id))
+    """Addresses of the running agents of all nodes, ordered by node id. Their databases may be down."""
+    records = (snapshot.liveness(node.id) for node in snapshot.nodes())
     return tuple(record.agent_address for record in records if record is not None and record.agent_address)
 
 

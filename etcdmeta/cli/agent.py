@@ -109,6 +109,14 @@ class AgentOptions:
         str | None,
         typer.Option(metavar="URL", help="The database, to which the HTTP port forwards /write, SELECT and the like."),
     ] = None
+    database_check: Annotated[
+        str | None,
+        typer.Option(
+            metavar="URL",
+            help="Check the database, for example at http://127.0.0.1:8086/ping. While it does not answer with a 2xx "
+            "status, the node is down.",
+        ),
+    ] = None
     delegate: Annotated[
         bool,
         typer.Option("--delegate", help="Read and write through the agents of --join even if etcd can be reached."),
@@ -201,6 +209,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
             services=tuple(dict.fromkeys((*services, REPAIR_SERVICE))) if options.auto_repair else services,
             http_auth=options.http_auth,
             data_url=options.data_url,
+            database_check=options.database_check,
             delegate=options.delegate,
             tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca),
             insecure=options.insecure,

@@ -1,0 +1,111 @@
+"""Checks whether the database beside an agent works. The heartbeat reports the result.
+
+- The database counts as down until its first check has passed. The agent is ready nevertheless, because a database may
+  need its agent in order to start.
+- It is down after `FAILURES_UNTIL_DOWN` failed checks in a row, and back after one that passes.
+- Checks begin every fifth of the TTL and may take half of it. So a database that is dead or hangs is down within two
+  TTLs, like a node whose agent has died.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import os
+import ssl
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+import aiohttp
+
+from etcdmeta.agent.threads import run_in_daemon_thread
+
+log = logging.getLogger("etcdmeta.agent")
+
+FAILURES_UNTIL_DOWN = 3
+MAX_INTERVAL_WHILE_DOWN_SECONDS = 0.5
+FIRST_CHECK_SECONDS = 1.0
+"""How long the agent's start waits for the first result, so that a working database is not reported as down."""
+MAX_HANGING_CALLS = 8
+"""A thread cannot be cancelled. With so many calls of a function that have not returned, checks fail without a call."""
+
+
+class DatabaseState(NamedTuple):
+    """``problem``: why the database is down, empty if it is not. ``down_since``: nanoseconds since 1970."""
+
+    problem: str = ""
+    down_since: int = 0
+
+
+class DatabaseMonitor:
+    """Repeats `AgentConfig.database_check`, and passes each new state to ``report``. Belongs to one event loop."""
+
+    def __init__(self, check: str | Callable[[], object], ttl: float, report: Callable[[DatabaseState], None]) -> None:
+        self._check = check
+        self._interval, self._timeout = ttl / 5, ttl / 2
+        self._report = report
+        self._free_threads = threading.Semaphore(MAX_HANGING_CALLS)
+        self._checked = asyncio.Event()
+
+    async def wait_for_first_check(self) -> None:
+        """Returns after `FIRST_CHECK_SECONDS` at the latest."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._checked.wait(), FIRST_CHECK_SECONDS)
+
+    async def run(self) -> None:
+        """Checks until it is cancelled."""
+        state, failures = DatabaseState("no answer yet", time.time_ns()), FAILURES_UNTIL_DOWN
+        self._report(state)
+        while True:
+            began = time.monotonic()
+            problem = await self._find_problem()
+            failures = failures + 1 if problem else 0
+            if state.problem and not problem:
+                log.info("the database is up")
+                self._report(state := DatabaseState())
+            elif failures >= FAILURES_UNTIL_DOWN and problem != state.problem:
+                log.warning("the database is down, so the node does not serve: %s", problem)
+                self._report(state := DatabaseState(problem, state.down_since or time.time_ns()))
+            self._checked.set()
+            interval = min(self._interval, MAX_INTERVAL_WHILE_DOWN_SECONDS) if state.problem else self._interval
+            await asyncio.sleep(began + interval - time.monotonic())
+
+    async def _find_problem(self) -> str:
+        try:
+            async with asyncio.timeout(self._timeout) as timeout:
+                return await (_get(self._check) if isinstance(self._check, str) else self._call(self._check))
+        except Exception as error:  # noqa: BLE001 - whatever the user's function raises is its result
+            return f"no answer within {self._timeout:g} s" if timeout.expired() else _describe_error(error)
+
+    async def _call(self, check: Callable[[], object]) -> str:
+        def call() -> object:
+            try:
+                return check()
+            finally:
+                self._free_threads.release()
+
+        if not self._free_threads.acquire(blocking=False):
+            return f"{MAX_HANGING_CALLS} checks have not returned"
+        result = await run_in_daemon_thread(call)
+        if inspect.isawaitable(result):
+            result = await result
+        return "the check returned False" if result is False else ""
+
+
+async def _get(url: str) -> str:
+    """Uses a new connection each time: an old one can work although the database accepts no others."""
+    async with aiohttp.ClientSession() as session, session.get(url, allow_redirects=False) as response:
+        return "" if 200 <= response.status < 300 else f"HTTP status {response.status}"
+
+
+def _describe_error(error: Exception) -> str:
+    """Leaves out the error's message, which may contain a password. Every reader of the metadata sees the result."""
+    if isinstance(error, (ssl.SSLError, aiohttp.ClientSSLError)):
+        return "the TLS handshake failed"
+    if isinstance(error, OSError) and isinstance(error.errno, int) and error.errno > 0:
+        return os.strerror(error.errno).lower()
+    return f"the check failed with {type(error).__name__}"
