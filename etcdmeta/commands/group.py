@@ -23,7 +23,7 @@ from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import MIN_TIME, check_time, format_time
-from etcdmeta.placement.new_groups import choose_group_owners, shards_per_group
+from etcdmeta.placement.new_groups import choose_group_owners, shards_per_group, usable_nodes
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
@@ -191,6 +191,8 @@ def add_group(
             rule="a shard group needs at least one node that is joined and not draining",
             remedy="add a node; `etcdmeta node join --help` shows how",
         )
+    # Liveness is only a preference, so it is not compared (I3).
+    zones = usable_nodes(zones, {node for node in zones if snapshot.is_live(node) is False}, policy.replicas, load)
     ids = context.ids.take(group=1, shard=shards_per_group(len(zones), policy.replicas))
     owners = choose_group_owners(zones, policy.replicas, snapshot.generation, load)
     fields: dict[str, Any] = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from etcdmeta.model.entities import Zone
 
@@ -11,6 +11,22 @@ from etcdmeta.model.entities import Zone
 def shards_per_group(nodes: int, replicas: int) -> int:
     """Returns the number of shards in a new group: the nodes divided by the copies of each shard, at least 1."""
     return max(1, nodes // min(replicas, nodes))
+
+
+def usable_nodes(
+    zones: Mapping[int, Zone], down: Collection[int], replicas: int, load: Mapping[int, int]
+) -> dict[int, Zone]:
+    """Returns the part of ``zones`` that a new group uses: the nodes that are not down.
+
+    If they are fewer than ``replicas``, just enough others are added, so that the group has one shard, with an owner on
+    each node that is up. If all nodes are down, none is preferred.
+    """
+    usable = {node: zone for node, zone in zones.items() if node not in down} or dict(zones)
+    while len(usable) < min(replicas, len(zones)):
+        per_zone = Counter(usable.values())
+        node = min((per_zone[zone], load.get(node, 0), node) for node, zone in zones.items() if node not in usable)[-1]
+        usable[node] = zones[node]
+    return dict(sorted(usable.items()))
 
 
 def choose_group_owners(
