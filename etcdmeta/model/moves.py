@@ -6,9 +6,14 @@ continue a plan. A move has an old owner (`Move.from_node`) and a new owner (`Mo
     waiting → copying → copied → leaving → done
 
 A move without an old owner is done after the copy. A move without a new owner starts with leaving. A failed copy is
-retried, if possible from another source. A move is ``void`` if nothing is left to do because the shard, both owners or
-the new node were removed. If the new node stops taking shards, its copy is cancelled, and the move gets another target
-if a node is free (`needs_new_target`).
+retried. A move is ``void`` if nothing is left to do because the shard, both owners or the new node were removed. If the
+new node stops taking shards, its copy is cancelled, and the move gets another target if a node is free
+(`needs_new_target`).
+
+An owner that had a complete copy and missed writes catches up by itself. That does not set a move back: if it is the
+new owner, the move stays copied or done, and the old owner stays until the new one serves again. If it is the old
+owner, it is removed when one that serves would be. It need not catch up first, or a node with a full disk could never
+be drained.
 
 The liveness of the nodes only decides whether a move waits. The safety of a step does not depend on it: the commands
 check the owners' statuses, and compare them in their transaction.
@@ -83,12 +88,11 @@ def move_state(snapshot: Snapshot, move: Move) -> MoveState:
     if new_owner is None:
         pointless = (move.from_node and old_owner is None) or not _can_become_owner(snapshot, move.to_node)
         return MoveState.VOID if pointless else MoveState.WAITING
-    if new_owner.status == OwnerStatus.COPYING:
-        return MoveState.COPYING
-    if new_owner.status == OwnerStatus.FAILED:
-        return MoveState.FAILED
-    if not new_owner.serves:
-        return MoveState.WAITING  # a status that only a newer version knows
+    if not new_owner.serves and not _fell_behind(new_owner):
+        if new_owner.status == OwnerStatus.COPYING:
+            return MoveState.COPYING
+        # Waiting: a status that only a newer version knows.
+        return MoveState.FAILED if new_owner.status == OwnerStatus.FAILED else MoveState.WAITING
     if old_owner is None:
         return MoveState.DONE
     return MoveState.LEAVING if old_owner.status == OwnerStatus.LEAVING else MoveState.COPIED
@@ -177,15 +181,14 @@ def nodes_in_active_moves(snapshot: Snapshot) -> defaultdict[int, set[int]]:
 def choose_source(snapshot: Snapshot, move: Move, load: CopyLoad) -> int | None:
     """The best node to copy the shard from. None if no node that is up serves the shard.
 
-    These criteria decide, in this order: the last attempt did not fail from this source; the plan names it; it is not
-    leaving, because it would have to stay until the copy is done; it is the source of the fewest running copies.
+    Among the `allowed_sources`, these criteria decide, in this order: the last attempt did not fail from this source;
+    the plan names it; it is not leaving, because it would have to stay until the copy is done; it is the source of the
+    fewest running copies.
     """
     found = find_live_shard(snapshot, move.shard_id)
     if found is None:
         return None
-    new_owner = found[1].owner(move.to_node)
-    failed_source = new_owner.source if new_owner is not None and new_owner.status == OwnerStatus.FAILED else None
-    candidates = _source_owners(snapshot, found[1], move.to_node)
+    failed_source, candidates = _failed_source(found[1], move), allowed_sources(snapshot, move)
 
     def rank(owner: ShardOwner) -> tuple[bool, bool, bool, int, int]:
         node_id = owner.node_id
@@ -193,6 +196,31 @@ def choose_source(snapshot: Snapshot, move: Move, load: CopyLoad) -> int | None:
         return node_id == failed_source, node_id != move.source, leaving, load.per_source[node_id], node_id
 
     return min(candidates, key=rank).node_id if candidates else None
+
+
+def allowed_sources(snapshot: Snapshot, move: Move) -> Sequence[ShardOwner]:
+    """The owners from which a plan may copy the shard now.
+
+    If the old owner serves on a node that is up, it is the only one, even if it is busy: it may have points that the
+    others lack, and the move deletes its copy. The exceptions are a source that the move names, and a copy that failed
+    between nodes that use the gate, where all serving owners have all points.
+    """
+    found = find_live_shard(snapshot, move.shard_id)
+    if found is None:
+        return ()
+    owners = _source_owners(snapshot, found[1], move.to_node)
+    nodes = [owner.node_id for owner in owners]
+    if move.from_node not in nodes or (
+        _failed_source(found[1], move) == move.from_node and all(uses_gate(snapshot, node) for node in nodes)
+    ):
+        return owners
+    return [owner for owner in owners if owner.node_id in {move.from_node, move.source}]
+
+
+def uses_gate(snapshot: Snapshot, node_id: int) -> bool:
+    """`Node.uses_gate`; False for an unknown node."""
+    node = snapshot.find_node(node_id)
+    return node is not None and node.uses_gate
 
 
 def available_sources(snapshot: Snapshot, move: Move) -> frozenset[int]:
@@ -247,8 +275,14 @@ def _assess_running(
         return MoveAssessment(state, None, reason) if reason else MoveAssessment(state, MoveStep.BEGIN_COPY)
     old_owner = shard.owner(move.from_node)
     assert old_owner is not None  # otherwise the move would be done
+    new_owner = shard.owner(move.to_node)
+    if new_owner is not None and new_owner.is_catching_up:
+        what = "down" if snapshot.is_live(move.to_node) is False else "catching up"
+        return MoveAssessment(state, None, f"the new owner, node {move.to_node}, is {what}")
     if old_owner.status in {OwnerStatus.COPYING, OwnerStatus.FAILED}:
-        return MoveAssessment(state, MoveStep.REMOVE_INCOMPLETE)
+        will_serve = _will_serve_again(snapshot, old_owner)
+        reason = _removal_blocked_reason(snapshot, group, shard, old_owner, move) if will_serve else ""
+        return MoveAssessment(state, None if reason else MoveStep.REMOVE_INCOMPLETE, reason)
     if not old_owner.serves:
         return MoveAssessment(state, None, _unknown_status(old_owner))
     reason = _removal_blocked_reason(snapshot, group, shard, old_owner, move)
@@ -264,10 +298,14 @@ def _next_step_while_aborting(
     """The next step of a move while its plan is aborting.
 
     Running copies are cancelled. After a finished copy, the old owner is removed if that is allowed; otherwise both
-    owners stay. An old owner that is leaving without a successor becomes active again.
+    owners stay. An old owner that is leaving without a successor becomes active again. A new owner that has already
+    replaced the old one stays, whatever has happened to it since.
     """
     old_owner = shard.owner(move.from_node) if move.from_node else None
     is_leaving = old_owner is not None and old_owner.status == OwnerStatus.LEAVING
+    new_owner = shard.owner(move.to_node)
+    if old_owner is None and (move.from_node or (new_owner is not None and new_owner.source is None)):
+        return None  # only an owner that has finished its copy has no source
     if state is MoveState.COPYING:
         return MoveStep.CANCEL_COPY
     if state is MoveState.FAILED and not (plan.kind == PlanKind.REPAIR and not move.from_node):
@@ -300,11 +338,12 @@ def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
 def _removal_blocked_reason(
     snapshot: Snapshot, group: ShardGroup, shard: Shard, old_owner: ShardOwner, move: Move
 ) -> str:
-    """Why the old owner, which serves the shard, cannot be removed now. Empty if it can.
+    """Why the old owner, which serves the shard or will again, cannot be removed now. Empty if it can.
 
     - If the move has a new owner, as many active owners must remain as the policy requires. If the shard had fewer
       before the move, that is enough: such a shard can be moved, too. Owners that failed in the meantime count as
-      missing.
+      missing, and so do those that are catching up. The move does not wait for an owner that missed writes and is
+      down, because a repair would in turn wait for the move.
     - If the move has no new owner, as many active owners must remain as the policy requires.
     - If another node copies the shard from the old owner, the old owner stays until that copy is done. Copies that
       failed, or whose node is down, do not count.
@@ -313,6 +352,9 @@ def _removal_blocked_reason(
     active = [owner.node_id for owner in others if owner.is_replica]
     wanted = snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas
     is_up = snapshot.is_live(old_owner.node_id) is not False
+    behind = [owner.node_id for owner in others if _will_serve_again(snapshot, owner)]
+    if is_up and behind and len(active) < wanted:
+        return f"{_format_nodes(behind)} must catch up with shard {shard.id} first"
     if move.to_node:
         new_owner = shard.owner(move.to_node)
         if new_owner is None or not new_owner.is_replica:
@@ -321,7 +363,7 @@ def _removal_blocked_reason(
             return f"the new owner, node {move.to_node}, is down"
         # Another move removes or adds the owners that are leaving or copying.
         moving = {OwnerStatus.LEAVING, OwnerStatus.COPYING}
-        failed = [owner.node_id for owner in others if not owner.is_replica and owner.status not in moving]
+        failed = [o.node_id for o in others if not (o.is_replica or o.status in moving or o.is_catching_up)]
         wanted = min(wanted, len(active) + (len(failed) if is_up else 0))
         if len(active) < wanted:
             return (
@@ -343,6 +385,21 @@ def _removal_blocked_reason(
     if is_up and all(snapshot.is_live(node_id) is False for node_id in active):
         return f"no other owner of shard {shard.id} is on a node that is up"
     return ""
+
+
+def _fell_behind(owner: ShardOwner) -> bool:
+    """Whether the owner had a complete copy, and then missed writes."""
+    return owner.is_catching_up and owner.has_served
+
+
+def _will_serve_again(snapshot: Snapshot, owner: ShardOwner) -> bool:
+    return _fell_behind(owner) and snapshot.is_live(owner.node_id) is not False
+
+
+def _failed_source(shard: Shard, move: Move) -> int | None:
+    """The source of the move's last copy, if that has failed."""
+    new_owner = shard.owner(move.to_node)
+    return new_owner.source if new_owner is not None and new_owner.status == OwnerStatus.FAILED else None
 
 
 def _source_owners(snapshot: Snapshot, shard: Shard, target: int) -> Sequence[ShardOwner]:
@@ -381,6 +438,7 @@ class CopyLoad:
     """The number of running copies: in total, to each node and from each node.
 
     The limits of a plan apply to all of them, also to the copies of other plans and to those started manually.
+    An owner that catches up counts unless its node is down: it would occupy the source that its own repair needs.
     """
 
     __slots__ = ("per_source", "per_target", "total")
@@ -397,7 +455,9 @@ class CopyLoad:
         for shard_id, node_id in snapshot.tables.progress:
             shard = snapshot.find_shard(shard_id)
             owner = None if shard is None else shard.owner(node_id)
-            if owner is not None and owner.status == OwnerStatus.COPYING:
+            if owner is None or owner.status != OwnerStatus.COPYING:
+                continue
+            if not owner.is_catching_up or snapshot.is_live(node_id) is not False:
                 load.add(owner.source or 0, node_id)
         return load
 

@@ -6,6 +6,8 @@ The layout assumes that all active plans have been carried out. Other rules:
 - A node that is copying a shard counts as an owner. One that is leaving does not.
 - A node without a zone label is a zone of its own, since nothing says that it could fail together with another node.
 - A node whose liveness is unknown counts as live.
+- An owner that catches up on a live node needs no plan. It counts as active, or as copying if this is its first copy,
+  but it is not a source.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ from etcdmeta.model.states import OWNER_STATUSES, REPLICA_STATUSES, SERVING_STAT
 
 NO_SOURCE: Final = "no live node has a complete copy"
 """Why a shard is left out: there is nothing to copy from."""
+
+_NO_NODES: Final[frozenset[int]] = frozenset()
 
 
 class LeftOutShard(NamedTuple):
@@ -63,12 +67,13 @@ class PlanDraft:
 class ShardPlacement:
     """The owners of one shard.
 
-    - ``owners``: the stored status of each owner, by node id.
+    - ``owners``: the status of each owner, by node id.
+    - ``catching_up``: the live nodes that missed writes. ``owners`` has the status that they return to.
     - ``planned_nodes``: the nodes that own the shard after all active plans and all moves of this draft.
     - ``group``: the id of the shard group; ``policy``: the ids of database and policy.
     """
 
-    __slots__ = ("group", "owners", "planned_nodes", "policy", "shard_id")
+    __slots__ = ("catching_up", "group", "owners", "planned_nodes", "policy", "shard_id")
 
     def __init__(
         self, shard_id: int, group: int, policy: tuple[int, int], owners: dict[int, StoredOwnerStatus]
@@ -77,6 +82,7 @@ class ShardPlacement:
         self.group = group
         self.policy = policy
         self.owners = owners
+        self.catching_up = _NO_NODES
         self.planned_nodes = {node for node, status in owners.items() if status != OwnerStatus.LEAVING}
 
     @property
@@ -134,6 +140,8 @@ class ClusterLayout:
             shards = decode_owners(row[0])
             for shard_id, owners in shards:
                 placement = self.placements[shard_id] = ShardPlacement(shard_id, group, policy, owners)
+                if not SERVING_STATUSES.issuperset(owners.values()):
+                    self._read_catching_up(placement)
                 for removed, added in changes.get(shard_id, ()) if changes else ():
                     placement.planned_nodes.discard(removed)
                     placement.planned_nodes |= {added} - {0}
@@ -141,6 +149,12 @@ class ClusterLayout:
                     load[node] += 1
                     if len(shards) > 1:
                         self._owners_in_group[group, node] += 1
+
+    def _read_catching_up(self, placement: ShardPlacement) -> None:
+        for owner in self.snapshot.shard(placement.shard_id).owners:
+            if owner.is_catching_up and owner.node_id in self.live_nodes:
+                placement.catching_up |= {owner.node_id}
+                placement.owners[owner.node_id] = OwnerStatus.ACTIVE if owner.has_served else OwnerStatus.COPYING
 
     # --- What planners ask
 
@@ -157,7 +171,10 @@ class ClusterLayout:
 
     def has_source(self, placement: ShardPlacement) -> bool:
         """Whether an owner serves the shard on a live node."""
-        return any(status in SERVING_STATUSES and node in self.live_nodes for node, status in placement.owners.items())
+        return any(
+            status in SERVING_STATUSES and node in self.live_nodes and node not in placement.catching_up
+            for node, status in placement.owners.items()
+        )
 
     def wanted_owners(self, placement: ShardPlacement) -> int:
         """Returns the number of copies that the shard's policy wants."""

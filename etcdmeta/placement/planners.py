@@ -210,7 +210,8 @@ def plan_repair(
     """Replaces lost copies: those that have failed, and those on nodes that are down or removed.
 
     A failed copy on a live node is copied to the same node again. Other lost copies go to other nodes. If a shard has
-    fewer owners than its policy wants, more are added. ``shards``: only these.
+    fewer owners than its policy wants, more are added. An owner that catches up on a live node is not lost.
+    ``shards``: only these.
     """
     layout = ClusterLayout(snapshot, zone_label)
     for placement in layout.placements.values():
@@ -276,6 +277,9 @@ def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -
 def _remove_surplus_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -> None:
     """Removes owners beyond the wanted number. First those that do not serve, or whose node is down."""
     while len(placement.planned_nodes) > wanted:
+        if placement.catching_up:
+            layout.leave_out(placement, f"node {min(placement.catching_up)} is catching up; try again afterwards")
+            return
         not_serving = [
             node
             for node in placement.planned_nodes

@@ -4,37 +4,56 @@ It applies the rule of `ClusterLayout.choose_target` to the existing owners, one
 another node is in a zone with fewer owners of the shard, or has at least two owners less. The fullest nodes come first,
 so that nearly every move is needed.
 
+A node gives up its cold shards first, then precreated ones, and hot ones last. Otherwise new nodes would get all
+writes. Among cold shards, the newest move first, because retention deletes the others sooner.
+
 No single move can improve the result. In rare cases, exchanging several owners could still level the loads by one.
 """
 
 from __future__ import annotations
 
 import heapq
+import time
 from collections import defaultdict
 
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.plans import PlanKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, OwnerStatus
+from etcdmeta.model.times import MAX_TIME
 from etcdmeta.placement.layout import NO_SOURCE, ClusterLayout, PlanDraft, ShardPlacement
 
 
-def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL) -> PlanDraft:
+def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int | None = None) -> PlanDraft:
     """Spreads the owners of each shard over the zones, and levels the number of owners per node.
 
     Only live nodes that accept new shards take part. Owners on other nodes stay. So do owners that are copying, leaving
-    or failed, and shards that an active plan moves.
+    or failed, and shards that an active plan moves. ``now`` (nanoseconds; by default the system clock) decides which
+    shards are hot.
     """
     layout = ClusterLayout(snapshot, zone_label)
     placements = [placement for placement in layout.placements.values() if _can_move(layout, placement)]
     for placement in placements:
         if len(layout.owners_per_zone(placement)) < len(placement.planned_nodes):
             _spread_over_zones(layout, placement)
-    while _level_load(layout, placements):
+    ranks = _rank_written_groups(snapshot, time.time_ns() if now is None else now)
+    hottest_first = sorted(placements, key=lambda placement: -ranks.get(placement.group, 0))
+    while _level_load(layout, hottest_first):
         pass
     for placement in placements:
         _record_moves(layout, placement)
     return layout.to_draft(PlanKind.REBALANCE)
+
+
+def _rank_written_groups(snapshot: Snapshot, now: int) -> dict[int, int]:
+    """Returns 2 for each group that accepts points of the time ``now``, and 1 for those that will later, by id."""
+    return {
+        group.id: 2 if group.contains(now) else 1
+        for database in snapshot.databases()
+        for policy in database.policies()
+        for group in policy.groups_between(now, MAX_TIME)
+        if group.effective_end > max(now, group.start)
+    }
 
 
 def _can_move(layout: ClusterLayout, placement: ShardPlacement) -> bool:
@@ -51,7 +70,7 @@ def _movable_owners(layout: ClusterLayout, placement: ShardPlacement) -> list[in
     """Returns the active owners on nodes that take part. Owners that this plan has added can move on."""
     return [
         node
-        for node in sorted(placement.planned_nodes)
+        for node in sorted(placement.planned_nodes - placement.catching_up)
         if node in layout.target_nodes and placement.owners.get(node, OwnerStatus.ACTIVE) in REPLICA_STATUSES
     ]
 
@@ -76,7 +95,7 @@ def _spread_over_zones(layout: ClusterLayout, placement: ShardPlacement) -> None
 
 
 def _level_load(layout: ClusterLayout, placements: list[ShardPlacement]) -> bool:
-    """Moves owners away from the fullest nodes. Looks at each owner once, and returns whether any has moved."""
+    """Moves owners away from the fullest nodes, the last placements first. Returns whether any has moved."""
     owned: defaultdict[int, list[ShardPlacement]] = defaultdict(list)
     for placement in placements:
         for node in _movable_owners(layout, placement):

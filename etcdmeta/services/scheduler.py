@@ -4,8 +4,8 @@ It has no I/O and no clock. `etcdmeta.services.applier` passes it the changes, t
 reports their results.
 
 A plan can have 200,000 moves, so they are assessed once at the start. Later, a change of a shard group only concerns
-the moves of its shards. Moves whose copy could start wait in a queue for their target node. If no source can start
-another copy, they wait in a queue for the best source.
+the moves of its shards. Moves whose copy could start wait in a queue for their target node. If no allowed source can
+start another copy, they wait in a queue for the best source.
 """
 
 from __future__ import annotations
@@ -23,10 +23,12 @@ from etcdmeta.model.moves import (
     CopyLoad,
     MoveState,
     MoveStep,
+    allowed_sources,
     assess_move,
     available_sources,
     choose_source,
     needs_new_target,
+    uses_gate,
 )
 from etcdmeta.model.plans import Move, MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -40,7 +42,9 @@ class RetryPolicy:
     """When failed steps and copies are tried again.
 
     The delay before the second try is ``first_delay`` seconds. It doubles with each further try. After
-    ``max_copy_attempts``, the copy of a shard is not started again until the plan is paused and resumed.
+    ``max_copy_attempts``, the copy of a shard is not started again until the plan is paused and resumed, or its
+    source stops serving. A copy to a node that uses the gate, or that missed writes, is never given up: such a node
+    also catches up for as long as it takes.
     """
 
     max_copy_attempts: int = 5
@@ -67,6 +71,7 @@ class _MoveQueue(Enum):
 
     READY = auto()  # its next step is not a copy, so the limits do not apply
     WAITING_FOR_TARGET = auto()  # its copy can start when the limits allow it
+    WAITING_FOR_SOURCE = auto()  # its target was free, but no source
     BLOCKED = auto()  # it cannot continue, or its copy is running: it waits for a change in the metadata
     RETRY_LATER = auto()  # the last try has failed
     GAVE_UP = auto()  # its copy has failed too often
@@ -184,6 +189,7 @@ class PlanScheduler:
                 continue
             source = self._choose_free_source(snapshot, move, best, load)
             if not source:
+                self._queue_of_move[number] = _MoveQueue.WAITING_FOR_SOURCE
                 self._waiting_for_source[best].append(number)
                 continue
             load.add(source, target)
@@ -191,21 +197,23 @@ class PlanScheduler:
         return None
 
     def _choose_free_source(self, snapshot: Snapshot, move: Move, best: int, load: CopyLoad) -> int:
-        """The best source if the limits allow it, otherwise the least busy one. 0 if no source is free."""
+        """The best source if the limits allow it, otherwise the least busy allowed one. 0 if none is free."""
         limit = self.plan.limits.per_source
         if load.per_source[best] < limit:
             return best
-        others = sorted(
-            available_sources(snapshot, move) - {best}, key=lambda node_id: (load.per_source[node_id], node_id)
-        )
-        return next((node_id for node_id in others if load.per_source[node_id] < limit), 0)
+        copies, source = min((load.per_source[o.node_id], o.node_id) for o in allowed_sources(snapshot, move))
+        return source if copies < limit else 0
 
     def _requeue_for_free_sources(self, load: CopyLoad) -> None:
         """Move as many moves as each source can now serve back to the front of their targets' queues."""
         for source, waiting in self._waiting_for_source.items():
-            for _ in range(min(len(waiting), self.plan.limits.per_source - load.per_source[source])):
+            free = self.plan.limits.per_source - load.per_source[source]
+            while waiting and free > 0:
                 number = waiting.popleft()
-                self._waiting_for_target[self.moves[number].to_node].appendleft(number)
+                if self._queue_of_move.get(number) is _MoveQueue.WAITING_FOR_SOURCE:
+                    self._queue_of_move[number] = _MoveQueue.WAITING_FOR_TARGET
+                    self._waiting_for_target[self.moves[number].to_node].appendleft(number)
+                    free -= 1
 
     # --- Changes
 
@@ -242,8 +250,13 @@ class PlanScheduler:
     def nodes_changed(self, snapshot: Snapshot, now: float) -> None:
         """A node or a retention policy was changed, or a node went up or down. Blocked moves may continue now."""
         self.must_check_targets = True
-        for number in [number for number, queue in self._queue_of_move.items() if queue is _MoveQueue.BLOCKED]:
+        stopped = {_MoveQueue.BLOCKED, _MoveQueue.GAVE_UP}
+        for number in [number for number, queue in self._queue_of_move.items() if queue in stopped]:
             self._assess(snapshot, number, now)
+        for source in [source for source in self._waiting_for_source if snapshot.is_live(source) is False]:
+            for number in self._waiting_for_source.pop(source):
+                if self._queue_of_move.get(number) is _MoveQueue.WAITING_FOR_SOURCE:
+                    self._assess(snapshot, number, now)
 
     def _assess(self, snapshot: Snapshot, number: int, now: float, *, is_retry: bool = False) -> None:
         """Put the move into the right queue."""
@@ -254,22 +267,20 @@ class PlanScheduler:
         if state in SETTLED_MOVE_STATES or (next_step is None and self.plan.state == PlanState.ABORTING):
             self._queue_of_move.pop(number, None)
             return
+        if state is MoveState.FAILED and not _is_source_available(snapshot, move):
+            del self._copies_started[number]  # the failures say nothing about the next source
+        tries = self._copies_started[number] if state is MoveState.FAILED else 0
         if next_step is None:
             self._queue_of_move[number] = _MoveQueue.BLOCKED
         elif next_step is not MoveStep.BEGIN_COPY:
             self._queue_of_move[number] = _MoveQueue.READY
             self._ready.append(number)
-        elif state is MoveState.FAILED and self._copies_started[number] >= self.retries.max_copy_attempts:
+        elif tries and tries >= self.retries.max_copy_attempts and _may_give_up(snapshot, move):
             if self._queue_of_move.get(number) is not _MoveQueue.GAVE_UP:
                 self._abandoned.append(number)
             self._queue_of_move[number] = _MoveQueue.GAVE_UP
-        elif (
-            state is MoveState.FAILED
-            and self._copies_started[number]
-            and not is_retry
-            and _is_source_available(snapshot, move)
-        ):
-            self._retry_later(number, now + self.retries.delay_after(self._copies_started[number]))
+        elif tries and not is_retry:
+            self._retry_later(number, now + self.retries.delay_after(tries))
         else:
             self._queue_of_move[number] = _MoveQueue.WAITING_FOR_TARGET
             self._waiting_for_target[move.to_node].append(number)
@@ -279,6 +290,12 @@ class PlanScheduler:
         heapq.heappush(self._retry_times, (time, number))
 
 
+def _may_give_up(snapshot: Snapshot, move: Move) -> bool:
+    """See `RetryPolicy`."""
+    new_owner = snapshot.shard(move.shard_id).owner(move.to_node)
+    return not (uses_gate(snapshot, move.to_node) or (new_owner is not None and new_owner.is_catching_up))
+
+
 def _is_source_available(snapshot: Snapshot, move: Move) -> bool:
     """Whether the source of the failed copy is still available.
 
@@ -286,7 +303,7 @@ def _is_source_available(snapshot: Snapshot, move: Move) -> bool:
     """
     shard = snapshot.find_shard(move.shard_id)
     new_owner = None if shard is None else shard.owner(move.to_node)
-    return new_owner is None or new_owner.source in available_sources(snapshot, move)
+    return new_owner is None or not new_owner.source or new_owner.source in available_sources(snapshot, move)
 
 
 def count_copies(snapshot: Snapshot, schedulers: Iterable[PlanScheduler]) -> CopyLoad:

@@ -99,6 +99,7 @@ ROWS = [
         MoveStep.REMOVE_INCOMPLETE,
     ),
     (MOVED, {OTHER: "active", NEW: "active"}, MoveState.DONE, None, None),
+    (MOVED, {OTHER: "active", NEW: "failed"}, MoveState.FAILED, MoveStep.BEGIN_COPY, None),
     (MOVED, {OTHER: "active", NEW: "leaving"}, MoveState.DONE, None, None),
     (MOVED, {OLD: "active", NEW: "leaving"}, MoveState.COPIED, None, None),
     (MOVED, {OTHER: "active"}, MoveState.VOID, None, None),
@@ -205,7 +206,10 @@ def test_choose_source() -> None:
     assert choose_source(both, MOVED, load) == OLD
     assert choose_source(both, MOVED._replace(source=OTHER), load) == OTHER
     load.add(OLD, 9)
-    assert choose_source(both, MOVED, load) == OTHER
+    assert choose_source(both, ADDED, load) == OTHER
+    assert choose_source(both, MOVED, load) == OLD  # however busy it is
+    assert choose_source(make_snapshot({OLD: "leaving", OTHER: "active"}), MOVED, load) == OLD
+    assert choose_source(make_snapshot({OLD: "failed", OTHER: "active"}), MOVED, load) == OTHER
     assert load.limit_reason(PlanLimits(per_source=1), source=OLD)
     assert not load.limit_reason(PlanLimits(per_source=1), source=OTHER)
     assert choose_source(make_snapshot({OLD: "active", OTHER: "active"}, down=(OLD,)), MOVED, CopyLoad()) == OTHER

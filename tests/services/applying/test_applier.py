@@ -339,7 +339,7 @@ def test_failed_copy_is_retried_a_few_times(local: World) -> None:
             store.fail_owner(shard, new, "disk", attempt=owner.attempt)
         note = store.wait_for(lambda s: s.plan(plan.id).note, TIMEOUT)
     assert [attempt for attempt, _ in attempts] == [1, 2, 3]
-    assert len({source for _, source in attempts[:2]}) == 2  # the second attempt uses another source
+    assert {source for _, source in attempts} == {1}  # node 2 may lack points that node 1 has
     assert note == f"move 0: the copy of shard {shard} to node {new} failed 3 times"
     store.pause_plan(plan.id)
     store.start_plan(plan.id)  # an operator has fixed the disk
