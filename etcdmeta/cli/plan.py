@@ -19,7 +19,7 @@ from etcdmeta.cli.execute import execute
 from etcdmeta.cli.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.output import Listing, SnapshotInfo
 from etcdmeta.cli.parse import parse_id, parse_policy
-from etcdmeta.cli.plan_review import confirm_plan, find_plan_obstacles, removal_question
+from etcdmeta.cli.plan_review import confirm_plan, find_plan_obstacles, removal_question, warn_of_ungated_copies
 from etcdmeta.cli.plan_run import (
     Detach,
     PauseOnInterrupt,
@@ -199,9 +199,11 @@ def apply(
     if record.state == PlanState.PROPOSED:
         session.store().plan(command)  # raises errors before the user is asked
         confirm_plan(session, snapshot, record)
-    elif record.state == PlanState.PAUSED and (question := removal_question(snapshot, record)):
+    elif record.state == PlanState.PAUSED:
         session.store().plan(command)  # raises errors before the user is asked
-        confirm(session, question)
+        warn_of_ungated_copies(session, snapshot, snapshot.plan_moves(plan))
+        if question := removal_question(snapshot, record):
+            confirm(session, question)
     return run_plan(session, plan, PlanOptions(detach=detach, pause_on_interrupt=pause_on_interrupt))
 
 

@@ -17,6 +17,7 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
+from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import PlanDraft, choose_new_targets
 
 SHORT_DOWNTIME = HOUR
@@ -33,6 +34,7 @@ def confirm_plan(session: CliSession, snapshot: Snapshot, plan: PlanDraft | Move
     moves = plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
     for warning in describe_short_downtimes(snapshot, {move.from_node for move in moves}, time.time_ns()):
         session.note(warning, level="warning")
+    warn_of_ungated_copies(session, snapshot, moves)
     sentences = [question or removal_question(snapshot, plan)]
     if moves:
         sentences.append(f"the plan {_describe_extent(moves)}; cause: {_describe_cause(snapshot, plan, moves)}")
@@ -41,6 +43,12 @@ def confirm_plan(session: CliSession, snapshot: Snapshot, plan: PlanDraft | Move
         if session.dry_run:
             session.note(f"without --dry-run {text}")
         confirm(session, text)
+
+
+def warn_of_ungated_copies(session: CliSession, snapshot: Snapshot, moves: Iterable[Move]) -> None:
+    """Warn if these moves can lose points that are written meanwhile."""
+    for warning in find_ungated_copies(snapshot, moves, time.time_ns()).warnings:
+        session.note(warning, level="warning")
 
 
 def removal_question(snapshot: Snapshot, plan: PlanDraft | MovePlan) -> str:

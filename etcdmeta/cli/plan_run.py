@@ -23,7 +23,13 @@ from etcdmeta.cli import exit_codes
 from etcdmeta.cli.app import Reason
 from etcdmeta.cli.execute import format_dry_run, make_item
 from etcdmeta.cli.plan_progress import PlanProgress
-from etcdmeta.cli.plan_review import confirm_plan, describe_missing_service, describe_stalled_copy, find_plan_obstacles
+from etcdmeta.cli.plan_review import (
+    confirm_plan,
+    describe_missing_service,
+    describe_stalled_copy,
+    find_plan_obstacles,
+    warn_of_ungated_copies,
+)
 from etcdmeta.cli.plan_screen import plan_lines, resume_command
 from etcdmeta.cli.plan_view import (
     MoveCondition,
@@ -261,6 +267,9 @@ def _note_detached(session: CliSession, plan: MovePlan) -> None:
 def resume_plan(session: CliSession, plan: MovePlan, options: PlanOptions) -> int:
     """Continue a plan that already does what the user asks for; returns the exit code."""
     session.note(f"plan {plan.id}, which is {plan.state}, is already doing this")
+    if plan.state == PlanState.PAUSED:
+        snapshot = session.store().latest()
+        warn_of_ungated_copies(session, snapshot, snapshot.plan_moves(plan.id))
     if not session.dry_run:
         return run_plan(session, plan.id, options)
     if not session.output.is_table:
@@ -310,6 +319,8 @@ def start_follow_up_plans(session: CliSession, plan: MovePlan, zone_label: str) 
         follow_up = store.propose(draft, reason=plan.reason, limits=plan.limits, timeout=session.remaining_seconds())
         started.append(start_or_abort(session, follow_up.id))
         session.note(f"plan {follow_up.id} moves {pluralize(len(draft.moves), 'shard')} that were created meanwhile")
+        for notice in started[-1].notices:
+            session.note(f"plan {follow_up.id}: {notice}", level="warning")
     return started
 
 

@@ -12,7 +12,7 @@ from etcdmeta.cli import exit_codes
 from etcdmeta.cli.app import DRY_RUN, YES, Force, Reason, subcommand
 from etcdmeta.cli.execute import execute
 from etcdmeta.cli.output import Listing
-from etcdmeta.cli.plan_review import describe_missing_agents, describe_shard_data
+from etcdmeta.cli.plan_review import describe_missing_agents, describe_shard_data, warn_of_ungated_copies
 from etcdmeta.cli.plan_run import (
     ImmediatePlanOptions,
     describe_left_out,
@@ -36,7 +36,7 @@ from etcdmeta.errors import CopyCancelled, MoveBlocked, NodeUnavailable, Refused
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
+from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.placement import choose_first_owners, plan_repair
@@ -91,7 +91,7 @@ def copy(
 
 
 def _check_copy(session: CliSession, snapshot: Snapshot, command: BeginCopy) -> None:
-    """Raise `NodeUnavailable` if source or target is down. Warn if the target has no agent."""
+    """Raise `NodeUnavailable` if source or target is down. Warn if the target has no agent, or a node no gate."""
     session.store().plan(command)  # its errors come first
     for node in map(snapshot.node, (command.target, command.source)):
         if snapshot.is_live(node.id) is False:
@@ -101,6 +101,7 @@ def _check_copy(session: CliSession, snapshot: Snapshot, command: BeginCopy) -> 
                 rule="a copy needs a source and a target that are up",
                 remedy="start its agent, or choose another node: `etcdmeta node list`",
             )
+    warn_of_ungated_copies(session, snapshot, [Move(command.shard_id, to_node=command.target)])
     for warning in describe_missing_agents(snapshot, {command.target}):
         session.note(warning, level="warning")
 
@@ -344,6 +345,9 @@ def set_status(
             f"node {record.id} ({record.host}) will no longer serve shard {shard}; "
             f"{pluralize(len(serving) - 1, 'other owner')} will"
         )
+    if status == OwnerStatus.COPYING:
+        session.store().plan(command)  # its errors come first
+        warn_of_ungated_copies(session, snapshot, [Move(shard, to_node=record.id)])
     if status == OwnerStatus.COPYING and snapshot.is_live(record.id) is False:
         for warning in describe_missing_agents(snapshot, {record.id}):
             session.note(warning, level="warning")

@@ -8,6 +8,7 @@ the end. `etcdmeta.model.plans` has the table of a plan's states, `etcdmeta.mode
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, ClassVar, Final
 
 from pydantic import Field
@@ -51,6 +52,7 @@ from etcdmeta.model.plans import (
 )
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
+from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_moves, encode_moves, encode_record
 
@@ -313,7 +315,7 @@ class StartPlan(Command):
 
     Compares: ``mod(plan/I)``, that no plan changed, and ``mod(node/N)`` of each subject.
     Writes: ``plan/I``, ``node/N`` of each subject.
-    Result: ``plan_id``, ``state``.
+    Result: ``plan_id``, ``state``. A notice warns of copies that can lose points, see `find_ungated_copies`.
     Errors: `PlanNotFound`, `PlanConflict`, `NodeUnavailable` (the replacement accepts no shards), `RecordUnreadable`.
     """
 
@@ -356,7 +358,8 @@ class StartPlan(Command):
                 builder.require_mod_revision(keys.node(node.id), node.mod_revision)
             else:
                 set_node_state(builder, node, state)
-        return _change_state(builder, plan, PlanState.RUNNING, context.now, prior_states=prior)
+        transaction = _change_state(builder, plan, PlanState.RUNNING, context.now, prior_states=prior)
+        return replace(transaction, notices=find_ungated_copies(snapshot, moves, context.now).warnings)
 
 
 class PausePlan(Command):

@@ -85,6 +85,7 @@ class RepairService(ClusterService):
             return ""
         create = proposal_command(draft, context.store.actor, reason="lost owners (automatic repair)")
         plan_id = int(context.store.execute(create, fence=context.require_fence()).result["plan_id"])
-        context.store.execute(StartPlan(plan_id=plan_id), fence=context.require_fence())
+        for notice in context.store.execute(StartPlan(plan_id=plan_id), fence=context.require_fence()).notices:
+            log.warning("plan %d: %s", plan_id, notice)
         moves, shards = pluralize(len(draft.moves), "move"), pluralize(len(due), "shard")
         return f"started plan {plan_id}: {moves} to repair {shards}"
