@@ -36,6 +36,7 @@ from etcdmeta.agent.http_server import HttpServer, monitoring_routes
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
 from etcdmeta.agent.metrics import AgentMetrics
+from etcdmeta.agent.restores import report_restores
 from etcdmeta.agent.server import AgentServer
 from etcdmeta.agent.sources import (
     PEERS_ENDPOINT,
@@ -271,6 +272,7 @@ class Agent:
             self._info.node_id = self._membership.identity.node_id
         self._sources = await self._find_sources()
         self._open_store()
+        self._create_task(report_restores(self.store))
         if self._info.snapshot() is not None:
             freshness = self.store.freshness()
             log.warning(

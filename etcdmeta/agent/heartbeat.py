@@ -349,6 +349,7 @@ class Heartbeat:
             version=self._version,
             host=self._host,
             generation=freshness.generation,
+            epoch=freshness.epoch,
             cache_age=cache_age,
             agent_address=self._agent_address,
             interruptions=interruptions,

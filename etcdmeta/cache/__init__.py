@@ -7,6 +7,7 @@ Read `follower` first: it contains the state machine that decides what to list a
 
 - `config`, `state` and `messages`: its settings, its states, and its inputs and actions,
 - `connection`: requests to one member at a time, detection of hung watches, retry delays,
+- `restores`: remembers what a restore has lost, and decides whether it is accepted,
 - `continuity`: checks that etcd was not restored, and that no commit is missing,
 - `revisions`: the published snapshot, and which revisions and lists may replace it,
 - `builder`: creates snapshots from records,

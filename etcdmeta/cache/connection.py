@@ -216,6 +216,8 @@ class UpstreamFreshness:
         """When the agent's snapshot was last known to be current; None if the agent has not reported that."""
         self.problem: Unavailable | None = None
         """Set while an agent reports that it has no connection to etcd."""
+        self.list_epoch: int | None = None
+        """The epoch in the position of an agent's list. It shows whether the agent has noticed a restore."""
         self._endpoint = endpoint
         self._agent_revision: int | None = None
         self._stale_since: float | None = None
@@ -226,6 +228,7 @@ class UpstreamFreshness:
         return self.problem is None
 
     def on_list_page(self, page: ReadResult, now: float) -> None:
+        self.list_epoch = page.epoch
         if page.age is not None:  # None: the page comes from etcd
             self.current_at = now - page.age
 

@@ -46,8 +46,10 @@ from etcdmeta.cache.continuity import (
     check_ledger_entry,
     find_probe_anomaly,
     generation_record_of,
+    has_only_orphans,
     ledger_key,
 )
+from etcdmeta.cache.restores import RestoreTracker, restore_error
 from etcdmeta.cache.revisions import (
     Accepted,
     Ignored,
@@ -55,7 +57,6 @@ from etcdmeta.cache.revisions import (
     PublishedSnapshot,
     RelistNeeded,
     Revision,
-    restore_error,
     split_revisions,
 )
 from etcdmeta.cache.state import (
@@ -110,6 +111,8 @@ class Follower:
         """Whether a watch has kept the snapshot up to date before. One from the cache file counts."""
         self._current_at: float | None = None
         """When the snapshot was last known to be up to date."""
+        self._last_good_at: float | None = None
+        """The same for `RestoreTracker.last_good`."""
         self._cluster_problem: EtcdMetaError | None = None
         self._connection_problem: EtcdMetaError | None = None
         self._upstream = UpstreamFreshness()
@@ -183,14 +186,12 @@ class Follower:
         """The most serious problem: one of the cluster's data, then an unaccepted restore, then one of the
         connection."""
         published = self._published
-        cluster_problem = self._cluster_problem or published.orphans_problem or published.restore_problem
+        cluster_problem = self._cluster_problem or published.orphans_problem or self.restores.problem(self.snapshot)
         return cluster_problem or self._upstream.problem or self._connection_problem
 
     @property
-    def before_restore(self) -> Snapshot | None:
-        """The last snapshot from before a restore of etcd. Accepting the restore requires the ids that were in use in
-        it."""
-        return self._published.before_restore
+    def restores(self) -> RestoreTracker:
+        return self._published.restores
 
     @property
     def endpoint(self) -> str | None:
@@ -205,6 +206,12 @@ class Follower:
         """Seconds since the snapshot was last known to be up to date. Infinite if it never was."""
         current_at = self._current_at
         return math.inf if current_at is None else max(0.0, now - current_at)
+
+    def last_good_age(self, now: float) -> float:
+        """Like `age`, but for the snapshot from before a restore while that is not accepted."""
+        if self.restores.last_good is None:
+            return self.age(now)
+        return math.inf if self._last_good_at is None else max(0.0, now - self._last_good_at)
 
     def _report_state(self) -> None:
         state, problem, endpoint = self.state, self.problem, self.endpoint
@@ -268,7 +275,7 @@ class Follower:
         self._connection.counters.reconnects += 1
         has_listed = self.phase in {Phase.LISTING, Phase.VERIFYING_LIST} and self._list_revision > 0
         # A refusal is costly, too: etcd may have hashed a password for it, or an agent is overloaded.
-        costly = has_listed or not isinstance(error, Unavailable)
+        costly = has_listed or not isinstance(error, Unavailable | ClusterDestroyed)
         self._disconnect()
         self._connection_problem = error
         self._connection.switch_member()
@@ -281,15 +288,18 @@ class Follower:
         self._must_list = True
         self._back_off(self._backoff.before_next_list(self._now))
 
-    def _stop_publishing(self, problem: EtcdMetaError) -> None:
+    def _stop_publishing(self, problem: EtcdMetaError, *, is_empty: bool = False) -> None:
         """Keeps the last snapshot, because the cluster's data cannot be used. Lists are repeated until that changes."""
-        if isinstance(problem, ClusterDestroyed):
+        is_still_empty = is_empty and isinstance(self._cluster_problem, ClusterDestroyed)
+        if isinstance(problem, ClusterDestroyed) and not is_still_empty:
             self._connection.count_and_warn("destroyed", problem.message)
         self._disconnect()
         self._must_list = True
         self._cluster_problem = problem
         if isinstance(problem, SchemaTooNew):
             self.phase = Phase.HALTED
+        elif is_still_empty:  # such a list costs nothing, and the recovery should be followed at once
+            self._back_off(self._config.reconnect_delay)
         else:
             self._back_off(self._backoff.before_next_list(self._now))
 
@@ -323,9 +333,12 @@ class Follower:
             return
         self._connection.list_id = None
         listing = self._published.without_orphans(self._loader.finish(self._list_revision))
+        if listing.cluster is not None and self._upstream.list_epoch is not None:
+            listing.restores = (self._upstream.list_epoch - listing.cluster.epoch) % 2**64  # see `Snapshot.position`
         problem = self._published.find_problem(listing)
         if problem is not None:
-            self._stop_publishing(problem)
+            is_empty = listing.cluster is None and listing.generation_record is None and not has_only_orphans(listing)
+            self._stop_publishing(problem, is_empty=is_empty)
         elif self._published.snapshot is None:
             self._publish_list(listing, Continuity.PROVEN)
         else:
@@ -342,12 +355,14 @@ class Follower:
 
     def _publish_list(self, listing: Snapshot, continuity: Continuity) -> None:
         first = self._published.snapshot is None
-        before_restore = self._published.before_restore
+        before_restore = self.restores.before_restore
+        if self.restores.last_good is None:
+            self._last_good_at = self._current_at
         outcome = self._published.replace(listing, continuity)
         if isinstance(outcome, Ignored):
             self._refuse_older(listing.revision, self._published.revision)
             return
-        if self._published.before_restore is not before_restore:
+        if self.restores.before_restore is not before_restore:
             self._connection.count_and_warn("restores", "etcd was restored: its current records are now published")
         self._unverified_list = None
         self._must_list = False

@@ -2,15 +2,6 @@
 
 `split_revisions` finds the revisions in the responses of a watch.
 
-After a restore of etcd (failure mode F9, schemas/README.md):
-
-1. Readers keep the old snapshot until all records of the restored etcd are listed.
-2. The new snapshot is published with the difference to the old one. Its position gets another epoch, so that it
-   cannot be mistaken for an earlier revision of the same history (`Snapshot.restores`).
-3. Writes are refused until `etcdmeta cluster accept-restore` gives the cluster record a new epoch
-   (`PublishedSnapshot.restore_problem`). That command needs the last snapshot from before the restore, because ids that
-   were in use in it must not be used again (`PublishedSnapshot.before_restore`).
-
 If there are records without a cluster record, a backup is being restored, or was restored in part. The published
 snapshot stays empty then. When the cluster record appears, all records are listed and published at once.
 """
@@ -37,7 +28,8 @@ from etcdmeta.cache.continuity import (
     without_records,
 )
 from etcdmeta.cache.diff import diff_snapshots
-from etcdmeta.errors import ClusterRestored, EtcdMetaError, PrefixNotEmpty
+from etcdmeta.cache.restores import RestoreTracker
+from etcdmeta.errors import EtcdMetaError, PrefixNotEmpty
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import GenerationRecord
 from etcdmeta.records.transaction import AgentWatchResponse, RawEvent, RawWatchResponse
@@ -123,10 +115,7 @@ class PublishedSnapshot:
         self._prefix_length = prefix_length
         self.snapshot = snapshot
         """None until the first list is published."""
-        self.restore_problem: ClusterRestored | None = None
-        """Set from a restore of etcd until the restore is accepted."""
-        self.before_restore: Snapshot | None = None
-        """The last snapshot from before the latest restore of etcd."""
+        self.restores = RestoreTracker()
         self.orphans_problem: PrefixNotEmpty | None = None
         """Set while etcd has records, but no cluster record. The published snapshot contains none of them."""
 
@@ -179,7 +168,7 @@ class PublishedSnapshot:
             problem = self.find_problem(new)
             if problem is not None:
                 return ClusterUnusable(problem)
-            self._clear_accepted_restore(old, new)
+            self.restores.on_continued(old, new, listed=False)
         self.snapshot = new
         return Accepted(new, changes, () if revision.joined else revision.events)
 
@@ -207,43 +196,10 @@ class PublishedSnapshot:
             return Accepted(listing, ())
         continuity = check_list(continuity, old, listing)
         if continuity is Continuity.BROKEN:
-            self._begin_new_epoch(old, listing)
+            self.restores.on_broken(old, listing)
         elif listing.revision < old.revision:
             return Ignored(0)
         else:
-            listing.restores = old.restores
-            self._clear_accepted_restore(old, listing)
+            self.restores.on_continued(old, listing, listed=True)
         self.snapshot = listing
         return Accepted(listing, diff_snapshots(old, listing))
-
-    def _begin_new_epoch(self, old: Snapshot, new: Snapshot) -> None:
-        self.before_restore = old
-        new.restores = old.restores + 1
-        if old.cluster is None:
-            return  # there was no cluster, so the restore cannot have lost anything
-        if new.cluster is not None and new.cluster.cluster_id == old.cluster.cluster_id and _has_new_epoch(old, new):
-            new.restores = 0  # the restore was accepted before this process noticed it
-            self.restore_problem = None
-            return
-        self.restore_problem = restore_error(old)
-
-    def _clear_accepted_restore(self, old: Snapshot, new: Snapshot) -> None:
-        if self.restore_problem is not None and _has_new_epoch(old, new):
-            new.restores = 0
-            self.restore_problem = None
-
-
-def _has_new_epoch(old: Snapshot, new: Snapshot) -> bool:
-    """Whether a restore was accepted between two snapshots, which replaces the epoch in the cluster record."""
-    return old.cluster is not None and new.cluster is not None and new.cluster.epoch != old.cluster.epoch
-
-
-def restore_error(old: Snapshot) -> ClusterRestored:
-    """The error to report from a restore until it is accepted. ``old``: the last snapshot from before the restore."""
-    return ClusterRestored(
-        f"etcd was restored from a backup and does not have revision {old.revision} (generation {old.generation}), "
-        "which was published here",
-        value=old.revision,
-        rule="after a restore of etcd, writes are refused until the restore is accepted",
-        remedy="check what was lost, then run `etcdmeta cluster accept-restore`",
-    )

@@ -195,7 +195,7 @@ class ReadResult(NamedTuple):
     """The result of a read, or one page of a list. The header has the revision at which it was answered.
 
     ``more``: the range has more keys than the limit allowed. ``age`` and ``live`` are set if an agent answered from its
-    own snapshot; they mean the same as in `AgentWatchResponse`.
+    own snapshot; they mean the same as in `AgentWatchResponse`. ``epoch``: that of this snapshot's position.
     """
 
     header: RawHeader
@@ -203,6 +203,7 @@ class ReadResult(NamedTuple):
     more: bool = False
     age: float | None = None
     live: bool = True
+    epoch: int | None = None
 
 
 # --- Watches

@@ -12,15 +12,13 @@ counter. After 10 seconds without a conflict it reserves exactly again.
 from __future__ import annotations
 
 import random
-import secrets
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from etcdmeta.commands.cluster import ID_KINDS, AcceptRestore
 from etcdmeta.consensus.base import Ambiguous, Strategy
 from etcdmeta.errors import ConflictPersists, RecordUnreadable
-from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.epochs import ID_KINDS
 from etcdmeta.records import keys
 from etcdmeta.records.codec import parse_message
 from etcdmeta.records.keys import Keyspace
@@ -143,52 +141,6 @@ def parse_highest_id(kvs: Sequence[RawKeyValue]) -> int:
             rule="no id is handed out twice, so new ids are refused while the last one is unknown",
             remedy="restore the key from a backup, with a value at least as high as any id in use",
         ) from None
-
-
-# --- Accepting a restore of etcd: new ids and generations must be higher than those that were lost.
-
-
-def accept_restore_command(
-    snapshot: Snapshot,
-    before_restore: Snapshot | None,
-    counters: Mapping[str, tuple[int, int]],
-    id_margin: int,
-    generation: int,
-) -> AcceptRestore:
-    """The command that accepts a restore.
-
-    It raises all ids above those in use in either snapshot and in the counters, plus ``id_margin``. It raises the
-    generation above that of ``before_restore``, if known, and above ``generation``. ``counters``: see `read_counters`.
-    """
-    snapshots = (snapshot,) if before_restore is None else (snapshot, before_restore)
-    used = find_highest_ids(*snapshots)
-    return AcceptRestore(
-        epoch=secrets.randbits(63) + 1,
-        generation=max(generation, before_restore.generation if before_restore is not None else 0),
-        highest={kind: max(used[kind], counters[kind][0]) + id_margin for kind in used},
-        counters={kind: revision for kind, (_, revision) in counters.items()},
-    )
-
-
-def find_highest_ids(*snapshots: Snapshot) -> dict[str, int]:
-    """The highest id of each kind that is in use in any of the snapshots."""
-    highest = dict.fromkeys(ID_KINDS, 0)
-    for snapshot in snapshots:
-        tables = snapshot.tables
-        policies = (policy_id for _, database in tables.databases.items() for policy_id in database.policies)
-        in_use = {
-            "database": tables.databases.keys(),
-            "policy": policies,
-            "group": tables.groups.keys(),
-            "shard": tables.shards.keys(),
-            "node": tables.nodes.keys(),
-            "user": tables.users.keys(),
-            "plan": tables.plans.keys(),
-            "import": tables.imports.keys(),
-        }
-        for kind, ids in in_use.items():
-            highest[kind] = max(highest[kind], max(ids, default=0))
-    return highest
 
 
 def read_counters(strategy: Strategy, keyspace: Keyspace, deadline: float) -> dict[str, tuple[int, int]]:

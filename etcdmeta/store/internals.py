@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from typing import Any
 
+from etcdmeta.commands.base import Command
 from etcdmeta.commands.cluster import AcceptRestore
+from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore, is_restore_incomplete
 from etcdmeta.consensus.base import Strategy
-from etcdmeta.errors import EtcdMetaError
+from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.committer import Committer
-from etcdmeta.store.ids import accept_restore_command, read_counters
+from etcdmeta.store.ids import read_counters
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache
 from etcdmeta.store.operations import Operation, Outcome, check_operation_id, operation_time
@@ -69,8 +75,53 @@ class StoreInternals:
             )
             raise
 
-    def acceptance(self, *, id_margin: int = 0, generation: int = 0, timeout: float | None = None) -> AcceptRestore:
-        """The command that `MetaStore.accept_restore` executes."""
-        counters = read_counters(self._strategy, self._keyspace, self.deadline(timeout))
-        snapshot, before_restore = self._cache.snapshot(), self._cache.snapshot_before_restore()
-        return accept_restore_command(snapshot, before_restore, counters, id_margin, generation)
+    def acceptance(
+        self, *, id_margin: int = ID_MARGIN, generation: int = 0, timeout: float | None = None
+    ) -> AcceptRestore:
+        """The command that `MetaStore.accept_restore` executes. Raises `InvalidInput`."""
+        if not 0 <= generation < 2**62:
+            raise InvalidInput(
+                f"invalid generation: {generation}",
+                value=generation,
+                rule="a generation is at least 0, and below 2^62",
+                remedy="leave it out to continue above the highest known one",
+            )
+        reserved, revisions = self._read_counters(timeout)
+        snapshot, lost, _ = self._cache.restore_evidence()
+        known = lost | KnownHistory.of(snapshot) | KnownHistory(generation=generation, highest_ids=reserved)
+        if (before := self._cache.snapshot_before_restore()) is not None:
+            known |= KnownHistory.of(before)  # it may have another cluster id
+        return AcceptRestore(
+            epoch=secrets.randbits(63) + 1,
+            generation=known.generation,
+            highest=known.ids_with_margin(id_margin),
+            counters=revisions,
+        )
+
+    def restore_report(self) -> Command | None:
+        """The command that records what this store knows about a restore. None if there is nothing to record."""
+        snapshot, lost, is_noticed = self._cache.restore_evidence()
+        cluster = snapshot.cluster
+        if cluster is None:
+            return None
+        fields: dict[str, Any] = {
+            "epoch": cluster.epoch,
+            "lost_epochs": tuple(sorted(lost.epochs)),
+            "generation": lost.generation,
+            "highest": lost.highest_ids,
+        }
+        if is_noticed or cluster.announced_restore is not None:
+            return AnnounceRestore(**fields)
+        if snapshot.restores or not is_restore_incomplete(cluster, lost):
+            return None
+        reserved, revisions = self._read_counters(None)
+        return CompleteRestore(**fields, reserved=reserved, counters=revisions)
+
+    def last_good_snapshot(self) -> Snapshot | None:
+        """While etcd is empty, or restored and not accepted: the last snapshot that this store had before."""
+        return self._cache.last_good_snapshot()
+
+    def _read_counters(self, timeout: float | None) -> tuple[dict[str, int], dict[str, int]]:
+        """The values of the id counters, and their mod revisions."""
+        counters = read_counters(self._strategy, self._keyspace, self.deadline(timeout)).items()
+        return {kind: value for kind, (value, _) in counters}, {kind: revision for kind, (_, revision) in counters}

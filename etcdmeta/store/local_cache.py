@@ -27,12 +27,12 @@ from etcdmeta.cache import messages
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.cache.continuity import find_probe_anomaly, generation_record_of
 from etcdmeta.cache.follower import Follower
+from etcdmeta.cache.restores import RestoreEvidence
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.consensus.base import Compacted, FutureRevision, Strategy, WatchStream
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.errors import (
     ClusterDestroyed,
-    ClusterProblem,
     ClusterRestored,
     Defect,
     EtcdMetaError,
@@ -72,6 +72,8 @@ class Freshness:
     """The member whose watch the cache follows; None while it switches to another one."""
     cluster_id: int | None
     problem: EtcdMetaError | None
+    epoch: int = 0
+    """That of the cluster record, or 0. Generations of different epochs are not comparable."""
 
 
 class LocalCache:
@@ -87,13 +89,17 @@ class LocalCache:
         config: FollowerConfig | None = None,
         cache_file: Path | None = None,
     ) -> None:
-        """``cache_file``: read now, written once a minute and by `close`. Raises `ConfigurationInvalid`."""
+        """``cache_file``: read now, written once a minute, after a restore and by `close`.
+
+        Raises `ConfigurationInvalid`.
+        """
         cached = None if cache_file is None else load_snapshot(cache_file, keyspace.cluster)
         self._strategy = strategy
         self._keyspace = keyspace
         self._cache_file = cache_file
         self._next_save = time.monotonic() + SAVE_INTERVAL_SECONDS
         self._saved: Snapshot | None = None
+        self._saving = threading.Lock()
         self._endpoints = strategy.endpoints
         self._follower = Follower(
             self._endpoints,
@@ -273,6 +279,7 @@ class LocalCache:
             endpoint=follower.endpoint,
             cluster_id=cluster.cluster_id if cluster else None,
             problem=follower.problem,
+            epoch=cluster.epoch if cluster else 0,
         )
 
     def counters(self) -> dict[str, int]:
@@ -281,8 +288,19 @@ class LocalCache:
         return {name: getattr(counters, name) for name in counters.__slots__}
 
     def snapshot_before_restore(self) -> Snapshot | None:
-        """The last snapshot before a restore of etcd that has not been accepted yet."""
-        return self._follower.before_restore
+        """The last snapshot before a restore of etcd that this process has noticed, until the restore is accepted."""
+        return self._follower.restores.last_good
+
+    def last_good_snapshot(self) -> Snapshot | None:
+        """Like `snapshot_before_restore`, but also while etcd has lost the whole cluster."""
+        with self._mutex:
+            is_destroyed = isinstance(self._follower.problem, ClusterDestroyed)
+            return self.snapshot_before_restore() or (self._snapshot if is_destroyed else None)
+
+    def restore_evidence(self) -> RestoreEvidence:
+        """Raises the same errors as `snapshot`."""
+        with self._mutex:
+            return self._follower.restores.evidence(self.snapshot())
 
     def relist(self, reason: str) -> None:
         """Read all records again, because the cache seems to differ from etcd."""
@@ -335,6 +353,8 @@ class LocalCache:
             case messages.ReportState(state, problem, endpoint):
                 where, reason = f" at {endpoint}" if endpoint else "", f": {problem}" if problem else ""
                 log.log(self._log_levels.level_for(state, problem), "the local cache is %s%s%s", state, where, reason)
+                if isinstance(problem, ClusterDestroyed):
+                    self._read_threads.submit(self._save)
             case messages.LogWarning(text, counter, total):
                 log.warning("%s (%s: %d)", text, counter, total)
 
@@ -342,6 +362,7 @@ class LocalCache:
         before, snapshot = self._snapshot, action.snapshot
         if before is not None and is_other_history(before, snapshot):
             self.waiters.reset()
+            self._read_threads.submit(self._save)
         self._snapshot = snapshot
         self.listeners.notify(snapshot, action.changes, action.joined, action.events)
         # Last, because the threads that this wakes need the GIL, which this thread holds until it has finished.
@@ -433,20 +454,22 @@ class LocalCache:
     def _save(self) -> None:
         """Write the cache file if there is a new snapshot.
 
-        A snapshot that may belong to a restored or broken cluster is not saved. The next start then compares etcd with
-        the older file and notices the same problem.
+        Until a restore is accepted, the file has the last snapshot from before it. The next start then notices the
+        restore again, and knows what was lost.
         """
-        snapshot, problem = self._snapshot, self._follower.problem
-        if self._cache_file is None or snapshot is None or snapshot is self._saved or snapshot.cluster is None:
+        if self._cache_file is None:
             return
-        if snapshot.restores or isinstance(problem, ClusterProblem):
-            return
-        try:
-            age = self._follower.age(time.monotonic())
-            save_snapshot(self._cache_file, self._keyspace.cluster, snapshot, age=age)
-            self._saved = snapshot
-        except OSError as error:
-            log.warning("cannot write the cache file: %s", error)
+        with self._saving:
+            with self._mutex:
+                snapshot = self.snapshot_before_restore() or self._snapshot
+                age = self._follower.last_good_age(time.monotonic())
+            if snapshot is None or snapshot is self._saved or snapshot.cluster is None or snapshot.restores:
+                return
+            try:
+                save_snapshot(self._cache_file, self._keyspace.cluster, snapshot, age=min(age, time.time()))
+                self._saved = snapshot
+            except OSError as error:
+                log.warning("cannot write the cache file: %s", error)
 
 
 def is_other_history(before: Snapshot, after: Snapshot) -> bool:
@@ -454,7 +477,7 @@ def is_other_history(before: Snapshot, after: Snapshot) -> bool:
 
     The first commit of a cluster starts its first epoch. That is not a restore.
     """
-    is_first_epoch = before.cluster is None and after.restores == before.restores
+    is_first_epoch = before.cluster is None and after.restores == before.restores and after.revision >= before.revision
     return not is_first_epoch and before.position.epoch != after.position.epoch
 
 

@@ -30,6 +30,7 @@ from etcdmeta.consensus.base import DelegatingStrategy, MemberStatus, Strategy
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import (
+    ClusterRestored,
     ConfigurationInvalid,
     Defect,
     EtcdMetaError,
@@ -38,6 +39,7 @@ from etcdmeta.errors import (
     Unavailable,
     WaitTimedOut,
 )
+from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.command_methods import CommandMethods
@@ -272,6 +274,10 @@ class MetaStore(CommandMethods):
 
         def is_settled() -> bool:
             freshness = self._cache.freshness()
+            if isinstance(freshness.problem, ClusterRestored) and self._cache.snapshot_before_restore() is None:
+                # Either the restore may turn out to be accepted, or others have noticed it. This store has lost
+                # nothing then, and must open so that the operator can look at the data and accept them.
+                return freshness.state is FollowerState.LIVE
             if freshness.problem is not None and not isinstance(freshness.problem, Unavailable | LimitReached):
                 final.append(freshness.problem)
                 return True
@@ -498,12 +504,14 @@ class MetaStore(CommandMethods):
         """
         return self._committer.prune(self._actor, self.internal.deadline(timeout), fence, now)
 
-    def accept_restore(self, *, id_margin: int = 0, generation: int = 0, timeout: float | None = None) -> Outcome:
+    def accept_restore(
+        self, *, id_margin: int = ID_MARGIN, generation: int = 0, timeout: float | None = None
+    ) -> Outcome:
         """Accept the data of a restored etcd and allow writes again, for all stores. It begins a new epoch.
 
-        No id and no generation from the lost data is used again. A store that was open before the restore knows them.
-        Otherwise pass estimates: ``id_margin`` is added to the highest known ids, and the next generation will be
-        higher than ``generation``.
+        New ids begin ``id_margin`` above the highest that etcd, this store or an agent knows. The next generation is
+        higher than any that they know, and than ``generation``. The cluster is held until an operator releases it, and
+        a read-only flag that an operator had set stays.
         """
         command = self.internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
         outcome = self.execute(command, timeout=timeout)

@@ -43,6 +43,7 @@ from etcdmeta.commands.plan import (
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
+from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore
 from etcdmeta.commands.retarget import RetargetMoves
 from etcdmeta.commands.shard import (
     AssignOwner,
@@ -318,6 +319,8 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         RevokePrivilege(user="bob", database="metrics", privilege=Privilege.WRITE),
         InitCluster(cluster_id=2, epoch=2),
         AcceptRestore(epoch=3, generation=1000, highest={}, counters={}),
+        AnnounceRestore(epoch=1, lost_epochs=(1,), generation=900, highest={"shard": 900}),
+        CompleteRestore(epoch=3, lost_epochs=(4,), generation=900, highest={}, reserved={}, counters={}),
         UpgradeSchema(version=SCHEMA_VERSION + 1),
         RaiseLedgerFloor(floor=5),
         ExpireShardGroups(now=NOW + 31 * DAY, most=2),

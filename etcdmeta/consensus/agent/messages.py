@@ -16,6 +16,7 @@ from etcdmeta.records.transaction import (
     TxnResult,
 )
 from etcdmeta.rpc.pb import agent_pb2 as pb
+from etcdmeta.rpc.position import decode_position
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,8 +63,14 @@ def decode_read(response: pb.ReadResponse) -> ReadResult:
 
 def decode_fetched_page(message: pb.FetchResponse, first: pb.FetchResponse) -> ReadResult:
     """One page of an agent's snapshot. ``first``: the first message, which has the revision and age for all pages."""
-    freshness = first.freshness
-    return ReadResult(agent_header(first.revision), message.records, age=snapshot_age(freshness), live=freshness.live)
+    freshness, position = first.freshness, decode_position(first.position)
+    return ReadResult(
+        agent_header(first.revision),
+        message.records,
+        age=snapshot_age(freshness),
+        live=freshness.live,
+        epoch=None if position is None else position.epoch,
+    )
 
 
 class WatchDecoder:
