@@ -3,8 +3,8 @@
 - The database counts as down until its first check has passed. The agent is ready nevertheless, because a database may
   need its agent in order to start.
 - It is down after `FAILURES_UNTIL_DOWN` failed checks in a row, and back after one that passes.
-- Checks begin every fifth of the TTL and may take half of it. So a database that is dead or hangs is down within two
-  TTLs, like a node whose agent has died.
+- A check begins every second, or every fifth of the TTL if that is less, and may take half of the TTL. So even a
+  database that hangs is down within two TTLs, like a node whose agent has died.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from etcdmeta.agent.threads import run_in_daemon_thread
 log = logging.getLogger("etcdmeta.agent")
 
 FAILURES_UNTIL_DOWN = 3
-MAX_INTERVAL_WHILE_DOWN_SECONDS = 0.5
+MAX_INTERVAL_SECONDS = 1.0
 FIRST_CHECK_SECONDS = 1.0
 """How long the agent's start waits for the first result, so that a working database is not reported as down."""
 MAX_HANGING_CALLS = 8
@@ -46,7 +46,7 @@ class DatabaseMonitor:
 
     def __init__(self, check: str | Callable[[], object], ttl: float, report: Callable[[DatabaseState], None]) -> None:
         self._check = check
-        self._interval, self._timeout = ttl / 5, ttl / 2
+        self._interval, self._timeout = min(ttl / 5, MAX_INTERVAL_SECONDS), ttl / 2
         self._report = report
         self._free_threads = threading.Semaphore(MAX_HANGING_CALLS)
         self._checked = asyncio.Event()
@@ -71,8 +71,7 @@ class DatabaseMonitor:
                 log.warning("the database is down, so the node does not serve: %s", problem)
                 self._report(state := DatabaseState(problem, state.down_since or time.time_ns()))
             self._checked.set()
-            interval = min(self._interval, MAX_INTERVAL_WHILE_DOWN_SECONDS) if state.problem else self._interval
-            await asyncio.sleep(began + interval - time.monotonic())
+            await asyncio.sleep(began + self._interval - time.monotonic())
 
     async def _find_problem(self) -> str:
         try:

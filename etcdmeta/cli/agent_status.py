@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from textwrap import shorten
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
@@ -12,7 +13,7 @@ from pydantic import BeforeValidator, Field, PlainSerializer
 from etcdmeta.cli.agent import app, split_addresses
 from etcdmeta.cli.app import subcommand
 from etcdmeta.cli.exit_codes import DEGRADED, UNAVAILABLE
-from etcdmeta.cli.items import NULL_IF_EMPTY, Item, OptionalId, OptionalTime
+from etcdmeta.cli.items import NULL_IF_EMPTY, Item, OptionalId, OptionalText, OptionalTime
 from etcdmeta.cli.output import Listing, Output
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.table import MIN_REASON_WIDTH, RED, Column, problem_column
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
-OptionalText = Annotated[str | None, NULL_IF_EMPTY]
 ListOf = Annotated[list[T], BeforeValidator(list)]
 """A list that is made of any iterable, such as a repeated field of a protobuf message."""
 
@@ -137,11 +137,13 @@ def status(
     info: SnapshotInfo | None = None
     nodes: dict[str, int] = {}
     dead: list[AgentItem] = []
+    warnings: list[str] = []
     given = split_addresses(",".join(addresses or ()))
     if not given:
         session.store(or_agents=True)
         snapshot, info = session.read_snapshot()
         nodes, dead = find_agent_nodes(snapshot), find_dead_agents(snapshot)
+        warnings = [f"the database of n{r.node_id} is down: {r.database_problem}" for r in snapshot.down_databases()]
     targets = list(dict.fromkeys(given or [*nodes, *_configured_agents(session)]))
     with session.show_progress(f"asking {pluralize(len(targets), 'agent')}"):
         answers = read_agent_statuses(
@@ -157,7 +159,8 @@ def status(
             raise answer
     items = [make_agent_item(address, answer, nodes.get(address)) for address, answer in answers.items()]
     items += [agent for agent in dead if all(item.node_id != agent.node_id for item in items)]
-    session.output.print_listing(make_listing(items, None if info is None else info.cluster_id), info)
+    listing = make_listing(items, None if info is None else info.cluster_id)
+    session.output.print_listing(replace(listing, warnings=[*listing.warnings, *warnings]), info)
     if session.output.is_table:
         print_service_table(session.output, items)
     answering = sum(item.answers for item in items)
@@ -177,10 +180,10 @@ def find_agent_nodes(snapshot: Snapshot) -> dict[str, int]:
 
 
 def find_dead_agents(snapshot: Snapshot) -> list[AgentItem]:
-    """Return an item for each node that has had an agent, and is down."""
+    """Return an item for each node that has had an agent, and has none now."""
     items = []
     for node in snapshot.nodes():
-        if snapshot.is_live(node.id) is False:
+        if snapshot.is_live(node.id) is False and snapshot.liveness(node.id) is None:
             since = f" (down since {format_time_to_second(node.down_since)})" if node.down_since else ""
             problem = f"start the agent of {node.host}{since}"
             items.append(

@@ -41,13 +41,14 @@ QUOTA_WARNING_FRACTION = 0.8
 class NodeCounts:
     """The nodes that are not being removed. Those that never reported their liveness are only part of ``total``.
 
-    ``down``, ``flapping``: ids.
+    ``down``, ``flapping``: ids. ``databases_down``: those of ``down`` whose agent runs.
     """
 
     total: int = 0
     live: int = 0
     down: Sequence[int] = ()
     flapping: Sequence[int] = ()
+    databases_down: Sequence[int] = ()
 
     @property
     def reporting(self) -> int:
@@ -63,6 +64,7 @@ class ClusterHealth:
     - ``quarantined``: number of records that cannot be decoded.
     - ``warnings`` do not affect the verdict.
     - ``unavailable_shards``: number of shards that no owner serves.
+    - ``catching_up``: number of shards with an owner that must catch up.
     """
 
     members: Mapping[str, MemberStatus | EtcdMetaError]
@@ -72,6 +74,7 @@ class ClusterHealth:
     are_agents: bool = False
     warnings: Sequence[str] = field(default_factory=list)
     unavailable_shards: int = 0
+    catching_up: int = 0
 
     @property
     def answering(self) -> list[MemberStatus]:
@@ -123,8 +126,10 @@ def collect_health(session: CliSession, *, quota: int, any_version: bool = False
     except EtcdMetaError:  # `cache.problem` has the reason
         return ClusterHealth(members, cache, are_agents=are_agents, warnings=warnings)
     warnings += find_snapshot_warnings(snapshot)
-    nodes, unavailable = count_nodes(snapshot), count_unavailable_shards(snapshot)
-    return ClusterHealth(members, cache, nodes, len(snapshot.unreadable), are_agents, warnings, unavailable)
+    nodes, (unavailable, catching_up) = count_nodes(snapshot), count_troubled_shards(snapshot)
+    return ClusterHealth(
+        members, cache, nodes, len(snapshot.unreadable), are_agents, warnings, unavailable, catching_up
+    )
 
 
 def _wait_for_cache(store: MetaStore, seconds: float) -> None:
@@ -152,17 +157,24 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
         liveness = snapshot.liveness(node.id)
         if liveness is not None and liveness.is_flapping(now):
             flapping.append(node.id)
-    return NodeCounts(total, live, down, flapping)
+    return NodeCounts(total, live, down, flapping, [node_id for node_id in down if snapshot.database_problem(node_id)])
 
 
-def count_unavailable_shards(snapshot: Snapshot) -> int:
-    """Count the shards that no owner serves. Reads only the owners of each group, because monitoring asks often."""
+def count_troubled_shards(snapshot: Snapshot) -> tuple[int, int]:
+    """Count the shards that no owner serves, and the others at which an owner must catch up.
+
+    Reads only the owners of most groups, because monitoring asks often.
+    """
     up = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is not False}
-    return sum(
-        not any(node_id in up and status in SERVING_STATUSES for node_id, status in owners.items())
-        for row in snapshot.tables.groups.values()
-        for _, owners in snapshot.decoder.group_placements(row[0])
-    )
+    unavailable = catching_up = 0
+    for row in snapshot.tables.groups.values():
+        for index, (_, owners) in enumerate(snapshot.decoder.group_placements(row[0])):
+            serving = [node_id for node_id, status in owners.items() if status in SERVING_STATUSES]
+            if up.isdisjoint(serving):
+                unavailable += 1
+            elif len(serving) < len(owners):
+                catching_up += any(owner.is_catching_up for owner in snapshot.decode_group(row).shards[index].owners)
+    return unavailable, catching_up
 
 
 # --- Judging
@@ -246,8 +258,10 @@ def _judge_cache(found: ClusterHealth) -> Iterator[tuple[Health, str]]:
 def _judge_nodes(nodes: NodeCounts) -> Iterator[tuple[Health, str]]:
     if nodes.down and not nodes.live:
         yield Health.UNAVAILABLE, f"all nodes that report their liveness are down: {_node_names(nodes.down)}"
-    elif nodes.down:
-        yield Health.DEGRADED, f"down: {_node_names(nodes.down)}"
+    elif silent := [node_id for node_id in nodes.down if node_id not in nodes.databases_down]:
+        yield Health.DEGRADED, f"down: {_node_names(silent)}"
+    if nodes.databases_down:
+        yield Health.DEGRADED, f"database down: {_node_names(nodes.databases_down)}"
     if nodes.flapping:
         yield Health.DEGRADED, f"flapping: {_node_names(nodes.flapping)}"
 

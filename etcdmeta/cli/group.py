@@ -29,6 +29,7 @@ from etcdmeta.commands.group_maintenance import (
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.health import CATCHING_UP, can_catch_up
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MAX_TIME, format_time
@@ -50,7 +51,10 @@ class GroupItem(Item, kind="ShardGroupList", plural="shard groups"):
 
 
 class GroupOwnerItem(Item):
-    """A node that holds a shard. ``host`` is null if the node no longer exists."""
+    """A node that holds a shard. ``host`` is null if the node no longer exists.
+
+    ``catchingUp``: the owner is failed or copying only because it missed writes, and fetches them by itself.
+    """
 
     node_id: Id
     host: str | None
@@ -59,6 +63,7 @@ class GroupOwnerItem(Item):
     attempt: int
     since: Time | None
     reason: str
+    catching_up: bool = False
 
 
 class GroupShardItem(Item):
@@ -275,7 +280,9 @@ def _make_shard_item(snapshot: Snapshot, shard: Shard) -> GroupShardItem:
     owners = []
     for owner in shard.owners:
         node = snapshot.find_node(owner.node_id)
-        owners.append(GroupOwnerItem.of(owner, host=node.host if node else None))
+        owners.append(
+            GroupOwnerItem.of(owner, host=node.host if node else None, catching_up=can_catch_up(shard, owner))
+        )
     return GroupShardItem.of(shard, owners=owners)
 
 
@@ -297,7 +304,7 @@ def format_details(item: GroupItem) -> list[str]:
 
 def _format_owner(owner: GroupOwnerItem) -> str:
     reason = f" ({owner.reason})" if owner.reason else ""
-    return f"n{owner.node_id}:{owner.status}{reason}"
+    return f"n{owner.node_id}:{CATCHING_UP if owner.catching_up else owner.status}{reason}"
 
 
 def _format_state(item: GroupItem) -> str:

@@ -21,6 +21,7 @@ from etcdmeta.cli.text import format_age, format_size, parse_size, to_ascii
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.advice import Advice, advise_on_down_nodes
 from etcdmeta.model.health import Health
+from etcdmeta.model.names import pluralize
 
 if TYPE_CHECKING:
     from etcdmeta.store import MemberStatus
@@ -135,8 +136,10 @@ def make_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> L
                 "live": nodes.live,
                 "down": list(map(str, nodes.down)),
                 "flapping": list(map(str, nodes.flapping)),
+                "databasesDown": list(map(str, nodes.databases_down)),
             },
             "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
+            "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,
         },
         warnings=[*found.warnings, *found.unchecked],
     )
@@ -174,3 +177,5 @@ def _format_facts(found: ClusterHealth) -> Iterator[str]:
         yield f"cache {cache.state}, generation {cache.generation}, {format_age(cache.age)} behind"
     if found.nodes.reporting:
         yield f"{found.nodes.live} of {found.nodes.reporting} nodes live"
+    if found.catching_up:
+        yield f"{pluralize(found.catching_up, 'shard')} catching up"

@@ -32,6 +32,7 @@ NULL_IF_EMPTY = BeforeValidator(lambda value: value or None)
 OptionalId = Annotated[Id | None, NULL_IF_EMPTY]
 """Null if there is none, for which many records have 0."""
 OptionalTime = Annotated[Time | None, NULL_IF_EMPTY]
+OptionalText = Annotated[str | None, NULL_IF_EMPTY]
 GoDuration = Annotated[
     Duration,
     PlainSerializer(str, return_type=str),

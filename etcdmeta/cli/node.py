@@ -28,7 +28,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.advice import advise_on_lost_node
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
-from etcdmeta.model.health import NodeCondition, condition_of
+from etcdmeta.model.health import CATCHING_UP, NodeCondition, can_catch_up, condition_of
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
@@ -47,8 +47,10 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``schemaVersion``: the newest version of the stored format that the node's agent supports.
     - ``interruptions``: how often the node lost its lease or was restarted in the last 10 minutes; from 3 on, it is
       ``flapping``.
+    - ``databaseProblem``: null unless the node is down because the check of its database fails.
+    - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
 
-    What only the node itself can report is null while it is not live.
+    What only the node itself can report is null while its agent does not run.
     """
 
     id: Id
@@ -70,6 +72,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     interruptions: int | None = None
     schema_version: int | None = None
     down_since: Time | None = None
+    database_problem: str | None = None
+    uses_gate: bool = False
 
 
 app = command_group("node")
@@ -86,7 +90,7 @@ def list_(
     STATE is live, down, draining, joining (for 10 seconds), unknown (the node never reported), removing or removed. A
     node that lost its lease or was restarted three times in ten minutes is flapping. GENERATION is the one that the
     node last reported; LAG is how far that is behind. Exit code with --exit-code: 10 if a node is down, 11 if all nodes
-    are down.
+    are down. "(database)" means that the agent runs, but its check of the database fails.
     """
     session.store(or_agents=True)
     snapshot, info = session.read_snapshot()
@@ -226,11 +230,11 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node]) -> Listing[Node
 def make_node_item(snapshot: Snapshot, node: Node, now: int) -> NodeItem:
     """Return a node in the format of the JSON output. ``now``: nanoseconds."""
     live = snapshot.is_live(node.id)
-    liveness = snapshot.liveness(node.id) if live else None  # the reports of a removed node are ignored
+    liveness = None if node.state == NodeState.REMOVED else snapshot.liveness(node.id)
     item = NodeItem.of(
         node,
         live=live,
-        down_since=None if live else node.down_since or None,
+        down_since=snapshot.down_since(node.id),
         owners=snapshot.owner_counts().get(node.id, 0),
         condition=condition_of(node, live, now),
         joined_at=node.joined_at or None,
@@ -239,7 +243,8 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int) -> NodeItem:
         return item
     return NodeItem.of(
         item,
-        live_since=liveness.since,
+        live_since=liveness.since if live else None,
+        database_problem=liveness.database_problem or None,
         version=liveness.version or None,
         generation=liveness.generation,
         lag=max(0, snapshot.generation - liveness.generation),  # the node can be ahead of a snapshot that is stale
@@ -253,8 +258,9 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int) -> NodeItem:
 
 
 def format_node_state(item: NodeItem) -> str:
-    """``live``, ``down``, …; ``live (flapping)``."""
-    return f"{item.condition} (flapping)" if item.flapping else item.condition
+    """``live``, ``down``, …; ``live (flapping)``, ``down (database)``."""
+    remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
+    return f"{item.condition} ({', '.join(remarks)})" if remarks else item.condition
 
 
 def _state_colour(item: NodeItem) -> str:
@@ -299,8 +305,11 @@ def format_node_details(snapshot: Snapshot, item: NodeItem, height: int | None =
         ("Live", {True: "live", False: "down", None: "not reported"}[item.live]),
         ("Record", item.state),
         ("Labels", ", ".join(f"{key}={value}" for key, value in item.labels.items()) or "none"),
+        ("Gate", "used" if item.uses_gate else "not used"),
     ]
-    if item.live:
+    if item.database_problem:
+        fields.append(("Database", f"down: {item.database_problem}"))
+    if item.instance is not None:
         fields += [
             ("Version", item.version or "?"),
             ("Agent", item.agent_address or "none"),
@@ -364,8 +373,9 @@ def _find_owned_shards(snapshot: Snapshot, node_id: int) -> list[_OwnedShard]:
         database = snapshot.database_by_id(group.database_id)
         policy = format_policy(database.name, database.policy_by_id(group.policy_id).name)
         reason = f" ({owner.reason})" if owner.reason else ""
-        text = f"{shard.id}  {policy}  group {group.id}  {owner.status}{reason}"
-        found.append(_OwnedShard(shard.id, policy, str(owner.status), text))
+        status = CATCHING_UP if can_catch_up(shard, owner) else str(owner.status)
+        text = f"{shard.id}  {policy}  group {group.id}  {status}{reason}"
+        found.append(_OwnedShard(shard.id, policy, status, text))
     return found
 
 

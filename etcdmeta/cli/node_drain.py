@@ -31,6 +31,7 @@ from etcdmeta.cli.session import CONNECT_SECONDS, CliSession, confirm
 from etcdmeta.commands.node import BeginNodeRemoval, DrainNode, UndrainNode
 from etcdmeta.commands.plan import AbortPlan
 from etcdmeta.errors import EtcdMetaError, InvalidInput, NodeOwnsShards, NodeUnavailable
+from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.entities import Node
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
@@ -202,7 +203,7 @@ def _check_new_node(snapshot: Snapshot, new_node: Node) -> None:
             f"node {new_node.id} ({new_node.host}) cannot replace another one: it is down",
             value=new_node.id,
             rule="a node that is down cannot copy shards",
-            remedy=f"start its agent; see `etcdmeta node show {new_node.id}`",
+            remedy=f"start its {part_to_start(snapshot, new_node.id)}; see `etcdmeta node show {new_node.id}`",
         )
 
 
@@ -291,8 +292,21 @@ def remove(
         if state == record.state:
             raise
         raise PartlyDone(f"node {record.id} is {state} and takes no new shards", error) from error
+    _warn_of_empty_owners(session, snapshot, record)
     _print_removed_node(session, record, "is removed")
     return 0
+
+
+def _warn_of_empty_owners(session: CliSession, before: Snapshot, node: Node) -> None:
+    """Name the shards that got an empty owner in place of the removed node."""
+    after = session.store().latest()
+    emptied = [
+        shard.id
+        for _, shard, _ in before.shards_of(node.id)
+        if (after.find_shard(shard.id) or shard).data_losses != shard.data_losses
+    ]
+    if emptied:
+        session.note(f"{describe_shard_data(after, emptied)} got an empty owner: earlier points are missing", "warning")
 
 
 def _warn_of_forced_removal(session: CliSession, snapshot: Snapshot, node: Node, *, allow_last: bool) -> None:

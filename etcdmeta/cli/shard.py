@@ -198,7 +198,7 @@ def format_shard_details(status: ShardStatus, nodes: Mapping[int, Node]) -> list
 def _format_owner_details(owner: OwnerDetails, nodes: Mapping[int, Node]) -> str:
     host = nodes[owner.node_id].host if owner.node_id in nodes else "unknown node"
     record, progress = owner.record, owner.progress
-    facts = [f"n{owner.node_id} {host}  {owner.status}"]
+    facts = [f"n{owner.node_id} {host}  {owner.shown_status}"]
     facts += describe_copy(progress)
     if progress is not None and progress.bytes_total:
         facts[1] += f" of {format_size(progress.bytes_total)}"
@@ -209,7 +209,7 @@ def _format_owner_details(owner: OwnerDetails, nodes: Mapping[int, Node]) -> str
     if record.since is not None:
         facts.append(f"since {format_optional_time(record.since)}")
     if owner.availability is not NodeAvailability.UNREPORTED:
-        facts.append(f"node {owner.availability}")
+        facts.append(owner.node_state)
     if record.reason:
         facts.append(f"reason: {record.reason}")
     return ", ".join(facts)

@@ -30,17 +30,19 @@ from etcdmeta.cli.text import (
     wrap_text,
 )
 from etcdmeta.commands.plan import AdvanceMove
+from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.advice import Advice, advise_on_shard
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.entities import DataLoss, ShardOwner
 from etcdmeta.model.health import (
     Health,
     NodeAvailability,
     OwnerDetails,
     ShardStatus,
     format_seconds,
+    shown_status,
 )
 from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
 from etcdmeta.model.names import format_policy, pluralize
@@ -82,6 +84,14 @@ class AdviceItem(Item):
     remark: str
 
 
+class DataLossItem(Item):
+    """The node began to serve the shard without a complete copy. Points written before ``time`` may be missing."""
+
+    time: Time
+    node_id: Id
+    cause: str
+
+
 class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
     """Why a shard has its health, and what to do.
 
@@ -91,6 +101,7 @@ class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
     - ``next``: suggested commands, the most helpful first.
     - ``advice``: the same commands with their conditions, and what must be done by hand.
     - ``gap``: which part of the history is not known any more, and why; "" if it is complete.
+    - ``dataLosses``: the latest ones, oldest first. ``why`` has them as sentences.
     """
 
     shard_id: Id
@@ -103,6 +114,7 @@ class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
     next: list[str]
     gap: str
     advice: list[AdviceItem]
+    data_losses: tuple[DataLossItem, ...] = ()
 
 
 def make_explanation_listing(
@@ -190,9 +202,11 @@ def explain_shard(
 
     owner_ids = {owner.node_id for owner in status.owners}
     all_owner_ids = {owner.node_id for event in history.events for owner in event.owners or ()}
+    losses = snapshot.shard(status.shard_id).data_losses
     return ShardExplanationItem.of(
         status,
-        why=[_describe_shard(status), *_explain_health(status)],
+        why=[_describe_shard(status), *_explain_health(status), *map(_describe_data_loss, losses)],
+        data_losses=losses,
         owners=[
             explain_owner(owner.node_id, _describe_owner(owner, now), _find_copy_obstacles(owner, status, now))
             for owner in status.owners
@@ -215,6 +229,10 @@ def _describe_shard(status: ShardStatus) -> str:
     if status.is_deleted:
         return f"Shard {status.shard_id} ({facts}) is deleted. Its record will be removed after the grace period."
     return f"Shard {status.shard_id} ({facts}) is {status.health}."
+
+
+def _describe_data_loss(loss: DataLoss) -> str:
+    return f"Points written before {format_time_to_second(loss.time)} may be missing: n{loss.node_id} {loss.cause}."
 
 
 def _explain_health(status: ShardStatus) -> tuple[str, ...]:
@@ -256,7 +274,7 @@ def _describe_owner(owner: OwnerDetails, now: int) -> str:
     if info is None:
         facts = [f"status {record.status!r}, which this version does not know"]
     else:
-        facts = [_describe_status(record)]
+        facts = [_describe_status(record, owner.shown_status)]
         if info.serves_reads and record.status != OwnerStatus.ACTIVE:
             facts.append(info.meaning)
     facts += describe_copy(owner.progress)
@@ -265,13 +283,13 @@ def _describe_owner(owner: OwnerDetails, now: int) -> str:
     if owner.availability is NodeAvailability.UNREPORTED:
         facts.append("its node never reported")
     elif owner.availability is not NodeAvailability.LIVE:
-        facts.append(f"node {owner.availability}")
+        facts.append(owner.node_state)
     return ", ".join(facts)
 
 
-def _describe_status(owner: ShardOwner) -> str:
+def _describe_status(owner: ShardOwner, status: str = "") -> str:
     """``copying from n1, attempt 2``, ``failed (disk full)``."""
-    text = str(owner.status)
+    text = status or shown_status(owner)
     if owner.status == OwnerStatus.COPYING:
         text += f" from n{owner.source}, attempt {owner.attempt}" if owner.source else f", attempt {owner.attempt}"
     return f"{text} ({owner.reason})" if owner.reason else text
@@ -279,6 +297,8 @@ def _describe_status(owner: ShardOwner) -> str:
 
 def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> tuple[str, ...]:
     """Return sentences that say why the owner's copy does not continue."""
+    if owner.catching_up and not status.ready:
+        return ("It cannot catch up until an owner with a complete copy is back.",)
     if owner.status != OwnerStatus.COPYING:
         return ()
     found = []
@@ -382,7 +402,11 @@ def _describe_change(before: ShardOwner | None, after: ShardOwner | None, cause:
     if before is None:
         return f"added, {_describe_status(after)}"
     if before.status != after.status:
-        return f"{before.status} → {_describe_status(after)}"
+        if before.is_catching_up and after.is_catching_up:
+            return _describe_status(after, "could not catch up" if after.status == OwnerStatus.FAILED else "")
+        is_forced = cause.forced_reason and cause.node_id == after.node_id
+        forced = f" (forced: {cause.forced_reason})" if is_forced else ""
+        return f"{shown_status(before)} → {_describe_status(after)}{forced}"
     if before.attempt != after.attempt:
         return f"again {_describe_status(after)}"
     return ""
@@ -431,15 +455,25 @@ def read_shard_history(store: MetaStore, shard_id: int, timeout: float | None = 
 
 
 _SINGLE_SHARD_COMMANDS: Final = frozenset(
-    command.NAME for command in (AdvanceMove, BeginCopy, CancelCopy, FailOwner, FinishCopy, RemoveOwner, SetOwnerStatus)
+    command.NAME
+    for command in (
+        AdvanceMove,
+        BeginCopy,
+        CancelCopy,
+        FailOwner,
+        FinishCopy,
+        MarkMissedWrites,
+        RemoveOwner,
+        SetOwnerStatus,
+    )
 )
-"""Commands that change one shard. All others change a whole group."""
+"""Commands that change single shards. All others change a whole group."""
 
 
 def select_shard_events(events: Iterable[HistoryEntry], shard_id: int) -> list[HistoryEntry]:
     """Leave out the operations that changed only another shard of the group.
 
-    Operations of earlier versions do not say which shard they were about. They are left out if this shard has the same
+    Marks, and operations of earlier versions, do not name one shard. They are left out if this shard has the same
     owners afterwards; if that is not known, they stay.
     """
     found: list[HistoryEntry] = []

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from pydantic import AliasPath, Field, PlainSerializer
 
-from etcdmeta.cli.items import Id, Item, OptionalTime, Time
+from etcdmeta.cli.items import Id, Item, OptionalText, OptionalTime, Time
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.shard_overview import overview_json
 from etcdmeta.cli.shard_status import StatusView
@@ -33,6 +33,8 @@ class ShardOwnerItem(Item):
 
     - ``node``: state of the owner's node: live, down, gone (removed), or unreported.
     - ``progress``: null unless the owner is copying and reported its progress.
+    - ``catchingUp``: the owner is failed or copying only because it missed writes, and fetches them by itself.
+    - ``databaseProblem``: null unless the node is down because the check of its database fails.
     """
 
     node_id: Id
@@ -44,6 +46,8 @@ class ShardOwnerItem(Item):
     since: Time | None = Field(validation_alias=AliasPath("record", "since"))
     reason: str = Field(validation_alias=AliasPath("record", "reason"))
     progress: ProgressItem | None
+    catching_up: bool = False
+    database_problem: OptionalText = None
 
 
 class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):
@@ -120,6 +124,7 @@ def summary_json(summary: HealthSummary) -> dict[str, Any]:
         "nodes": summary.nodes,
         "nodesDown": [str(node) for node in summary.down],
         "livenessNotReported": [str(node) for node in summary.unreported],
+        "databasesDown": [str(node) for node in summary.databases_down],
     }
 
 

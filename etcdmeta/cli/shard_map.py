@@ -12,6 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING
 
+from pydantic import Field
+
 from etcdmeta.cli.app import subcommand
 from etcdmeta.cli.items import Id, Item, Time
 from etcdmeta.cli.output import Listing
@@ -26,7 +28,7 @@ from etcdmeta.cli.table import HEALTH_COLOURS, RenderOptions
 from etcdmeta.cli.terminal import print_screens
 from etcdmeta.cli.text import display_width, escape_unprintable, format_time_to_second, to_ascii, wrap_text
 from etcdmeta.model.entities import ZONE_LABEL
-from etcdmeta.model.health import Health, NodeAvailability, ShardStatus
+from etcdmeta.model.health import Health, NodeAvailability, ShardStatus, shown_status
 from etcdmeta.model.names import pluralize
 
 if TYPE_CHECKING:
@@ -48,7 +50,7 @@ def _worst_first(conditions: Iterable[str]) -> list[str]:
 
 
 class OwnedShardItem(Item):
-    """A shard and the condition of its owner: active, copying, leaving, failed, down, gone, or unknown."""
+    """A shard and the condition of its owner: active, copying, leaving, failed, catching-up, down, gone, or unknown."""
 
     shard_id: Id
     mark: str
@@ -59,6 +61,7 @@ class ShardMapItem(Item, kind="ShardMapList", plural="nodes"):
 
     - ``zone``: "" if the node has no such label.
     - ``node``: state of the node: live, down, gone (removed), or unreported.
+    - ``databaseProblem``: null unless the node is down because the check of its database fails.
     """
 
     node_id: Id
@@ -66,6 +69,7 @@ class ShardMapItem(Item, kind="ShardMapList", plural="nodes"):
     zone: str
     node: str
     shards: list[OwnedShardItem]
+    database_problem: str | None = None
 
 
 @subcommand(app, "map", epilog="If there are more shards than columns, a column shows the worst of several shards.")
@@ -108,6 +112,7 @@ def make_map(view: StatusView) -> list[ShardMapItem]:
                 zone=node.labels.get(ZONE_LABEL, "") if node else "",
                 node=view.availability.get(node_id, NodeAvailability.GONE),
                 shards=shards,
+                database_problem=view.snapshot.database_problem(node_id) or None,
             )
         )
     return sorted(nodes, key=lambda node: (node.zone, node.node_id))
@@ -165,6 +170,7 @@ def _row_headings(nodes: Sequence[ShardMapItem], options: RenderOptions) -> list
     host_width = max(map(display_width, hosts), default=0)
     return [
         f"{f'n{node.node_id}':<{id_width}} {_pad(host, host_width)} {len(node.shards):>{count_width}}"
+        + (" database" if node.database_problem else "")
         + (f" {node.node}" if node.node in (NodeAvailability.DOWN, NodeAvailability.GONE) else "")
         for node, host in zip(nodes, hosts, strict=True)
     ]
@@ -225,6 +231,7 @@ class PastOwnerItem(Item):
     source: Id | None
     attempt: int
     reason: str
+    is_catching_up: bool = Field(default=False, alias="catchingUp")
 
 
 class ShardEventItem(Item, kind="ShardEventList", plural="events"):
@@ -310,7 +317,7 @@ def _draw_timeline(events: Sequence[HistoryEntry], now: int, options: RenderOpti
     first, last = format_time_to_second(begin), format_time_to_second(end)
     space = width - len(first) - len(last)
     axis = f"{first}{' ' * space}{last}" if space > 0 else f"{first} ..."
-    conditions = legend_conditions({str(owner.status) for event in events for owner in event.owners or ()})
+    conditions = legend_conditions({shown_status(owner) for event in events for owner in event.owners or ()})
     conditions.remove("down")  # the history does not say when nodes were down
     legend = _GAP.join(f"{_symbol(condition, options)} {condition}" for condition in _worst_first(conditions))
     return [
@@ -345,7 +352,7 @@ def _divide_events(events: Sequence[HistoryEntry], begin: int, end: int, width: 
 
 def _timeline_cell(node_id: int, events: Sequence[HistoryEntry], options: RenderOptions) -> str:
     """Return the worst status that the node had after one of the events."""
-    statuses = [str(owner.status) for event in events for owner in event.owners or () if owner.node_id == node_id]
+    statuses = [shown_status(owner) for event in events for owner in event.owners or () if owner.node_id == node_id]
     if not statuses:
         return _UNKNOWN_OWNERS if any(event.owners is None for event in events) else " "
     conditions = [status if status in OWNER_SYMBOLS else "unknown" for status in statuses]

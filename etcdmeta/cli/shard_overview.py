@@ -13,7 +13,7 @@ from typing import Any
 
 from etcdmeta.cli.plan_progress import MOVE_STATE_ORDER, PlanProgress
 from etcdmeta.cli.shard_status import StatusView
-from etcdmeta.model.health import Health, ShardStatus
+from etcdmeta.model.health import CATCHING_UP, Health, ShardStatus
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.snapshot import Snapshot
@@ -32,6 +32,8 @@ def add_label(label: str, lines: Sequence[str]) -> list[str]:
 
 PROBLEM_NAMES = {
     "down": "node down",
+    "database down": "database down",
+    CATCHING_UP: "catching up",
     "gone": "node removed",
     "failed": "failed",
     "unknown": "status unknown to this version",
@@ -46,7 +48,7 @@ PROBLEM_NAMES = {
 """Kinds of problems, as they are shown. The keys are also in the JSON."""
 
 _MINOR_PROBLEMS = frozenset({"copying", "zone"})
-_OWNER_PROBLEMS = frozenset({"down", "gone", "failed", "unknown"})
+_OWNER_PROBLEMS = frozenset({"down", "gone", "failed", "unknown", CATCHING_UP})
 _MAX_NAMES = 4
 _MAX_BRIEF_LINES = 3
 
@@ -57,7 +59,7 @@ class ShardProblem:
 
     - ``shards``: number of shards with this problem.
     - ``nodes``: number of owners with this problem, per node.
-    - ``reasons``: number of failed owners, per reason.
+    - ``reasons``: number of failed owners, or of failed tries to catch up, per reason.
     """
 
     kind: str
@@ -100,7 +102,10 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
     conditions = [(owner.condition, owner) for owner in status.owners]
     bad_owners = [(condition, owner) for condition, owner in conditions if condition in _OWNER_PROBLEMS]
     for condition, owner in bad_owners:
-        yield condition, owner.node_id, owner.record.reason if condition == "failed" else ""
+        if condition == "down":
+            yield "database down" if owner.database_problem else "down", owner.node_id, ""
+        else:
+            yield condition, owner.node_id, owner.record.reason if condition == "failed" else owner.catch_up_failure
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
     if not status.owners:
         yield "no owners", 0, ""

@@ -40,7 +40,7 @@ from etcdmeta.cli.text import (
     to_ascii,
 )
 from etcdmeta.model.advice import Advice
-from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
+from etcdmeta.model.health import CATCHING_UP, Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
 from etcdmeta.model.times import format_time
@@ -51,12 +51,18 @@ _SMALL_TERMINAL_LINES = 32
 
 OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
     **{status: info.symbol for status, info in OWNER_STATUSES.items()},
+    CATCHING_UP: OwnerSymbol("◕", "u", "35", severity=2),
     "down": OwnerSymbol("○", "D", "31", severity=4, common=True),
     "unknown": UNKNOWN_STATUS.symbol,
     "gone": OwnerSymbol("⊘", "G", "31", severity=6),
 }
 """How each `OwnerDetails.condition` is shown."""
-CONDITION_NAMES = {"down": "node down", "gone": "node gone", "unknown": UNKNOWN_STATUS.meaning}
+CONDITION_NAMES = {
+    CATCHING_UP: "catching up",
+    "down": "node down",
+    "gone": "node gone",
+    "unknown": UNKNOWN_STATUS.meaning,
+}
 """What legends call the conditions that are not a status."""
 
 MARK_COLOURS = {symbol.mark: symbol.colour for symbol in OWNER_SYMBOLS.values() if symbol.colour}
@@ -121,6 +127,8 @@ def _describe_nodes(summary: HealthSummary) -> list[str]:
     text = pluralize(summary.nodes, "node")
     if summary.down:
         text += f", {len(summary.down)} down"
+    if databases := len(summary.databases_down):
+        text += f" ({pluralize(databases, 'database')})"
     if not summary.unreported:
         return [text]
     if len(summary.unreported) == summary.nodes:

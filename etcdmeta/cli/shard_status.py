@@ -22,6 +22,7 @@ from etcdmeta.errors import InvalidInput, PlanConflict, PolicyNotFound
 from etcdmeta.model.advice import CHECK_ETCD, Advice, advise_on_shards
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
+    CATCHING_UP,
     Health,
     HealthSummary,
     NodeAvailability,
@@ -132,7 +133,8 @@ def evaluate_shards(
     """
     stale = max_age is not None and info.age > max_age
     nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
-    builder = ShardStatusBuilder(snapshot, nodes, now, stale=stale)
+    down_databases = snapshot.down_databases()
+    builder = ShardStatusBuilder(snapshot, nodes, now, stale=stale, down_databases=down_databases)
     selector = ShardSelector(snapshot, shard_filter)
     statuses = [
         status
@@ -143,7 +145,7 @@ def evaluate_shards(
     return StatusView(
         snapshot=snapshot,
         snapshot_info=info,
-        summary=summarise_health(statuses, builder.availability, stale=stale),
+        summary=summarise_health(statuses, builder.availability, stale=stale, down_databases=down_databases),
         statuses=worst_first(statuses),
         availability=builder.availability,
         now=now,
@@ -199,7 +201,8 @@ class ShardFilter:
         typer.Option(
             "--state",
             metavar="STATE",
-            help="Only shards with an owner that is active, copying, leaving or failed, or whose node is down or gone.",
+            help="Only shards with an owner that is active, copying, leaving, failed or catching-up, or whose node is "
+            "down or gone.",
         ),
     ] = None
     healths: Annotated[list[Health] | None, typer.Option("--health", help="Only shards with this health.")] = None
@@ -271,7 +274,7 @@ class ShardSelector:
             return False
         if criteria.copying and not any(owner.status == OwnerStatus.COPYING for owner in owners):
             return False
-        return not states or any(str(o.status) in states or str(o.availability) in states for o in owners)
+        return not states or any(states & {o.status, o.shown_status, o.availability} for o in owners)
 
     def _matches_policy(self, policy: PolicyView) -> bool:
         if self._databases and policy.database.name not in self._databases:
@@ -306,7 +309,7 @@ class ShardSelector:
 
     def _check_states(self) -> None:
         """Accept a status that this version does not know only if an owner has it; otherwise it is a typing error."""
-        known = {*OwnerStatus, *NODE_STATE_FILTERS}
+        known = {*OwnerStatus, CATCHING_UP, *NODE_STATE_FILTERS}
         if unknown := self._states - known:
             groups = self._snapshot.groups(include_deleted=True)
             unknown -= {str(owner.status) for group in groups for shard in group.shards for owner in shard.owners}

@@ -15,7 +15,7 @@ from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.text import format_period, format_time_to_second
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import Duration
-from etcdmeta.model.entities import CopyProgress, Node, Record, Shard, ShardGroup, ShardOwner
+from etcdmeta.model.entities import CopyProgress, Liveness, Node, Record, Shard, ShardGroup, ShardOwner
 from etcdmeta.model.times import format_time
 from etcdmeta.records.keys import RecordKind
 
@@ -81,7 +81,9 @@ def _is_shown(change: Change, kinds: frozenset[str]) -> bool:
         return False
     if kinds:
         return change.kind in kinds
-    return change.kind != "progress" and (change.kind, change.action) != ("liveness", "changed")
+    if change.kind == "liveness" and isinstance(change.before, Liveness) and isinstance(change.after, Liveness):
+        return change.before.database_problem != change.after.database_problem
+    return change.kind != "progress"
 
 
 def _print_change(output: Output, change: Change, age: float) -> None:
@@ -117,6 +119,10 @@ def describe_change(change: Change) -> str:
             policy = display_name((RecordKind.POLICY, (after.database_id, after.policy_id)), change.snapshot)
             period = format_period(after.start, after.end)
             return f"shard group {after.id} created: {_format_shards(after)} ({policy}, {period})"
+        case "liveness", _, Liveness(database_problem=problem) if problem:
+            return f"the database of node {change.where} is down: {problem}"
+        case "liveness", Liveness(database_problem=problem), Liveness() if problem:
+            return f"the database of node {change.where} is back"
         case "liveness", _, _:
             return f"node {change.where} {_LIVENESS_VERBS[change.action]}"
         case "progress", _, CopyProgress():
@@ -160,6 +166,7 @@ def _describe_owner_changes(before: Shard, after: Shard) -> list[str]:
 
 def _owner_details(owner: ShardOwner) -> str:
     source = "" if owner.source is None else f" from n{owner.source}"
+    source += ", catching up" if owner.is_catching_up else ""
     return f"{source} ({owner.reason})" if owner.reason else source
 
 

@@ -13,8 +13,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import Node
-from etcdmeta.model.health import Health, NodeAvailability, OwnerDetails, ShardStatus, format_seconds
+from etcdmeta.model.entities import Node, Shard, ShardOwner
+from etcdmeta.model.health import CATCHING_UP, Health, NodeAvailability, OwnerDetails, ShardStatus, format_seconds
 from etcdmeta.model.moves import PlannedMove, find_active_moves, find_silent_targets, needs_new_target
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import PlanState
@@ -65,6 +65,7 @@ def advise_on_shards(
         advice.append(_cancel_copy(status, owner, find_active_moves(snapshot, status.shard_id)))
     for status in islice((status for status in unhealthy if status.ready and status.missing_nodes), 1):
         advice += _add_node_or_lower_replicas(status)
+    advice += _advise_on_catching_up(snapshot, unhealthy, max_nodes)
     if unhealthy:
         advice.append(Advice(f"etcdmeta shard explain {unhealthy[0].shard_id}"))
     elif any(owner.status == OwnerStatus.COPYING for s in statuses if not s.is_deleted for owner in s.owners):
@@ -115,19 +116,23 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         return [CHECK_ETCD]
     shard, down, targets = status.shard_id, _down_nodes(status), _target_nodes(snapshot)
     advice = advise_on_down_nodes(snapshot, down, now)
-    copies = [owner for owner in status.owners if owner.condition == OwnerStatus.COPYING]
+    copies = [owner for owner in status.owners if owner.condition in (OwnerStatus.COPYING, CATCHING_UP)]
     sources = [owner.node_id for owner in status.owners if owner.serves]
-    blocked = [owner for owner in copies if owner.stalled or owner.record.source not in sources]
+    # An owner that catches up chooses another source by itself.
+    blocked = [o for o in copies if o.stalled or not (sources if o.catching_up else o.record.source in sources)]
+    advice += _advise_on_catching_up(snapshot, [status], len(status.owners))
     active = {planned.plan.id: planned.plan.state for planned in plans if not planned.is_settled}
     for owner in blocked if sources else ():
         advice.append(_cancel_copy(status, owner, plans))
-        if not active and owner.node_id in targets:
+        if not active and owner.node_id in targets and not owner.catching_up:
             source = next((node for node in sources if node != owner.record.source), sources[0])
             advice.append(Advice(f"etcdmeta shard copy {shard} --from {source} --to {owner.node_id}", "then try again"))
     if status.ready and status.missing_nodes:
         advice += _add_node_or_lower_replicas(status)
     if status.owners and all(owner.status in _INCOMPLETE for owner in status.owners):
         return advice + _give_up_data(status, plans)
+    if not sources and (complete := [f"n{o.node_id}" for o in status.owners if o.record.serves]):
+        advice += _force_best_copy(status, f"only if the data of {' and '.join(complete)} is gone for good")
     if active:
         advice += [
             Advice(f"etcdmeta plan {'apply' if s == PlanState.PAUSED else 'show'} {n}") for n, s in active.items()
@@ -137,7 +142,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     elif _is_repairable(status, targets):
         advice.append(Advice(f"etcdmeta shard repair {shard}", f"only if n{down[0]} is gone for good" if down else ""))
     elif sources:
-        failed = [o.node_id for o in status.owners if o.status == OwnerStatus.FAILED and o.node_id in targets]
+        failed = [o.node_id for o in status.owners if o.shown_status == OwnerStatus.FAILED and o.node_id in targets]
         advice += [Advice(f"etcdmeta shard copy {shard} --from {sources[0]} --to {node}") for node in failed]
     if copies and not blocked:
         goal = "ok" if status.ready + len(copies) == status.wanted else "active"
@@ -156,7 +161,56 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     )
 
 
+def _advise_on_catching_up(snapshot: Snapshot, statuses: Iterable[ShardStatus], max_nodes: int) -> list[Advice]:
+    """Say for each node that is up and has a source whether it needs help to catch up. Those that do come first."""
+    by_node: dict[int, list[tuple[ShardStatus, OwnerDetails]]] = {}
+    for status in statuses:
+        for owner in status.owners:
+            if status.ready and owner.condition == CATCHING_UP:
+                by_node.setdefault(owner.node_id, []).append((status, owner))
+    advice, unaided = [], []
+    for node_id, owned in sorted(by_node.items()):
+        node = snapshot.node(node_id)
+        waiting = [status for status, owner in owned if owner.status == OwnerStatus.FAILED]
+        if waiting and not node.uses_gate:
+            source = next(owner.node_id for owner in waiting[0].owners if owner.serves)
+            command = f"etcdmeta shard copy {waiting[0].shard_id} --from {source} --to {node_id}"
+            advice.append(Advice(command, f"n{node_id} has no gate, so it does not catch up by itself"))
+        elif failures := Counter(owner.catch_up_failure for _, owner in owned if owner.catch_up_failure):
+            text = (
+                f"n{node_id} ({node.host}) could not catch up at {pluralize(failures.total(), 'shard')}: "
+                f"{failures.most_common(1)[0][0]}. It tries again by itself; if this stays, remove the cause."
+            )
+            advice.append(Advice(remark=text))
+        elif not any(owner.stalled for _, owner in owned):
+            condition = "" if snapshot.is_live(node_id) else " if its database runs"
+            text = f"n{node_id} missed writes and catches up by itself: no operator is needed{condition}."
+            unaided.append(Advice(remark=text))
+    return [*advice, *unaided][:max_nodes]
+
+
+def _force_best_copy(status: ShardStatus, condition: str) -> list[Advice]:
+    """Offer the failed owner that probably has most points: it had a complete copy, and was the last to fail."""
+
+    def rank(owner: OwnerDetails) -> tuple[bool, bool, bool, int]:
+        record = owner.record
+        served_until_failure = record.source is None
+        was_complete = served_until_failure or (record.is_catching_up and record.has_served)
+        # An owner that only missed writes has an intact disk.
+        return was_complete, record.is_catching_up, served_until_failure, record.since or 0
+
+    failed = [o for o in status.owners if o.status == OwnerStatus.FAILED and o.availability not in _UNREACHABLE]
+    if not failed:
+        return []
+    best = max(failed, key=rank).node_id
+    command = f"etcdmeta shard set-status {status.shard_id} {best} active --force --reason 'best copy left'"
+    return [Advice(command, f"{condition}; gives up the points that n{best} lacks")]
+
+
 def _cancel_copy(status: ShardStatus, owner: OwnerDetails, plans: Iterable[PlannedMove]) -> Advice:
+    if owner.catching_up:  # to cancel would remove an owner that has most of the data
+        command = f"etcdmeta shard set-status {status.shard_id} {owner.node_id} failed --reason 'no progress'"
+        return Advice(command, f"the copy makes no progress; n{owner.node_id} starts it again")
     command = f"etcdmeta shard cancel {status.shard_id} {owner.node_id}"
     why = "the copy makes no progress" if owner.stalled else "its source does not serve the shard"
     for plan, move, *_ in plans:
@@ -167,9 +221,12 @@ def _cancel_copy(status: ShardStatus, owner: OwnerDetails, plans: Iterable[Plann
 
 def _give_up_data(status: ShardStatus, plans: Sequence[PlannedMove]) -> list[Advice]:
     """For a shard of which no owner has a complete copy. Only a shard without owners can get an empty one."""
+    forced = _force_best_copy(status, "if its files are usable")
     return [
         Advice(f"etcdmeta shard timeline {status.shard_id}", "shows which nodes had the data"),
-        Advice(remark="No owner has a complete copy. Save the files that are left, then give the data up:"),
+        Advice(remark="No owner has a complete copy. Save the files that are left."),
+        *forced,
+        Advice(remark="Otherwise give all its data up:" if forced else "Then give the data up:"),
         *(Advice(_cancel_copy(status, owner, plans).command) for owner in status.owners),
         Advice(f"etcdmeta shard repair {status.shard_id}", "assigns an empty owner"),
     ]
@@ -193,7 +250,7 @@ def _is_repairable(status: ShardStatus, targets: set[int]) -> bool:
     if not status.ready or status.health is Health.OK:
         return False
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
-    lost = {o.node_id for o in staying if o.availability in _UNREACHABLE or o.status == OwnerStatus.FAILED}
+    lost = {o.node_id for o in staying if o.availability in _UNREACHABLE or o.shown_status == OwnerStatus.FAILED}
     if lost & targets or (lost and status.ready >= status.wanted):
         return True
     return bool((lost or len(staying) < status.wanted) and targets - {owner.node_id for owner in status.owners})
@@ -249,13 +306,27 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     yield Advice("etcdmeta shard repair", "after its agent has started as a new node")
 
 
+def part_to_start(snapshot: Snapshot, node_id: int) -> str:
+    """What must be started on a node that is down: ``agent`` or ``database``."""
+    return "database" if snapshot.database_problem(node_id) else "agent"
+
+
+def _serves_on_return(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
+    return owner.serves or (owner.is_catching_up and bool(shard.serving_owners(snapshot)))
+
+
 def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
     state = "is down"
-    if node.down_since:
-        since, seconds = format_time(node.down_since // SECOND * SECOND), (now - node.down_since) / SECOND
+    if down_since := snapshot.down_since(node.id):
+        since, seconds = format_time(down_since // SECOND * SECOND), (now - down_since) / SECOND
         state = f"has been down since {since} ({format_seconds(seconds)})"
-    text = f"n{node.id} ({node.host}) {state}: start its agent there."
-    if shards := [shard for _, shard, owner in snapshot.shards_of(node.id) if owner.serves]:
+    if problem := snapshot.database_problem(node.id):
+        text = f"The database of n{node.id} ({node.host}) {state}: {problem}. Its agent runs; start the database there."
+    else:
+        text = f"n{node.id} ({node.host}) {state}: start its agent there."
+    if shards := [
+        shard for _, shard, owner in snapshot.shards_of(node.id) if _serves_on_return(snapshot, shard, owner)
+    ]:
         unavailable = sum(not shard.serving_owners(snapshot) for shard in shards)
         text += f" That brings back {pluralize(len(shards), 'shard')}"
         text += f" ({unavailable:,} unavailable now)." if unavailable else "."

@@ -21,12 +21,23 @@ from enum import StrEnum
 from typing import NamedTuple, Protocol
 
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import CopyProgress, LivenessLookup, Node, RetentionPolicy, Shard, ShardGroup, ShardOwner
+from etcdmeta.model.entities import (
+    CopyProgress,
+    Liveness,
+    LivenessLookup,
+    Node,
+    RetentionPolicy,
+    Shard,
+    ShardGroup,
+    ShardOwner,
+)
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import MAX_TIME
 
 COPY_STALL_TIMEOUT = 60 * SECOND
 """Nanoseconds without a progress report after which a copy is shown as stalled. Nodes report every 5 s."""
+CATCHING_UP = "catching-up"
+"""What is shown in place of the status of an owner that has missed writes; see `can_catch_up`."""
 
 
 class Health(StrEnum):
@@ -80,12 +91,23 @@ class NodeReports(LivenessLookup, Protocol):
 # --- The status of one shard
 
 
+def can_catch_up(shard: Shard, owner: ShardOwner) -> bool:
+    """Whether the owner is catching up, and a complete copy is left for that. The node of that copy may be down."""
+    return owner.is_catching_up and bool(shard.serving_owners())
+
+
+def shown_status(owner: ShardOwner) -> str:
+    """The status of an owner for people."""
+    return CATCHING_UP if owner.is_catching_up else str(owner.status)
+
+
 class OwnerDetails(NamedTuple):
     """An owner of a shard, together with the state of its node and of its copy.
 
     ``progress`` is that of the current attempt to copy the shard, if there is one. ``down_since`` is when the node was
     seen to go down (nanoseconds), None if unknown. ``stalled``: the owner is copying, and has made no progress for
-    `COPY_STALL_TIMEOUT` although its node is not down.
+    `COPY_STALL_TIMEOUT` although its node is not down. ``catching_up``: see `can_catch_up`. ``database_problem``: set
+    if its node is down because of its database.
     """
 
     record: ShardOwner
@@ -94,6 +116,8 @@ class OwnerDetails(NamedTuple):
     progress: CopyProgress | None = None
     down_since: int | None = None
     stalled: bool = False
+    catching_up: bool = False
+    database_problem: str = ""
 
     @property
     def node_id(self) -> int:
@@ -104,8 +128,24 @@ class OwnerDetails(NamedTuple):
         return self.record.status
 
     @property
+    def shown_status(self) -> str:
+        """The status, or `CATCHING_UP`."""
+        return CATCHING_UP if self.catching_up else str(self.status)
+
+    @property
+    def node_state(self) -> str:
+        """``node live``, ``node down``, ``database down``."""
+        return "database down" if self.database_problem else f"node {self.availability}"
+
+    @property
+    def catch_up_failure(self) -> str:
+        """Why the last try to catch up has failed. Empty before the first one, which sets a source, and during one."""
+        has_failed = self.catching_up and self.status == OwnerStatus.FAILED and self.record.source is not None
+        return self.record.reason if has_failed else ""
+
+    @property
     def condition(self) -> str:
-        """The most important fact about the owner: its status, or ``gone`` or ``down``, which are about its node.
+        """The most important fact about the owner: `shown_status`, or ``gone`` or ``down``, which are about its node.
 
         ``unknown`` is a status that only a newer version of etcdmeta knows. A failed owner is ``failed`` even while its
         node is down, because it does not serve when the node is back.
@@ -114,9 +154,9 @@ class OwnerDetails(NamedTuple):
             return "gone"
         if self.status not in OWNER_STATUSES:
             return "unknown"
-        if self.availability is NodeAvailability.DOWN and self.status != OwnerStatus.FAILED:
+        if self.availability is NodeAvailability.DOWN and self.shown_status != OwnerStatus.FAILED:
             return "down"
-        return str(self.status)
+        return self.shown_status
 
 
 class ShardStatus(NamedTuple):
@@ -163,13 +203,24 @@ class ShardStatusBuilder:
     - ``reports``: the snapshot. ``nodes``: its nodes by id, including removed ones.
     - ``now``: the current time in nanoseconds.
     - ``stale``: the snapshot is older than the caller accepts, so the health is at best `unknown`.
+    - ``down_databases``: the result of `Snapshot.down_databases`.
     """
 
-    def __init__(self, reports: NodeReports, nodes: Mapping[int, Node], now: int, *, stale: bool = False) -> None:
+    def __init__(
+        self,
+        reports: NodeReports,
+        nodes: Mapping[int, Node],
+        now: int,
+        *,
+        stale: bool = False,
+        down_databases: Sequence[Liveness] = (),
+    ) -> None:
         self._reports = reports
         self._now = now
         self._stale = stale
         self._down_since = {n.id: n.down_since for n in nodes.values() if n.down_since and not reports.is_live(n.id)}
+        self._down_since |= {report.node_id: report.database_down_since for report in down_databases}
+        self._database_problems = {report.node_id: report.database_problem for report in down_databases}
         self._zones = {node_id: node.zone() for node_id, node in nodes.items()}
         self._joined = {node.id for node in nodes.values() if node.takes_shards}
         self._target_zones = {node.zone() for node in nodes.values() if node.takes_shards}
@@ -228,7 +279,16 @@ class ShardStatusBuilder:
             last = _last_progress(owner, progress)
             if last is not None and availability in _MAY_BE_UP and not self._stale:
                 stalled = self._now - last > COPY_STALL_TIMEOUT
-        return OwnerDetails(owner, availability, serves, progress, self._down_since.get(owner.node_id), stalled)
+        return OwnerDetails(
+            owner,
+            availability,
+            serves,
+            progress,
+            self._down_since.get(owner.node_id),
+            stalled,
+            can_catch_up(shard, owner),
+            self._database_problems.get(owner.node_id, ""),
+        )
 
     def _count_missing_nodes(self, owners: Iterable[OwnerDetails], wanted: int) -> int:
         """Nodes that are down count, because they can be started. A draining node counts while it has a copy."""
@@ -278,7 +338,14 @@ class ShardStatusBuilder:
         if condition == "gone":
             return f"{node}: node gone"
         if condition == "down":
-            return f"{node}: down" + self._format_time_since(owner.down_since)
+            text = (
+                f"{node}: {'database ' * bool(owner.database_problem)}down{self._format_time_since(owner.down_since)}"
+            )
+            return f"{text}, must catch up" if owner.catching_up else text
+        if condition == CATCHING_UP:
+            if owner.catch_up_failure:
+                return f"{node} is catching up, last try failed ({owner.catch_up_failure})"
+            return f"{node} is catching up{self._describe_copy(owner)}"
         problem = OWNER_STATUSES.get(record.status, UNKNOWN_STATUS).problem
         reason = f" ({record.reason})" if record.reason else ""
         text = problem.format(node=node, reason=reason, status=str(record.status))
@@ -374,6 +441,7 @@ class HealthSummary(NamedTuple):
     - ``verdict``: the worst health of any shard. Deleted shards are only counted, in ``deleted``.
     - ``copying``: the number of running copies, ``copies``: their progress.
     - ``down``, ``unreported``: ids of nodes that are down, and of those that never reported their liveness.
+    - ``databases_down``: those of ``down`` whose agent runs.
     """
 
     verdict: Health
@@ -385,10 +453,15 @@ class HealthSummary(NamedTuple):
     nodes: int
     down: tuple[int, ...]
     unreported: tuple[int, ...]
+    databases_down: tuple[int, ...] = ()
 
 
 def summarise_health(
-    statuses: Iterable[ShardStatus], availability: Mapping[int, NodeAvailability], *, stale: bool = False
+    statuses: Iterable[ShardStatus],
+    availability: Mapping[int, NodeAvailability],
+    *,
+    stale: bool = False,
+    down_databases: Sequence[Liveness] = (),
 ) -> HealthSummary:
     """Summarise the status of shards. ``availability`` is that of all nodes, by id.
 
@@ -414,6 +487,7 @@ def summarise_health(
         nodes=sum(state is not NodeAvailability.GONE for state in availability.values()),
         down=_nodes_with(NodeAvailability.DOWN, availability),
         unreported=_nodes_with(NodeAvailability.UNREPORTED, availability),
+        databases_down=tuple(report.node_id for report in down_databases),
     )
 
 

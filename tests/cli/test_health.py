@@ -242,7 +242,14 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
     assert {item["problem"] for item in result.items} == {None}
     assert result.json["summary"]["cache"]["state"] == "live"
     assert result.json["summary"]["cache"]["quarantined"] == 0
-    assert result.json["summary"]["nodes"] == {"total": 0, "reporting": 0, "live": 0, "down": [], "flapping": []}
+    assert result.json["summary"]["nodes"] == {
+        "total": 0,
+        "reporting": 0,
+        "live": 0,
+        "down": [],
+        "flapping": [],
+        "databasesDown": [],
+    }
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")
     assert "1 of 1 endpoints answer" in table.lines[0]

@@ -22,6 +22,7 @@ WIDE = ["ADDRESS", "INSTANCE", "FLAPPING", "RECORD"]
 KEYS = [
     "id", "host", "state", "labels", "live", "liveSince", "version", "owners", "condition", "joinedAt", "generation",
     "lag", "cacheAgeSeconds", "agentAddress", "instance", "flapping", "interruptions", "schemaVersion", "downSince",
+    "databaseProblem", "usesGate",
 ]  # fmt: skip
 
 
@@ -152,7 +153,7 @@ def test_a_node_with_many_shards_fits_the_terminal() -> None:
     (item,) = make_node_listing(cluster.snapshot(), cluster.snapshot().nodes()).items
     for height in (5, 24, 40):
         lines = format_node_details(cluster.snapshot(), item, height)
-        assert len(lines) <= max(height - 2, 7 + 8)
+        assert len(lines) <= max(height - 2, 8 + 8)
         named = sum(line.startswith("Shard:") for line in lines)
         assert named >= 3
         assert f"and {40 - named} more; " in lines[-1]

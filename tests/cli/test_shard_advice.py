@@ -38,12 +38,17 @@ def copying(source: int, since: int = NOW) -> ShardOwner:
     return owner(2, "copying", source=source, attempt=1, since=since)
 
 
+def behind(node_id: int, status: str = "failed", **fields: int) -> ShardOwner:
+    return owner(node_id, status, catch_up_attempt=0, has_served=True, **fields)
+
+
 WAIT = "shard wait 1 --for ok"
 REPAIR = "shard repair 1"
 BY_HAND = "(by hand)"
 START_2 = (BY_HAND, "node show 2")
 COPY_AGAIN = ("shard cancel 1 2", "shard copy 1 --from 1 --to 2")
-GIVE_UP = ("shard timeline 1", BY_HAND, "shard cancel 1 1", "shard cancel 1 2", REPAIR)
+FORCE_1 = "shard set-status 1 1 active --force --reason 'best copy left'"
+GIVE_UP = ("shard timeline 1", BY_HAND, FORCE_1, BY_HAND, "shard cancel 1 1", "shard cancel 1 2", REPAIR)
 TABLE = {
     "ok": (build_cluster(owner(1), owner(2)), ()),
     "failed": (build_cluster(owner(1), owner(2, "failed")), (REPAIR,)),
@@ -64,7 +69,19 @@ TABLE = {
     ),
     "too few owners": (build_cluster(owner(1)), (REPAIR,)),
     "too many owners": (build_cluster(owner(1), owner(2), owner(3)), ("shard remove-owner 1 3",)),
-    "no serving owner": (build_cluster(owner(1, "failed"), owner(2), down=2), START_2),
+    "no serving owner": (build_cluster(owner(1, "failed"), owner(2), down=2), (*START_2, FORCE_1)),
+    "the last to miss writes is the best": (
+        build_cluster(behind(3, since=1), behind(1, since=2), owner(4, "failed", source=2, since=3), owner(2), down=2),
+        (*START_2, FORCE_1),
+    ),
+    "nothing to catch up from": (build_cluster(behind(1), owner(2, "failed")), GIVE_UP),
+    "missed writes, no gate": (build_cluster(owner(1), behind(2)), ("shard copy 1 --from 1 --to 2", WAIT)),
+    "missed writes, down": (build_cluster(owner(1), behind(2), down=2), (*START_2, REPAIR)),
+    "catching up": (build_cluster(owner(1), behind(2, "copying", source=1)), (BY_HAND, WAIT)),
+    "catching up, no progress": (
+        build_cluster(owner(1), behind(2, "copying", source=1, since=NOW - DAY)),
+        ("shard set-status 1 2 failed --reason 'no progress'",),
+    ),
 }
 
 

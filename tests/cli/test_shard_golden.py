@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from etcdmeta.cli.cluster_health import count_unavailable_shards
+from etcdmeta.cli.cluster_health import count_troubled_shards
 from etcdmeta.cli.shard_screen import status_screen
 from etcdmeta.cli.shard_status import ShardFilter, StatusView, evaluate_shards
 from etcdmeta.cli.table import RenderOptions
@@ -139,7 +139,7 @@ def test_nothing_is_cut_in_a_pipe() -> None:
 @pytest.mark.parametrize("name", ["contract", "odd", "empty"])
 def test_health_counts_the_same_unavailable_shards(name: str) -> None:
     view = VIEWS[name]()
-    assert count_unavailable_shards(view.snapshot) == sum(status.health == "unavailable" for status in view.statuses)
+    assert count_troubled_shards(view.snapshot)[0] == sum(status.health == "unavailable" for status in view.statuses)
 
 
 def test_screen_in_the_readme() -> None:

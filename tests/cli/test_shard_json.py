@@ -49,6 +49,7 @@ def test_json_matches_the_schema() -> None:
         "nodes": 4,
         "nodesDown": ["3"],
         "livenessNotReported": [],
+        "databasesDown": [],
         "wrong": [
             {"kind": "down", "shards": 1, "nodes": [{"nodeId": "3", "owners": 1}], "reasons": []},
             {
@@ -98,6 +99,8 @@ def test_a_running_copy() -> None:
         "attempt": 2,
         "since": "2026-11-25T11:55:00Z",
         "reason": "",
+        "catchingUp": False,
+        "databaseProblem": None,
         "progress": {
             "bytesDone": 2254438400,
             "bytesTotal": 5242880000,

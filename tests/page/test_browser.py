@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from etcdmeta.agent import Agent
+from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
 from etcdmeta.services.copying import Copying, CopyJob
 from etcdmeta.store import MetaStore
@@ -53,6 +54,23 @@ def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes) -> None:
     page.close_story()
     page.find("#shard-id").send_keys("99\n")
     page.wait_for("#story p", "shard 99")
+
+
+def test_database_down_and_catching_up(page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path) -> None:
+    is_up = False
+    etcd_store.add_node("db-1:8088")
+    etcd_store.add_node("db-2:8088")
+    create_groups(etcd_store, "metrics", 1)
+    page.open(serve(data_dir=tmp_path, host="db-2:8088", ttl=SECONDS, database_check=lambda: is_up))
+    etcd_store.execute(SetGateUse(node_id=2, uses_gate=True))
+    etcd_store.execute(MarkMissedWrites(node_id=2, marks=((1, 0, 1),), reason="no answer"))
+    page.wait_for("#verdict", "database down: n2")
+    page.wait_for("#n2", "database down: the check returned False")
+    page.wait_for("#advice", "start the database")
+    is_up = True
+    page.wait_for("#verdict", "catching up: n2")
+    page.wait_for("#legend", "catching up")
+    page.wait_for("#advice", "no operator is needed")
 
 
 def test_a_copy_progresses(

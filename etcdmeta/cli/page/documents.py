@@ -41,7 +41,8 @@ class PolicyMapItem(Item, kind="PolicyMapList", plural="policies"):
 
     - ``shardIds``: oldest first. The numbers in the other fields are positions in this list, from 0.
     - ``health``: the shards of each health except ok.
-    - ``owners``: for each node id, its shards by the condition of the owner: its status, down, gone, or unknown.
+    - ``owners``: for each node id, its shards by the condition of the owner: its status, catching-up, down, gone, or
+      unknown.
     """
 
     database: str
@@ -125,7 +126,9 @@ def _describe_cause(summary: HealthSummary, problems: list[ShardProblem]) -> str
     if summary.verdict is Health.UNKNOWN:
         return "the agent's data is too old"
     shards = pluralize(summary.shards, "shard")
-    causes = {"down": summary.down} if summary.down else {}  # also nodes without shards
+    silent = tuple(node for node in summary.down if node not in summary.databases_down)
+    down = {"down": silent, "database down": summary.databases_down}  # also nodes without shards
+    causes = {kind: nodes for kind, nodes in down.items() if nodes}
     for problem in problems:
         if problem.kind != "zone":  # it does not affect the verdict
             causes.setdefault(problem.kind, tuple(sorted(problem.nodes)))

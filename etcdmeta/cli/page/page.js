@@ -108,16 +108,17 @@ function nodeCard(node, copies) {
       element("small", { className: "host", title: node.host }, node.host),
       element("small", {}, count(node.owners, "shard")),
     ),
+    node.databaseProblem && element("div", {}, element("small", {}, `database down: ${node.databaseProblem}`)),
     node.downSince && element("small", {}, `since ${formatTime(node.downSince)}`),
     copies.slice(0, MAX_COPIES_PER_NODE).map(copyProgress),
     copies.length > MAX_COPIES_PER_NODE && element("small", {}, `and ${copies.length - MAX_COPIES_PER_NODE} more`),
   );
 }
 
-function copyProgress({ shardId, source, progress }) {
+function copyProgress({ shardId, source, progress, catchingUp }) {
   const { fraction = null, secondsLeft = null } = progress ?? {};
   const facts = joined(
-    `from n${source ?? "?"}`,
+    `${catchingUp ? "catching up " : ""}from n${source ?? "?"}`,
     `${fraction === null ? "?" : Math.floor(Math.round(fraction * 1000) / 10)}\u00a0%`,
     secondsLeft && `${formatSeconds(secondsLeft)} left`,
   );

@@ -1,0 +1,137 @@
+"""An agent's check of its database."""
+
+import asyncio
+import threading
+from contextlib import ExitStack, contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+
+from etcdmeta import MetaStore
+from etcdmeta.agent import Agent, AgentConfig, database_check
+from etcdmeta.agent.database_check import DatabaseMonitor
+from etcdmeta.errors import ConfigurationInvalid
+
+TIMEOUT = 60.0
+
+
+@pytest.fixture(autouse=True)
+def _frequent_checks(monkeypatch):
+    monkeypatch.setattr(database_check, "MAX_INTERVAL_SECONDS", 0.02)
+
+
+class Ping(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(int(self.path[1:]))
+        self.send_header("Location", "/204")
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+@contextmanager
+def database():
+    """Yields a URL. The path is the status of the answer."""
+    with HTTPServer(("127.0.0.1", 0), Ping) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+def first_problems(check, count=1, ttl=TIMEOUT):
+    async def collect():
+        states = asyncio.Queue()
+        task = asyncio.create_task(DatabaseMonitor(check, ttl, states.put_nowait).run())
+        problems = [(await asyncio.wait_for(states.get(), TIMEOUT)).problem for _ in range(count + 1)]
+        task.cancel()
+        assert problems[0] == "no answer yet"
+        return problems[1:]
+
+    return asyncio.run(collect())
+
+
+@pytest.mark.parametrize("delegate", [False, True])
+def test_database_is_dead_and_its_agent_runs(single_etcd, etcd_prefix, tmp_path, delegate):
+    def start(name, **options):
+        config = AgentConfig(tmp_path / name, f"{name}:8088", "127.0.0.1:0", cluster=etcd_prefix, ttl=3600, **options)
+        return stack.enter_context(Agent(config))
+
+    with ExitStack() as stack, ExitStack() as process:
+        first = start("db-1", endpoints=single_etcd.endpoints, timeout=TIMEOUT)
+        source = {"join": (first.address,), "delegate": True} if delegate else {"endpoints": single_etcd.endpoints}
+        second = start("db-2", database_check=process.enter_context(database()) + "/204", **source)
+        store = first.store
+        store.wait_for(lambda snapshot: snapshot.is_live(1) and snapshot.is_live(2), TIMEOUT)
+        store.create_database("both", replicas=2)
+        store.create_database("single", replicas=1)
+        (shard,) = store.create_shard_group("both", "autogen", at=0).shards
+        assert len(shard.serving_owners(store.snapshot())) == 2
+
+        process.close()
+        store.wait_for(lambda snapshot: snapshot.database_problem(2) == "connection refused", TIMEOUT)
+        snapshot = store.snapshot()
+        assert snapshot.is_live(2) is False
+        assert [owner.node_id for owner in snapshot.route("both", "autogen", 0, "cpu", {}).owners] == [1]
+        assert [owner.node_id for owner in shard.serving_owners(snapshot)] == [1]
+        group = store.create_shard_group("single", "autogen", at=0)
+        assert {owner.node_id for shard in group.shards for owner in shard.owners} == {1}
+        is_healthy, details = second.health.health_report()
+        assert (is_healthy, details["databaseProblem"]) == (True, "connection refused")
+
+
+def test_database_that_needs_its_agent_to_start(single_etcd, etcd_prefix, tmp_path):
+    started = threading.Event()
+    options = {"endpoints": single_etcd.endpoints, "cluster": etcd_prefix, "ttl": 3600, "timeout": TIMEOUT}
+    with (
+        Agent(AgentConfig(tmp_path, "db-1:8088", "127.0.0.1:0", database_check=started.wait, **options)) as agent,
+        MetaStore.open(f"agent://{agent.address}", cluster=etcd_prefix, timeout=TIMEOUT) as store,
+    ):
+        store.wait_for(lambda snapshot: snapshot.liveness(1), TIMEOUT)
+        assert store.snapshot().is_live(1) is False
+        assert agent.health.readiness_report()[0]
+        store.create_database("metrics")
+        started.set()
+        store.wait_for(lambda snapshot: snapshot.is_live(1), TIMEOUT)
+        assert store.snapshot().liveness(1).interruptions == ()
+
+
+def test_down_only_after_three_failures_in_a_row():
+    results = iter([True, False, False, None, False, False, ValueError("postgres://ann:secret@db"), True])
+
+    async def check():
+        if isinstance(result := next(results, True), Exception):
+            raise result
+        return result
+
+    assert first_problems(check, 3) == ["", "the check failed with ValueError", ""]
+
+
+@pytest.mark.parametrize(("status", "problem"), [(200, ""), (302, "HTTP status 302"), (503, "HTTP status 503")])
+def test_status_of_the_url(status, problem):
+    with database() as url:
+        assert first_problems(f"{url}/{status}") == [problem]
+
+
+def test_hanging_check_fails_and_uses_few_threads():
+    end = threading.Event()
+    try:
+        assert first_problems(end.wait, 2, ttl=0.02) == ["no answer within 0.01 s", "8 checks have not returned"]
+    finally:
+        end.set()
+
+
+@pytest.mark.parametrize(
+    "check", ["", "db:8086", "http://ann:secret@db", "http://db/?p=secret", "http://db:99999", True]
+)
+def test_invalid_check(tmp_path, check):
+    with pytest.raises(ConfigurationInvalid, match="invalid value for --database-check") as refused:
+        AgentConfig(tmp_path, "db:1", endpoints=("etcd:2379",), database_check=check)
+    assert "secret" not in str(refused.value)
+
+
+def test_check_needs_a_node():
+    with pytest.raises(ConfigurationInvalid, match="no effect"):
+        AgentConfig(endpoints=("etcd:2379",), database_check=bool)
