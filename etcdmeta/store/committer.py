@@ -13,6 +13,7 @@ from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import (
     ClusterRestored,
     ConflictPersists,
+    EtcdMetaError,
     LimitReached,
     OutcomeUnknown,
     StoreClosed,
@@ -97,18 +98,25 @@ class EtcdCommitter:
             raise unknown_outcome(request, result)
         if isinstance(result, BaseException):
             raise result
-        # A repair may begin the new epoch itself.
-        if request.base is not None and self._was_restored_since(request.base) and not request.is_repair:
-            raise unknown_outcome(request, ClusterRestored("etcd was restored after it had acknowledged the commit"))
+        self._check_not_lost(request, result)
         if not self._cache.waiters.wait(result[0].revision, deadline):
             raise not_visible(request.command_names, result[0].operation_id, result[0].revision)
         return result
 
-    def _was_restored_since(self, snapshot: Snapshot) -> bool:
+    def _check_not_lost(self, request: CommitRequest, outcomes: Sequence[Outcome]) -> None:
+        """Raise `OutcomeUnknown` if etcd was restored while the caller waited, unless it still has the commit."""
         try:
-            return is_other_history(snapshot, self._cache.snapshot())
-        except StoreClosed:  # this error would mean that nothing was committed
-            return False
+            if request.base is None or not is_other_history(request.base, self._cache.snapshot()):
+                return
+            if request.is_repair or not any(outcome.changed for outcome in outcomes):
+                return  # it has begun the new epoch itself, or has nothing to lose
+            entries = self._thread.resolver.read_attempt(request)
+        except StoreClosed:  # for the caller, this error would mean that nothing was committed
+            return
+        except EtcdMetaError as problem:
+            raise unknown_outcome(request, problem) from problem
+        if not entries or entries[0].revision != outcomes[0].revision:
+            raise unknown_outcome(request, ClusterRestored("etcd was restored after it had acknowledged the commit"))
 
     def preview(self, operation: Operation, snapshot: Snapshot, deadline: float) -> PreparedTransaction:
         return preview_operation(operation, snapshot, self._strategy, self._keyspace, self._clock.now(), deadline)
