@@ -13,7 +13,7 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.node import get_unremoved_node
-from etcdmeta.commands.shard import ShardEdit
+from etcdmeta.commands.shard import ShardEdit, begin_copy
 from etcdmeta.errors import ShardNotFound, TransitionRefused
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.states import OwnerStatus
@@ -87,6 +87,26 @@ class MarkMissedWrites(Command):
         more = f" and {len(marked) - _MAX_SHARDS_NAMED} more" if len(marked) > _MAX_SHARDS_NAMED else ""
         what = f"shard{'s' * (len(marked) > 1)} {shards}{more}"
         return builder.build(f"node {self.node_id} must catch up at {what}: {self.reason}", result)
+
+
+class BeginCatchUp(Command):
+    """Like `BeginCopy`, but only for an owner that waits to catch up. So a node never makes itself an owner again.
+
+    Compares, writes, result and errors: those of `BeginCopy`; `OwnerNotFound` also for the target.
+    """
+
+    NAME: ClassVar[str] = "begin catch-up"
+
+    shard_id: int
+    source: int
+    target: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        edit = ShardEdit(context, self.shard_id)
+        owner = edit.owner(self.target)
+        if not owner.is_catching_up:
+            return edit.unchanged(f"node {self.target} has missed no writes of shard {self.shard_id}", owner)
+        return begin_copy(edit, self.source, self.target)
 
 
 class SetGateUse(Command):

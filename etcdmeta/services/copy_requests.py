@@ -17,8 +17,8 @@ from etcdmeta.records.keys import RecordKind
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
 
-CopyKey = tuple[int, int, int]
-"""Identifies a copy: shard id, attempt, source node."""
+CopyKey = tuple[int, int, int, int]
+"""Identifies a copy: shard id, attempt, source node, and the epoch, because attempts repeat after a restore."""
 
 
 @dataclass(frozen=True)
@@ -27,6 +27,7 @@ class RequestedCopy:
 
     ``source`` is the node to copy from, 0 if unknown. ``since`` is when the copy was requested (nanoseconds since
     1970). ``progress_revision`` is the create revision of its progress record, 0 if there is none.
+    ``has_served``: the node catches up, and has served the shard before.
     """
 
     shard: Shard
@@ -35,19 +36,23 @@ class RequestedCopy:
     attempt: int
     since: int
     progress_revision: int
+    epoch: int = 0
+    is_catch_up: bool = False
+    has_served: bool = False
 
     @property
     def key(self) -> CopyKey:
-        return self.shard.id, self.attempt, self.source
+        return self.shard.id, self.attempt, self.source, self.epoch
 
 
 class RequestedCopies:
-    """Keeps track of the copies that are requested of a node.
+    """Keeps track of the copies that are requested of a node or, with another ``status``, of those that have failed.
 
     The first call of `find_all` scans all shard groups. Later calls only look at those that were changed since.
     """
 
-    def __init__(self, store: MetaStore, node_id: int) -> None:
+    def __init__(self, store: MetaStore, node_id: int, status: OwnerStatus = OwnerStatus.COPYING) -> None:
+        self._status = status
         self._store = store
         self._node_id = node_id
         self._lock = threading.Lock()
@@ -69,29 +74,44 @@ class RequestedCopies:
             changed_groups, self._changed_groups = self._changed_groups, set()
         snapshot = self._store.latest()  # after taking the changes, so that it contains all of them
         if must_scan_all:
-            shards = [shard for _, shard, _ in snapshot.shards_of(self._node_id, OwnerStatus.COPYING)]
+            shards = [shard for _, shard, _ in snapshot.shards_of(self._node_id, self._status)]
         else:
             groups = map(snapshot.find_group, self._groups_with_copies | changed_groups)
             shards = [shard for group in groups if group is not None for shard in group.shards]
-        copies = [copy for shard in shards if (copy := find_requested_copy(snapshot, self._node_id, shard.id))]
+        found = (find_requested_copy(snapshot, self._node_id, shard.id, self._status) for shard in shards)
+        copies = [copy for copy in found if copy is not None]
         self._groups_with_copies = {copy.group.id for copy in copies}
         return sorted(copies, key=lambda copy: (copy.since, copy.shard.id))
 
 
-def find_requested_copy(snapshot: Snapshot, node_id: int, shard_id: int) -> RequestedCopy | None:
+def find_requested_copy(
+    snapshot: Snapshot, node_id: int, shard_id: int, status: OwnerStatus = OwnerStatus.COPYING
+) -> RequestedCopy | None:
     """The copy that the node should make of this shard, or None."""
     group = snapshot.find_group_of_shard(shard_id)
     shard = None if group is None or group.is_deleted else group.shard(shard_id)
     owner = None if shard is None else shard.owner(node_id)
-    if group is None or shard is None or owner is None or owner.status != OwnerStatus.COPYING:
+    if group is None or shard is None or owner is None or owner.status != status:
         return None
     row = snapshot.tables.progress.get((shard_id, node_id))
     progress_revision = 0 if row is None else row[2]
-    return RequestedCopy(shard, group, owner.source or 0, owner.attempt, owner.since or 0, progress_revision)
+    return RequestedCopy(
+        shard,
+        group,
+        owner.source or 0,
+        owner.attempt,
+        owner.since or 0,
+        progress_revision,
+        snapshot.position.epoch,
+        owner.is_catching_up,
+        owner.is_catching_up and owner.has_served,
+    )
 
 
-def is_being_emptied(snapshot: Snapshot, node_id: int) -> bool:
-    """Whether the node should not own any shards, so that a copy to it would be useless."""
+def is_useless(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:
+    """Whether the copy would bring another shard to a node that is being emptied."""
+    if copy.has_served:
+        return False
     node = snapshot.find_node(node_id)
     return node is None or node.state in {NodeState.DRAINING, NodeState.REMOVING, NodeState.REMOVED}
 
@@ -114,6 +134,8 @@ def replacement_source(snapshot: Snapshot, copy: RequestedCopy, node_id: int) ->
 
 def is_copied_by_plan(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:
     """Whether an active plan moves the shard to this node. Then the plan retries the copy if it fails."""
+    if copy.has_served:
+        return False
     try:
         return any(
             move.shard_id == copy.shard.id and move.to_node == node_id

@@ -5,11 +5,11 @@ another owner. `Copying` follows the metadata and calls the database's own code 
 
     class MyTransfer(ShardTransfer):
         async def copy(self, job: CopyJob) -> None:
-            async for done, total in self.pull(job.source, job.shard.id):
+            async for done, total in self.pull(job.source.host, job.ticket):
                 await job.report(done, total)
         ...
 
-    Copying(store, node_id, MyTransfer(), fence=AgentFence(store, node_id, "127.0.0.1:9188")).start()
+    Copying(store, node_id, MyTransfer(), gate=gate, fence=AgentFence(store, node_id, "127.0.0.1:9188")).start()
 """
 
 from __future__ import annotations
@@ -22,25 +22,29 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from etcdmeta.commands.base import MAX_REASON_BYTES, Command
+from etcdmeta.commands.base import Command
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
-from etcdmeta.errors import EtcdMetaError, Fenced, NotFound, Refused, StoreClosed
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Fenced, NotFound, ReadOnly, Refused, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
+from etcdmeta.replication.gate import Gate
+from etcdmeta.replication.marks import format_reason
+from etcdmeta.replication.tickets import Ticket, make_destination
+from etcdmeta.services.catching_up import CatchingUp
 from etcdmeta.services.copy_progress import ProgressReporter
 from etcdmeta.services.copy_requests import (
     CopyKey,
     RequestedCopies,
     RequestedCopy,
-    is_being_emptied,
     is_copied_by_plan,
+    is_useless,
     replacement_source,
 )
 from etcdmeta.services.file_deletion import FileDeletion, NodeFiles
@@ -55,6 +59,8 @@ DEFAULT_GRACE_SECONDS = 24 * 3600.0
 DROP_INTERVAL_SECONDS = 60.0
 MAX_RETRY_DELAY_SECONDS = 10.0
 _CALL_TIMEOUT_SECONDS = 3.0
+_NO_TICKET = Ticket(0, 0, 0, 0, 0, 0)
+"""For jobs that the tests of a database make. Every gate refuses it."""
 
 
 # --- What a database implements
@@ -70,13 +76,14 @@ class CopySource(NamedTuple):
 
 @dataclass(eq=False)
 class CopyJob:
-    """One attempt to copy a shard to this node."""
+    """One attempt to copy a shard to this node. Send ``ticket`` to the source, for `Gate.export`."""
 
     shard: Shard
     group: ShardGroup
     source: CopySource
     attempt: int
     _report: Callable[[int | None, int | None], Awaitable[None]]
+    ticket: Ticket = _NO_TICKET
 
     def __repr__(self) -> str:
         return f"<CopyJob shard {self.shard.id} from node {self.source.node_id}, attempt {self.attempt}>"
@@ -102,6 +109,8 @@ class ShardTransfer(ABC):
 
         There may be files left by an earlier attempt, which may have been interrupted at any point.
 
+        With a gate, add the data to what the node has. Never clear the shard: routers already write to it.
+
         Any exception marks this owner as failed. Its text is stored as the reason, so it must not contain secrets. If
         the copy is cancelled, this method is cancelled, too (`asyncio.CancelledError`).
         """
@@ -123,6 +132,7 @@ class Copying:
 
     It runs from `start` to `stop`, in a thread with an asyncio loop, in which ``transfer`` runs, too.
 
+    - ``gate``: the node's `Gate`. With it, the node also catches up by itself after it has missed writes.
     - ``at_once``: how many shards are copied at the same time.
     - ``grace``: seconds until the files of a shard are deleted that the node no longer owns. None keeps them forever.
     - ``look_every``: seconds between two checks for such files.
@@ -135,7 +145,7 @@ class Copying:
 
     - After a crash, the node starts its unfinished copies again.
     - A copy reports its result with the number of its attempt. If there is a newer attempt, the result is ignored.
-    - If the node is being emptied, it cancels its copies.
+    - If the node is being emptied, it cancels its copies of shards that it has not served yet.
     - If the source is down and another owner is live, the copy continues from that one, as a new attempt. If the copy
       belongs to an active plan, the plan starts the new attempt, because only one process can keep the plan's limits.
     - Only one task works on a shard at a time: a new attempt waits until the previous one, or a deletion, has ended.
@@ -152,7 +162,10 @@ class Copying:
         look_every: float = DROP_INTERVAL_SECONDS,
         fence: Callable[[], Fence | None] | None = None,
         monotonic: Callable[[], float] = time.monotonic,
+        gate: Gate | None = None,
     ) -> None:
+        _check_gate(store, node_id, gate)
+        self._gate = gate
         self._store = store
         self._node_id = node_id
         self._transfer = transfer
@@ -162,6 +175,9 @@ class Copying:
         files = NodeFiles(store, node_id, transfer.shards, self._drop, self._reserve, self._require_fence)
         self._deletion = FileDeletion(files, grace, look_every, monotonic)
         self._requested_copies = RequestedCopies(store, node_id)
+        self._catching_up: CatchingUp | None = None
+        if gate is not None:
+            self._catching_up = CatchingUp(store, node_id, self._requested_copies, self._commit, at_once, monotonic)
         self._running: dict[CopyKey, asyncio.Task[None]] = {}
         self._reserved: set[int] = set()
         """The shards whose files are being deleted."""
@@ -199,6 +215,8 @@ class Copying:
 
     def _on_publication(self, publication: Publication) -> None:
         self._requested_copies.on_publication(publication)
+        if self._catching_up is not None:
+            self._catching_up.failed.on_publication(publication)
         self._wake()
 
     def _wake(self) -> None:
@@ -211,18 +229,21 @@ class Copying:
 
     async def _follow(self) -> None:
         self._loop = asyncio.get_running_loop()
-        dropping = asyncio.ensure_future(self._deletion.run())
+        parts = [asyncio.ensure_future(part.run()) for part in (self._deletion, self._catching_up) if part is not None]
         try:
             while not self._stopping.is_set():
                 self._changed.clear()
                 self._update_running()
+                if self._catching_up is not None:
+                    self._catching_up.changed.set()
                 waiting = asyncio.ensure_future(self._changed.wait())
-                await asyncio.wait((waiting, dropping), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((waiting, *parts), return_when=asyncio.FIRST_COMPLETED)
                 waiting.cancel()
-                if dropping.done():
-                    dropping.result()
+                for part in parts:
+                    if part.done():
+                        part.result()
         finally:
-            tasks = [dropping, *self._running.values()]
+            tasks = [*parts, *self._running.values()]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -231,6 +252,8 @@ class Copying:
         """Cancel copies that are no longer requested, and start others."""
         requested = {copy.key: copy for copy in self._requested_copies.find_all()}
         snapshot = self._store.latest()
+        if self._gate is not None and snapshot.has_unaccepted_restore:
+            requested = {}  # the gates of the sources would refuse
         self._last_reports = {key: time for key, time in self._last_reports.items() if key in requested}
         for key, task in self._running.items():
             if key not in requested and key not in self._reporting_result:
@@ -248,7 +271,7 @@ class Copying:
         return shard_id in self._reserved or any(key[0] == shard_id for key in self._running)
 
     def _must_change(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
-        return is_being_emptied(snapshot, self._node_id) or replacement_source(snapshot, copy, self._node_id) != 0
+        return is_useless(snapshot, copy, self._node_id) or replacement_source(snapshot, copy, self._node_id) != 0
 
     def _on_copy_ended(self, key: CopyKey, task: asyncio.Task[None]) -> None:
         del self._running[key]
@@ -263,7 +286,7 @@ class Copying:
     async def _run_copy(self, copy: RequestedCopy) -> None:
         shard_id, attempt = copy.shard.id, copy.attempt
         snapshot = self._store.latest()
-        if is_being_emptied(snapshot, self._node_id):
+        if is_useless(snapshot, copy, self._node_id):
             self._reporting_result.add(copy.key)
             log.info("node %d is being emptied, so it cancels the copy of shard %d", self._node_id, shard_id)
             await self._commit(CancelCopy(shard_id=shard_id, node_id=self._node_id, attempt=attempt))
@@ -306,7 +329,7 @@ class Copying:
         elif reporter.cancelled is not None:
             log.info("%s", reporter.cancelled.message)
         else:
-            reason = _format_reason(failure)
+            reason = format_reason(failure)
             log.warning("copying shard %d, attempt %d, failed: %s", shard_id, attempt, reason)
             command = FailOwner(shard_id=shard_id, node_id=self._node_id, reason=reason, attempt=attempt)
             await self._commit(command)
@@ -329,7 +352,8 @@ class Copying:
         source = CopySource(
             copy.source, "" if node is None else node.host, "" if liveness is None else liveness.agent_address
         )
-        return CopyJob(copy.shard, copy.group, source, copy.attempt, reporter.report)
+        ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
+        return CopyJob(copy.shard, copy.group, source, copy.attempt, reporter.report, ticket)
 
     async def _commit(self, *commands: Command) -> None:
         """Commit the commands in one transaction, and retry until that succeeds.
@@ -341,12 +365,12 @@ class Copying:
             try:
                 await asyncio.to_thread(self._execute, commands)
                 return
-            except (Refused, NotFound) as outdated:
-                log.info("%s is no longer necessary: %s", names, outdated.message)
-                return
             except StoreClosed:
                 raise
             except EtcdMetaError as error:
+                if isinstance(error, Refused | NotFound) and not isinstance(error, ReadOnly):
+                    log.info("%s is no longer necessary: %s", names, error.message)
+                    return
                 log.warning("%s will be tried again: %s", names, error.message)
             await asyncio.sleep(backoff_delay(failures, random.random(), first=0.2, maximum=MAX_RETRY_DELAY_SECONDS))
 
@@ -367,7 +391,8 @@ class Copying:
     # --- Deleting files of shards that the node no longer owns
 
     async def _drop(self, shard_id: int) -> None:
-        await self._transfer.drop(shard_id)
+        async with nullcontext() if self._gate is None else self._gate.drop(shard_id):
+            await self._transfer.drop(shard_id)
 
     @contextmanager
     def _reserve(self, shard_id: int) -> Iterator[bool]:
@@ -383,16 +408,23 @@ class Copying:
             self._changed.set()
 
 
+def _check_gate(store: MetaStore, node_id: int, gate: Gate | None) -> None:
+    """Raises `ConfigurationInvalid` if the node has a gate, and this is not it."""
+    node = store.latest().find_node(node_id) if store.freshness().cluster_id is not None else None
+    if gate.node_id != node_id if gate is not None else node is not None and node.uses_gate:
+        raise ConfigurationInvalid(
+            f"Copying needs the gate of node {node_id}",
+            value=node_id,
+            rule="without it, the node does not catch up, and can delete points that it has just stored",
+            remedy="pass gate=…; if the database has no gate any more, execute "
+            f"etcdmeta.commands.replication.SetGateUse(node_id={node_id}, uses_gate=False) once",
+        )
+
+
 def _cancel_once(task: asyncio.Task[None]) -> None:
     """Cancel the task if that has not been done yet. A second time would interrupt its clean-up."""
     if not task.cancelling():
         task.cancel()
-
-
-def _format_reason(error: BaseException) -> str:
-    text = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-    printable = "".join(c if c.isprintable() else " " for c in text)
-    return printable.encode("utf-8", "replace")[: MAX_REASON_BYTES // 2].decode("utf-8", "ignore")
 
 
 # --- The liveness of the node

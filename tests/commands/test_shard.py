@@ -315,10 +315,12 @@ def test_fail_owner_refuses_invalid_input(cluster, fields, error) -> None:
         cluster.prepare(FailOwner(**{"shard_id": SHARD, "node_id": 3, **fields}))
 
 
-def test_leaving_owner_cannot_fail(cluster) -> None:
-    put_owners(cluster, (1, ACTIVE), (3, LEAVING))
-    with pytest.raises(TransitionRefused):
-        cluster.prepare(FailOwner(shard_id=SHARD, node_id=3, reason="r", force=True))
+def test_leaving_owner_can_fail_while_another_one_serves(cluster) -> None:
+    put_owners(cluster, (1, LEAVING), (3, LEAVING))
+    cluster.run(FailOwner(shard_id=SHARD, node_id=3, reason="r"))
+    assert owner(cluster, 3).status == FAILED
+    with pytest.raises(ServiceWouldEnd):
+        cluster.prepare(FailOwner(shard_id=SHARD, node_id=1, reason="r"))
 
 
 @pytest.mark.parametrize("other", [COPYING, FAILED])

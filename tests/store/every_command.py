@@ -42,7 +42,7 @@ from etcdmeta.commands.plan import (
 )
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
-from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
+from etcdmeta.commands.replication import BeginCatchUp, MarkMissedWrites, SetGateUse
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore
 from etcdmeta.commands.retarget import RetargetMoves
 from etcdmeta.commands.shard import (
@@ -191,6 +191,10 @@ def create_base() -> Base:
         *((command,) for command in _commands_on_failed_copies(lost.id, degraded.id, degraded.owners[1].node_id)),
         *((AssignOwner(shard_id=ownerless.id, node_id=node_id),) for node_id in (IDLE_NODE, IMPORTED)),
         *((RetargetMoves(plan_id=8, targets=((0, node_id),)),) for node_id in (0, IMPORTED)),
+        (
+            MarkMissedWrites(node_id=target, marks=((shard.id, 1, source),), reason="silent"),
+            BeginCatchUp(shard_id=shard.id, source=source, target=target),
+        ),
         (UndrainNode(node_id=8), AdvanceMove(plan_id=8, number=0)),
         *BATCHES,
     )

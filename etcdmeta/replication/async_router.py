@@ -1,0 +1,104 @@
+"""`AsyncRouter`: writes points to their owners, with asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Generic
+
+from etcdmeta.model.times import AnyTime
+from etcdmeta.replication.reads import ShardRead, find_shards
+from etcdmeta.replication.sends import (
+    DEFAULT_SEND_TIMEOUT_SECONDS,
+    DEFAULT_SENDS_PER_NODE,
+    P,
+    Send,
+    SendMonitor,
+    check_positive,
+)
+from etcdmeta.replication.tickets import Destination
+from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS, Write
+from etcdmeta.store.async_store import AsyncMetaStore
+
+_MAX_WAITING_THREADS = 32
+
+
+class AsyncRouter(Generic[P]):
+    """A `Router` for one event loop. ``send`` is a coroutine function, and is cancelled when its time is over.
+
+    It need not be closed. If a task is cancelled while it awaits `write`, none of its points are acknowledged.
+    """
+
+    def __init__(
+        self,
+        store: AsyncMetaStore,
+        send: Callable[[Destination, list[P]], Awaitable[None]],
+        *,
+        local_node: int | None = None,
+        send_timeout: float = DEFAULT_SEND_TIMEOUT_SECONDS,
+        sends_per_node: int = DEFAULT_SENDS_PER_NODE,
+    ) -> None:
+        check_positive("sends_per_node", sends_per_node)
+        self._store = store
+        self._send: Callable[[Destination, list[P]], Awaitable[object]] = send
+        self._local_node = local_node
+        self._monitor = SendMonitor(send_timeout)
+        self._slots: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(sends_per_node))
+        # Not the loop's default threads: waiting for etcd must not hold up the database's own work in them.
+        self._threads = ThreadPoolExecutor(_MAX_WAITING_THREADS, thread_name_prefix="etcdmeta-router")
+
+    async def write(
+        self,
+        database: str,
+        policy: str,
+        points: Iterable[P],
+        *,
+        min_copies: int = 1,
+        timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+    ) -> None:
+        """See `Router.write`."""
+        write = Write(self._store.sync, self._monitor, database, policy, points, min_copies, timeout)
+        await self._send_all(write.begin_round(), write.deadline)
+        while write.end_round():
+            try:
+                async with asyncio.timeout(write.deadline - time.monotonic()):
+                    await asyncio.wrap_future(self._threads.submit(write.update_metadata))
+            except TimeoutError:
+                break
+            await self._send_all(write.begin_round(), write.deadline)
+        write.finish()
+
+    async def shards_between(
+        self,
+        database: str,
+        policy: str,
+        start: AnyTime,
+        end: AnyTime,
+        *,
+        consistent: bool = True,
+        timeout: float | None = None,
+    ) -> list[ShardRead]:
+        """See `Router.shards_between`."""
+        snapshot = await self._store.read_consistent(timeout) if consistent else self._store.snapshot()
+        return find_shards(snapshot, database, policy, start, end, self._local_node)
+
+    async def _send_all(self, sends: Sequence[Send[P]], deadline: float) -> None:
+        running = {asyncio.create_task(self._run(send)): send for send in sends}
+        try:
+            while running and (seconds := self._monitor.seconds_to_wait(running.values(), deadline)) > 0:
+                _, waiting = await asyncio.wait(running, timeout=seconds)
+                running = {task: running[task] for task in waiting}
+        finally:
+            for task in running:
+                task.cancel()
+
+    async def _run(self, send: Send[P]) -> None:
+        async with self._slots[send.to.node_id]:
+            send.started_at = time.monotonic()
+            try:
+                self._monitor.on_return(send, await self._send(send.to, send.points))
+            except Exception as error:  # noqa: BLE001 - the database's code may raise anything
+                send.error = error

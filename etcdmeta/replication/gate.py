@@ -1,0 +1,280 @@
+"""`Gate`: decides on a database node which writes, reads, exports and deletions of its shards may happen."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from enum import Enum, auto
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+from etcdmeta.errors import StaleRoute, StoreClosed, TooStale, WaitTimedOut
+from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.gate_file import GateFile
+from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
+from etcdmeta.replication.tickets import Ticket, require_trusted
+from etcdmeta.store import MetaStore
+
+_MAX_WAITING_THREADS = 32
+
+_Step = Callable[[float], None]
+"""Something that blocks, and must happen before a request can enter. It gets the seconds that are left."""
+
+
+class _Use(Enum):
+    WRITE = auto()
+    READ = auto()
+    EXPORT = auto()
+    DROP = auto()
+
+
+class Gate:
+    """Guards the shards of one node. Touch a shard's data only inside `admit`, `read` or `export`.
+
+    Pass the gate to `Copying` too. Any thread and any event loop may use it. Close it, or use it in ``with``.
+
+    ``path``: a small file, on the same disk as the shards. The first start creates it, which needs etcd, and takes the
+    node's shards as they are. If the file is missing or damaged later, and the node owns shards, the constructor raises
+    `GateFileLost`. Then an operator must say what became of the ``shard_files``:
+
+    - ``"lost"``: the node copies its shards again. Those that no other owner serves become unavailable.
+    - ``"intact"``: only the gate's file was lost.
+
+    ``timeout``: how many seconds a request may wait at the gate; by default the store's timeout.
+
+    Also raises `WrongCluster`, `NodeIdentityRefused`, `NodeNotFound`, `ConfigurationInvalid`, `Unavailable`.
+    """
+
+    def __init__(
+        self,
+        store: MetaStore,
+        node_id: int,
+        path: str | Path,
+        *,
+        shard_files: ShardFiles | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        self.node_id = node_id
+        self._store = store
+        self._timeout = timeout
+        self._file = GateFile(Path(path))
+        try:
+            self._floor = load_floor(store, node_id, self._file, shard_files)
+        except BaseException:
+            self._file.close()
+            raise
+        self._floor_lock = threading.Lock()
+        self._left = threading.Condition()
+        """Guards ``_inside``. A request reads the snapshot and enters in one step, so that no export can miss it."""
+        self._inside: dict[int, list[tuple[_Use, Ticket]]] = {}
+        self._threads = ThreadPoolExecutor(_MAX_WAITING_THREADS, thread_name_prefix="etcdmeta-gate")
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Refuse all further requests, and release the file."""
+        with self._floor_lock:
+            self._is_closed = True
+            self._file.close()
+        self._threads.shutdown(wait=False)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def admit(self, ticket: Ticket | str) -> Admission:
+        """For a write: ``with gate.admit(ticket) as shard_id``. The points must be durable when the block ends."""
+        return self._admission(_Use.WRITE, ticket)
+
+    def read(self, ticket: Ticket | str) -> Admission:
+        """For a read. The node serves the shard, and its files are not deleted before the block ends."""
+        return self._admission(_Use.READ, ticket)
+
+    def export(self, ticket: Ticket | str) -> Admission:
+        """For the source of a copy, with `CopyJob.ticket`. Begin to read the shard inside the block.
+
+        From then on, the node stores only points that also go to the target. So writes continue during the export, and
+        it does not matter whether it contains them.
+        """
+        return self._admission(_Use.EXPORT, ticket)
+
+    def drop(self, shard_id: int) -> Admission:
+        """For deleting the files of a shard that the node does not own. `Copying` does this."""
+        cluster = require_trusted(self._store.latest())
+        return self._admission(_Use.DROP, Ticket(cluster.cluster_id, cluster.epoch, self.node_id, shard_id, 0, 0))
+
+    def _admission(self, use: _Use, given: Ticket | str) -> Admission:
+        ticket = given if isinstance(given, Ticket) else Ticket.parse(given)
+        return Admission(
+            ticket.shard_id,
+            partial(self._steps_to_enter, use, ticket),
+            partial(self._leave, use, ticket),
+            partial(self._store.internal.deadline, self._timeout),
+            self._threads,
+        )
+
+    def _steps_to_enter(self, use: _Use, ticket: Ticket) -> Iterator[_Step]:
+        """Yields what must happen first, and ends when the request has entered. Never blocks."""
+        needed_floor = None
+        while True:
+            with self._left:
+                snapshot = self._store.latest()
+                step = self._find_missing_metadata(snapshot, ticket)
+                if step is None:
+                    _check_owner(snapshot, use, ticket)
+                    needed_floor = needed_floor or snapshot.generation
+                    if use in (_Use.EXPORT, _Use.DROP) and self._floor.generation < needed_floor:
+                        step = partial(self._raise_floor, snapshot)
+                    elif self._must_wait(use, ticket):
+                        step = partial(self._wait_for_others, use, ticket)
+                    else:
+                        self._inside.setdefault(ticket.shard_id, []).append((use, ticket))
+                        return
+            yield step
+
+    def _leave(self, use: _Use, ticket: Ticket) -> None:
+        with self._left:
+            inside = self._inside[ticket.shard_id]
+            inside.remove((use, ticket))
+            if not inside:
+                del self._inside[ticket.shard_id]
+            self._left.notify_all()
+
+    # --- The metadata by which the gate decides
+
+    def _find_missing_metadata(self, snapshot: Snapshot, ticket: Ticket) -> _Step | None:
+        """None if the snapshot is at least as new as both the ticket and the floor."""
+        self._check_open()
+        floor, cluster = self._floor, require_trusted(snapshot)
+        if not (ticket.cluster_id == floor.cluster_id == cluster.cluster_id and ticket.node_id == self.node_id):
+            meant = f"node {ticket.node_id} of cluster {ticket.cluster_id}"
+            raise _stale(ticket, f"this is node {self.node_id} of cluster {floor.cluster_id}, not {meant}")
+        if not ticket.epoch == floor.epoch == cluster.epoch:
+            return partial(self._settle_epoch, ticket)
+        if snapshot.revision < ticket.revision or snapshot.generation < floor.generation:
+            return partial(self._wait_for_newer, snapshot)
+        return None
+
+    def _wait_for_newer(self, snapshot: Snapshot, timeout: float) -> None:
+        try:
+            self._store.wait_for(lambda now: now is not snapshot, timeout)
+        except WaitTimedOut:
+            raise TooStale(
+                f"the metadata of node {self.node_id} is too old for this request",
+                value=snapshot.generation,
+                rule="a gate needs what the sender has seen, and what it saw itself at its last export or deletion",
+                remedy="find out why it does not follow etcd: `etcdmeta health`",
+            ) from None
+
+    def _settle_epoch(self, ticket: Ticket, timeout: float) -> None:
+        """Epochs have no order, so only etcd can say whether the ticket, the cache or the floor is outdated."""
+        before = self._floor
+        snapshot = read_current(self._store, timeout)
+        epoch = require_trusted(snapshot).epoch
+        with self._floor_lock:
+            if self._floor is before and before.epoch != epoch:
+                self._save_floor(snapshot)
+        if ticket.epoch != epoch:
+            raise _stale(ticket, "the request is from another epoch: etcd was restored")
+
+    def _raise_floor(self, snapshot: Snapshot, _timeout: float) -> None:
+        with self._floor_lock:
+            if self._floor.epoch == require_trusted(snapshot).epoch and self._floor.generation < snapshot.generation:
+                self._save_floor(snapshot)
+
+    def _save_floor(self, snapshot: Snapshot) -> None:
+        self._check_open()
+        floor = self._floor._replace(epoch=require_trusted(snapshot).epoch, generation=snapshot.generation)
+        self._file.write(floor)
+        self._floor = floor
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise StoreClosed(f"the gate of node {self.node_id} is closed")
+
+    # --- Requests that exclude each other
+
+    def _must_wait(self, use: _Use, ticket: Ticket) -> bool:
+        """A deletion excludes everything. An export waits for the writes that may not go to its target."""
+        for other_use, other in self._inside.get(ticket.shard_id, ()):
+            is_older_write = other_use is _Use.WRITE and (other.epoch != ticket.epoch or other.token < ticket.token)
+            if _Use.DROP in (use, other_use) or (use is _Use.EXPORT and is_older_write):
+                return True
+        return False
+
+    def _wait_for_others(self, use: _Use, ticket: Ticket, timeout: float) -> None:
+        with self._left:
+            self._left.wait_for(lambda: not self._must_wait(use, ticket), timeout)
+
+
+def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
+    """Raises `StaleRoute` if the node's part in the shard does not allow this use."""
+    node, shard_id = f"node {ticket.node_id}", ticket.shard_id
+    found = find_live_shard(snapshot, shard_id)
+    owner = None if found is None else found[1].owner(ticket.node_id)
+    if use is _Use.DROP:
+        if owner is not None:
+            raise _stale(ticket, f"{node} owns shard {shard_id}")
+    elif found is None or owner is None:
+        raise _stale(ticket, f"{node} does not own shard {shard_id}")
+    elif not (owner.in_write_set if use is _Use.WRITE else owner.serves):
+        raise _stale(ticket, f"{node} does not serve shard {shard_id}: its status is {owner.status}")
+    elif use is _Use.WRITE and ticket.token < found[1].last_attempt:
+        raise _stale(ticket, f"the router does not know the latest copy of shard {shard_id}")
+
+
+def _stale(ticket: Ticket, message: str) -> StaleRoute:
+    return StaleRoute(message, value=str(ticket), remedy="try again with current metadata")
+
+
+class Admission:
+    """A request at a `Gate`, for ``with`` or ``async with``. Entering returns the id of the shard.
+
+    Entering raises `StaleRoute`, `ClusterRestored`, `TooStale` or `WaitTimedOut`. Return the error's ``reason`` to the
+    sender, for `remote_error`.
+    """
+
+    def __init__(
+        self,
+        shard_id: int,
+        steps: Callable[[], Iterator[_Step]],
+        leave: Callable[[], None],
+        deadline: Callable[[], float],
+        threads: ThreadPoolExecutor,
+    ) -> None:
+        """Admissions are made by `Gate`."""
+        self._shard_id = shard_id
+        self._steps = steps
+        self._leave = leave
+        self._deadline = deadline
+        self._threads = threads
+
+    def __enter__(self) -> int:
+        deadline = self._deadline()
+        for step in self._steps():
+            self._run(step, deadline)
+        return self._shard_id
+
+    def __exit__(self, *_: object) -> None:
+        self._leave()
+
+    async def __aenter__(self) -> int:
+        deadline = self._deadline()
+        for step in self._steps():  # a step holds nothing, so a cancelled task leaves nothing behind
+            await asyncio.wrap_future(self._threads.submit(self._run, step, deadline))
+        return self._shard_id
+
+    async def __aexit__(self, *_: object) -> None:
+        self._leave()
+
+    def _run(self, step: _Step, deadline: float) -> None:
+        timeout = deadline - time.monotonic()
+        if timeout <= 0:
+            raise WaitTimedOut(f"shard {self._shard_id} is busy", value=self._shard_id, remedy="try again")
+        step(timeout)

@@ -1,0 +1,87 @@
+"""The file of a gate: one line of JSON with a `Floor`, and one with the SHA-256 of that line."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+from pathlib import Path
+from typing import NamedTuple
+
+from etcdmeta.errors import ConfigurationInvalid, NodeAlreadyRunning
+from etcdmeta.store.cache_file import replace_file
+
+GATE_FILE_FORMAT = "etcdmeta gate 1"
+_MAX_BYTES = 4096
+
+
+class Floor(NamedTuple):
+    """The oldest metadata by which a node's gate may decide.
+
+    Attempts never decrease within an epoch. So this one generation is a floor for the tokens of all shards, and a
+    tombstone for each shard that the node did not own then.
+    """
+
+    cluster_id: int
+    node_id: int
+    epoch: int
+    generation: int
+
+
+class GateFile:
+    """Stores a floor. Only one process can have the file open, because a gate must see all writes of its node."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises `NodeAlreadyRunning`, `ConfigurationInvalid`."""
+        self.path = path
+        try:
+            self._lock = path.with_name(f"{path.name}.lock").open("ab")
+        except OSError as error:
+            raise self._unusable(error) from None
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self._lock.close()
+            raise NodeAlreadyRunning(
+                f"another gate uses {path}",
+                value=str(path),
+                rule="all writes of a node pass one gate, in one process",
+                remedy="stop the other process, or share its Gate object",
+            ) from None
+
+    def close(self) -> None:
+        self._lock.close()
+
+    def read(self) -> Floor | None:
+        """None if the file is missing or damaged. Raises `ConfigurationInvalid`."""
+        try:
+            with self.path.open("rb") as file:
+                line, _, checksum = file.read(_MAX_BYTES).partition(b"\n")
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise self._unusable(error) from None
+        if checksum.strip() != _checksum(line):
+            return None
+        fields = json.loads(line)
+        return Floor(*(fields[name] for name in Floor._fields)) if fields["format"] == GATE_FILE_FORMAT else None
+
+    def write(self, floor: Floor) -> None:
+        """Returns when the floor survives a power failure. Raises `ConfigurationInvalid`."""
+        line = json.dumps({"format": GATE_FILE_FORMAT, **floor._asdict()}).encode()
+        try:
+            replace_file(self.path, line + b"\n" + _checksum(line) + b"\n")
+        except OSError as error:
+            raise self._unusable(error) from None
+
+    def _unusable(self, error: OSError) -> ConfigurationInvalid:
+        return ConfigurationInvalid(
+            f"cannot use the gate's file {self.path}: {error.strerror}",
+            value=str(self.path),
+            rule="it is a file in a writable folder, on the disk that has the shards",
+            remedy="check the path, its permissions and the free space",
+        )
+
+
+def _checksum(line: bytes) -> bytes:
+    return hashlib.sha256(line).hexdigest().encode()

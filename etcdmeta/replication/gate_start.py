@@ -1,0 +1,105 @@
+"""The start of a gate: from its file, for the first time, or after the file was lost."""
+
+from __future__ import annotations
+
+import logging
+from typing import Literal
+
+from etcdmeta.cache.state import FollowerState
+from etcdmeta.commands.base import require_readable_groups
+from etcdmeta.commands.replication import Mark, SetGateUse
+from etcdmeta.errors import (
+    EtcdMetaError,
+    GateFileLost,
+    InvalidInput,
+    NodeIdentityRefused,
+    StoreClosed,
+    TooStale,
+    WrongCluster,
+)
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.gate_file import Floor, GateFile
+from etcdmeta.replication.marks import commit_marks
+from etcdmeta.replication.tickets import require_trusted
+from etcdmeta.store import MetaStore
+
+log = logging.getLogger("etcdmeta.replication")
+
+ShardFiles = Literal["intact", "lost"]
+_LOST_REASON = "its files were lost"
+
+
+def load_floor(store: MetaStore, node_id: int, file: GateFile, shard_files: ShardFiles | None) -> Floor:
+    """The floor with which a gate starts. See `Gate` for the rules and errors."""
+    if shard_files not in (None, "intact", "lost"):
+        raise InvalidInput(f"invalid shard_files: {shard_files!r}", value=shard_files, rule='"intact" or "lost"')
+    floor = file.read()
+    if floor is not None:
+        _check_identity(floor, store.latest(), node_id, file)
+        return floor
+    snapshot = read_current(store, None)
+    require_readable_groups(snapshot, f"cannot check whether node {node_id} owns shards")
+    has_had_gate = snapshot.node(node_id).uses_gate or file.path.exists()
+    owned = sum(owner.in_write_set for _, _, owner in snapshot.shards_of(node_id))
+    if shard_files == "lost":
+        snapshot = _give_up_copies(store, node_id)
+    elif owned and has_had_gate and shard_files is None:
+        raise GateFileLost(
+            f"{file.path} is missing or damaged, and node {node_id} owns {owned} shard{'s' * (owned > 1)}",
+            value=str(file.path),
+            rule="a node that has lost the file of its gate may have lost points, too",
+            remedy='mount the right disk; or start once with shard_files="lost" to copy the shards again, or with '
+            '"intact" if you are sure that only this file was lost',
+        )
+    cluster = require_trusted(snapshot)
+    floor = Floor(cluster.cluster_id, node_id, cluster.epoch, snapshot.generation)
+    file.write(floor)
+    announce_gate(store, node_id)
+    return floor
+
+
+def announce_gate(store: MetaStore, node_id: int) -> None:
+    """Record that the node uses a gate. A failure is logged: `Copying` tries again."""
+    try:
+        store.execute(SetGateUse(node_id=node_id, uses_gate=True))
+    except StoreClosed:
+        raise
+    except EtcdMetaError as error:
+        log.warning("cannot record yet that node %d uses the gate: %s", node_id, error.message)
+
+
+def read_current(store: MetaStore, timeout: float | None) -> Snapshot:
+    """A consistent snapshot. Unlike `MetaStore.read_consistent`, never the last one of a cluster that was deleted."""
+    snapshot, freshness = store.read_consistent(timeout), store.freshness()
+    require_trusted(snapshot)
+    if freshness.state is not FollowerState.LIVE:
+        raise freshness.problem or TooStale("the local cache does not follow etcd", remedy="try again")
+    return snapshot
+
+
+def _check_identity(floor: Floor, snapshot: Snapshot, node_id: int, file: GateFile) -> None:
+    rule, remedy = "a gate's file stays with the shards of its node", "check the path, the cluster and the node's id"
+    if snapshot.cluster is not None and snapshot.cluster.cluster_id != floor.cluster_id:
+        message = f"{file.path} belongs to cluster {floor.cluster_id}, not to {snapshot.cluster.cluster_id}"
+        raise WrongCluster(message, value=floor.cluster_id, rule=rule, remedy=remedy)
+    if floor.node_id != node_id:
+        message = f"{file.path} belongs to node {floor.node_id}, not to node {node_id}"
+        raise NodeIdentityRefused(message, value=floor.node_id, rule=rule, remedy=remedy)
+
+
+def _give_up_copies(store: MetaStore, node_id: int) -> Snapshot:
+    """Take the node out of every write set. A shard without another serving owner becomes unavailable."""
+    while True:
+        snapshot = read_current(store, None)
+        owned = [(shard, owner) for _, shard, owner in snapshot.shards_of(node_id) if owner.in_write_set]
+        if not owned:
+            return snapshot
+        marks = []
+        for shard, owner in owned:
+            others = [other.node_id for other in shard.serving_owners() if other.node_id != node_id]
+            if others:
+                marks.append(Mark(shard.id, owner.attempt, others[0]))
+            else:
+                log.error("node %d had the last complete copy of shard %d, which is unavailable", node_id, shard.id)
+                store.fail_owner(shard.id, node_id, _LOST_REASON, force=True)
+        commit_marks(store, node_id, marks, _LOST_REASON, lambda: None)

@@ -1,0 +1,68 @@
+"""Commits the marks for an owner that missed writes, in few transactions."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+from etcdmeta.commands.base import MAX_REASON_BYTES, Command
+from etcdmeta.commands.replication import Mark, MarkMissedWrites
+from etcdmeta.commands.shard import FailOwner, SetOwnerStatus
+from etcdmeta.errors import CommandTooLarge, UnknownCommand
+from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.store import MetaStore
+
+log = logging.getLogger("etcdmeta.replication")
+
+MARKS_PER_COMMIT = 50
+"""Each can write a group and delete a progress record (invariant I5)."""
+
+
+def commit_marks(
+    store: MetaStore, node_id: int, marks: Sequence[Mark], reason: str, timeout: Callable[[], float | None]
+) -> None:
+    """Commit the marks that still apply. ``timeout`` is asked before each commit. Raises the errors of the store."""
+    start, size = 0, MARKS_PER_COMMIT
+    while start < len(marks):
+        snapshot = store.latest()
+        owners = {mark: owner for mark in marks[start : start + size] if (owner := _to_mark(snapshot, node_id, mark))}
+        try:
+            if owners:
+                command = MarkMissedWrites(node_id=node_id, marks=tuple(owners), reason=reason)
+                outcome = store.execute(command, timeout=timeout())
+                if outcome.changed:
+                    log.warning("%s", outcome.summary)
+        except CommandTooLarge:
+            if size == 1:
+                raise
+            size //= 2
+            continue
+        except UnknownCommand:
+            log.warning("the agent is too old to let node %d catch up: run `etcdmeta shard repair`", node_id)
+            for mark, owner in owners.items():
+                store.execute_all(_commands_for_old_agents(mark, owner, reason), timeout=timeout())
+        start += size
+
+
+def _to_mark(snapshot: Snapshot, node_id: int, mark: Mark) -> ShardOwner | None:
+    found = find_live_shard(snapshot, mark.shard_id)
+    if found is None or (owner := found[1].owner(node_id)) is None:
+        return None
+    return owner if mark.applies(owner, found[1].owner(mark.stored_on)) else None
+
+
+def _commands_for_old_agents(mark: Mark, owner: ShardOwner, reason: str) -> list[Command]:
+    """Agents of version 0.1.0 know no marks, and do not let a leaving owner fail."""
+    stay = SetOwnerStatus(shard_id=mark.shard_id, node_id=owner.node_id, status=OwnerStatus.ACTIVE)
+    fail = FailOwner(shard_id=mark.shard_id, node_id=owner.node_id, reason=reason, attempt=mark.attempt)
+    return [stay, fail] if owner.status == OwnerStatus.LEAVING else [fail]
+
+
+def format_reason(error: BaseException) -> str:
+    """An exception as one printable line that fits into the record of an owner."""
+    text = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+    printable = "".join(c if c.isprintable() else " " for c in text)
+    return printable.encode("utf-8", "replace")[: MAX_REASON_BYTES // 2].decode("utf-8", "ignore")

@@ -1,0 +1,145 @@
+"""`Router`: writes points to their owners, with threads."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import Generic, Self
+
+from etcdmeta.errors import StoreClosed
+from etcdmeta.model.times import AnyTime
+from etcdmeta.replication.reads import ShardRead, find_shards
+from etcdmeta.replication.sends import (
+    DEFAULT_SEND_TIMEOUT_SECONDS,
+    DEFAULT_SENDS_PER_NODE,
+    P,
+    Send,
+    SendMonitor,
+    check_positive,
+)
+from etcdmeta.replication.tickets import Destination
+from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS, Write
+from etcdmeta.store import MetaStore
+
+
+class Router(Generic[P]):
+    """Sends points to the owners of their shards, and finds the owners for reads. Any thread may use it.
+
+    ``send(to, points)`` brings the points and ``to.ticket`` to the node at ``to.host``, which stores them inside
+    `Gate.admit`. It returns None when they are durable there, and must not change the list. Otherwise it raises what
+    the owner raised (see `remote_error`), or any exception. Its text may appear in the error of the write. Give
+    ``send`` a timeout of its own, because a thread cannot be interrupted.
+
+    - ``local_node``: the id of the node on which this process runs. Reads prefer it.
+    - ``send_timeout``: seconds after which an owner counts as silent, and is marked.
+    - ``sends_per_node``: how many sends to one node run at the same time.
+
+    Close the router, or use it in ``with``.
+    """
+
+    def __init__(
+        self,
+        store: MetaStore,
+        send: Callable[[Destination, list[P]], None],
+        *,
+        local_node: int | None = None,
+        send_timeout: float = DEFAULT_SEND_TIMEOUT_SECONDS,
+        sends_per_node: int = DEFAULT_SENDS_PER_NODE,
+    ) -> None:
+        check_positive("sends_per_node", sends_per_node)
+        self._store = store
+        self._send: Callable[[Destination, list[P]], object] = send
+        self._local_node = local_node
+        self._monitor = SendMonitor(send_timeout)
+        self._sends_per_node = sends_per_node
+        self._lock = threading.Lock()
+        self._threads: dict[int, ThreadPoolExecutor] = {}
+        """By node, so that a silent one cannot occupy the threads of the others."""
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Refuse further writes. The router's threads end when their sends do."""
+        with self._lock:
+            self._is_closed = True
+            for threads in self._threads.values():
+                threads.shutdown(wait=False)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def write(
+        self,
+        database: str,
+        policy: str,
+        points: Iterable[P],
+        *,
+        min_copies: int = 1,
+        timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+    ) -> None:
+        """Store points. When this returns, every owner that serves their shards has them, now and later.
+
+        A point is any object with ``time``, ``measurement`` and ``tags``. ``policy``: empty for the default policy.
+        Missing shard groups are created. An owner that does not store the points is taken out of service until it has
+        caught up, as long as ``min_copies`` serving owners have stored them.
+
+        Raises `NotAcknowledged` within ``timeout`` seconds, with the points that are not safe and the causes.
+        """
+        write = Write(self._store, self._monitor, database, policy, points, min_copies, timeout)
+        self._send_all(write.begin_round(), write.deadline)
+        while write.end_round():
+            write.update_metadata()
+            self._send_all(write.begin_round(), write.deadline)
+        write.finish()
+
+    def shards_between(
+        self,
+        database: str,
+        policy: str,
+        start: AnyTime,
+        end: AnyTime,
+        *,
+        consistent: bool = True,
+        timeout: float | None = None,
+    ) -> list[ShardRead]:
+        """The shards that may have points from ``start`` (inclusive) to ``end`` (exclusive), with their owners.
+
+        Read each shard from one owner, inside `Gate.read`. Truncated groups count with their original span, so a point
+        that was written twice can be in two of the shards.
+
+        This takes one read from etcd. ``consistent`` False uses the cache instead: that works without etcd, but can
+        miss a new group, or name an owner that has missed writes.
+
+        Raises `ShardUnavailable` if no node serves one of the shards; `DatabaseNotFound`, `PolicyNotFound`,
+        `InvalidTime`, `ClusterRestored`, `Unavailable`.
+        """
+        snapshot = self._store.read_consistent(timeout) if consistent else self._store.snapshot()
+        return find_shards(snapshot, database, policy, start, end, self._local_node)
+
+    def _send_all(self, sends: Sequence[Send[P]], deadline: float) -> None:
+        running = self._submit(sends)
+        try:
+            while running and (seconds := self._monitor.seconds_to_wait(running.values(), deadline)) > 0:
+                running = {future: running[future] for future in wait(running, seconds).not_done}
+        finally:
+            for future in running:
+                future.cancel()
+
+    def _submit(self, sends: Sequence[Send[P]]) -> dict[Future[None], Send[P]]:
+        with self._lock:
+            if self._is_closed:
+                raise StoreClosed("the router is closed", remedy="create another one")
+            for node_id in {send.to.node_id for send in sends} - self._threads.keys():
+                self._threads[node_id] = ThreadPoolExecutor(self._sends_per_node, f"etcdmeta-send-{node_id}")
+            return {self._threads[send.to.node_id].submit(self._run, send): send for send in sends}
+
+    def _run(self, send: Send[P]) -> None:
+        send.started_at = time.monotonic()
+        try:
+            self._monitor.on_return(send, self._send(send.to, send.points))
+        except Exception as error:  # noqa: BLE001 - the database's code may raise anything
+            send.error = error

@@ -1,0 +1,87 @@
+"""What travels between the nodes of a database besides points: tickets, and the refusals of gates."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from etcdmeta.errors import (
+    ClusterRestored,
+    EtcdMetaError,
+    InvalidInput,
+    NotInitialised,
+    PointsRefused,
+    ShardUnavailable,
+    StaleRoute,
+)
+from etcdmeta.model.entities import ClusterRecord, Shard, ShardGroup
+from etcdmeta.model.snapshot import Snapshot
+
+_TICKET = re.compile(r"[0-9]{1,20}(?:\.[0-9]{1,20}){5}")
+_REFUSALS = {kind.reason: kind for kind in (StaleRoute, PointsRefused, ClusterRestored)}
+
+
+class Ticket(NamedTuple):
+    """Names the node and shard for which a write, read or export is meant, and what its sender knew of the shard.
+
+    ``token`` is the number of the shard's latest copy, ``revision`` the mod revision of its group. Send
+    ``str(ticket)``, which is safe in URLs and headers. A ticket is not a credential: anybody can make one.
+    """
+
+    cluster_id: int
+    epoch: int
+    node_id: int
+    shard_id: int
+    token: int
+    revision: int
+
+    def __str__(self) -> str:
+        return ".".join(map(str, self))
+
+    @classmethod
+    def parse(cls, text: str) -> Ticket:
+        """The inverse of ``str(ticket)``. Raises `InvalidInput`."""
+        if not _TICKET.fullmatch(text):
+            raise InvalidInput(
+                f"invalid ticket {text[:130]!r}",
+                value=text[:130],
+                rule="a ticket is six decimal numbers with dots between them",
+                remedy="pass on str(ticket) unchanged",
+            )
+        return cls(*map(int, text.split(".")))
+
+
+class Destination(NamedTuple):
+    """An owner of a shard: its node, the address of its database, and the ticket for its gate."""
+
+    node_id: int
+    host: str
+    ticket: Ticket
+
+
+def remote_error(reason: str, message: str) -> EtcdMetaError:
+    """The exception for ``send`` to raise after an owner has answered with an error.
+
+    ``reason``: the attribute ``reason`` of the error on the owner. Any other text means that the owner cannot store.
+    """
+    return _REFUSALS.get(reason, ShardUnavailable)(message)
+
+
+def make_destination(snapshot: Snapshot, group: ShardGroup, shard: Shard, node_id: int) -> Destination:
+    cluster, node = snapshot.cluster, snapshot.find_node(node_id)
+    assert cluster is not None  # it has a shard
+    ticket = Ticket(cluster.cluster_id, cluster.epoch, node_id, shard.id, shard.last_attempt, group.mod_revision)
+    return Destination(node_id, "" if node is None else node.host, ticket)
+
+
+def require_trusted(snapshot: Snapshot) -> ClusterRecord:
+    """The cluster record, if tickets can be made from the snapshot. Raises `NotInitialised`, `ClusterRestored`."""
+    if snapshot.cluster is None:
+        raise NotInitialised("there is no cluster", remedy="check its name, or run `etcdmeta cluster init`")
+    if snapshot.has_unaccepted_restore:
+        raise ClusterRestored(
+            "etcd was restored, so the owners of shards may be outdated",
+            rule="no points are written or read until an operator has accepted the restore",
+            remedy="`etcdmeta health` shows the next step",
+        )
+    return snapshot.cluster
