@@ -29,20 +29,26 @@ SHORT_DOWNTIME = HOUR
 def confirm_plan(session: CliSession, snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = "") -> None:
     """Show extent and cause of a plan, and ask whether to start it; see `confirm`. A dry run only shows them.
 
-    ``question``: what else the command does. Warnings are shown with ``--yes``, too.
+    Without a terminal it shows them and continues, because moves give up no data. But a plan that removes nodes needs
+    ``--yes`` there, and so does a ``question``: what else the command does.
+    Warnings are shown with ``--yes``, too.
     """
     moves = plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
     for warning in describe_short_downtimes(snapshot, {move.from_node for move in moves}, time.time_ns()):
         session.note(warning, level="warning")
     warn_of_ungated_copies(session, snapshot, moves)
-    sentences = [question or removal_question(snapshot, plan)]
+    question = question or removal_question(snapshot, plan)
+    sentences = [question]
     if moves:
         sentences.append(f"the plan {_describe_extent(moves)}; cause: {_describe_cause(snapshot, plan, moves)}")
         sentences += describe_missing_agents(snapshot, {move.to_node for move in moves})
     if text := "; ".join(filter(None, sentences)):
         if session.dry_run:
             session.note(f"without --dry-run {text}")
-        confirm(session, text)
+        elif question or session.can_confirm:
+            confirm(session, text)
+        else:
+            session.note(text)
 
 
 def warn_of_ungated_copies(session: CliSession, snapshot: Snapshot, moves: Iterable[Move]) -> None:

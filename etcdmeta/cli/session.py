@@ -116,6 +116,11 @@ class CliSession:
         """Whether stdin and stderr are terminals, so that a question can be asked."""
         return self.stdin.isatty() and self.stderr.isatty()
 
+    @property
+    def can_confirm(self) -> bool:
+        """Whether `confirm` can get an answer: from ``--yes``, or on the terminal."""
+        return bool(self.flags.get("yes")) or self.can_prompt
+
     @overload
     def remaining_seconds(self, default: float) -> float: ...
     @overload

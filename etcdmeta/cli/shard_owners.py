@@ -213,7 +213,7 @@ def repair(
 ) -> int:
     """Make new copies for shards that have too few working ones.
 
-    Asks for confirmation.
+    Asks for confirmation on a terminal. Elsewhere, shards without owners are left out unless you add --yes.
     """
     snapshot = read_current_snapshot(session)
     for shard_id in ids or ():
@@ -277,6 +277,9 @@ def _assign_owners(session: CliSession, snapshot: Snapshot, shards: set[int] | N
     if session.dry_run:
         session.note(f"without --dry-run {question}")
         return set(nodes)
+    if owner is None and not session.can_confirm:
+        session.note(f"left out {count} that would get a new, empty owner; add --yes for that", "warning")
+        return set()
     confirm(session, question)
     with session.show_progress("assigning owners"):
         for first in range(0, len(commands), _OWNERS_PER_TRANSACTION):

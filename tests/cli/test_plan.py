@@ -381,9 +381,25 @@ def test_whatever_moves_or_deletes_data_shows_extent_and_cause_and_asks(cluster:
         "shard repair": "cause: fewer owners than the policy wants (6); no agent runs on n3 (db-3:8088), n4",
         "rp alter metrics.autogen --duration 1d": "retention deletes 6 shard groups of metrics.autogen (1970-01-01",
     }.items():
-        asked = cluster.cli(*command.split(), "--timeout", "30s")
-        assert (asked.code, question in asked.err) == (2, True), asked.err
+        asked = cluster.cli(*command.split(), "--timeout", "30s", terminal=True, stdin="n\n")
+        assert (asked.code, question in " ".join(asked.err.split())) == (130, True), asked.err
+        if command.startswith(("node re", "rp alter")):
+            assert cluster.cli(*command.split()).code == 2, "what cannot be undone needs --yes in a script"
     assert cluster.store.read_consistent().generation == before
+
+
+def test_without_a_terminal_a_plan_shows_its_extent_and_starts(cluster: PlanCluster) -> None:
+    with finishing_copies(cluster.store):
+        assert cluster.run("rebalance").code == 0
+        for command in ("plan apply 1", "plan undo 1 --apply", "plan rebalance --apply", "node drain 1 --detach"):
+            result = cluster.cli(*command.split())
+            assert (result.code, "the plan makes" in result.err) == (0, True), result
+    assert [cluster.store.read_consistent().plan(n).state for n in (1, 2, 3, 4)] == [
+        "undone",
+        "done",
+        "done",
+        "running",
+    ]
 
 
 def test_new_precreated_repaired_and_drained_shards_are_spread_over_zones(etcd_cli: Cli, etcd_store: MetaStore) -> None:

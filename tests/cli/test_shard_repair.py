@@ -140,3 +140,14 @@ def test_shards_without_owners_can_go_to_the_node_that_has_their_files(cluster: 
     result = cluster.cli("shard", "repair", "--owner", "5", "--yes", "--detach", "-o", "json")
     assert (result.code, result.items[0]["moves"]) == (0, 28), "a plan makes the second copies"
     assert all(cluster.owners(shard.id) == {5: "active"} for shard in shards)
+
+
+def test_a_script_without_yes_repairs_all_but_the_shards_without_owners(cluster: SmallCluster) -> None:
+    lost, degraded = cluster.store.create_shard_group("metrics", "autogen", 10 * HOUR).shards[:2]
+    for shard, owners in ((lost, lost.owners), (degraded, degraded.owners[:1])):
+        for owner in owners:
+            cluster.store.remove_owner(shard.id, owner.node_id, force=True, reason="test", allow_last=True)
+    result = cluster.cli("shard", "repair", "--detach", "-o", "json")
+    assert (result.code, result.items[0]["state"], result.items[0]["moves"]) == (8, "running", 1)
+    assert "left out 1 shard that would get a new, empty owner; add --yes" in result.err
+    assert cluster.owners(lost.id) == {}
