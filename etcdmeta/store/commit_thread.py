@@ -499,6 +499,9 @@ class CommitThread:
             return
         if request.unsettled and isinstance(result, EtcdMetaError | Ambiguous):
             result = unknown_outcome(request, result)
+        elif request.attempt and isinstance(result, ClusterRestored | ClusterDestroyed):
+            # The void entry may be from after the loss. A recovery from the agents would bring the commit back.
+            result = unknown_outcome(request, result)
         request.result = result
         if isinstance(result, tuple) and time.monotonic() < request.deadline:
             self._cache.waiters.release_at(result[0].revision, request.answered)

@@ -281,3 +281,16 @@ def test_acknowledged_commit_that_the_watch_missed_is_not_taken_for_a_restore(si
     site.proxy.heal()
     assert waiting.result(TIMEOUT).changed
     assert site.store.execute(query("next")).changed
+
+
+def test_void_entry_in_an_emptied_etcd_proves_nothing(etcd, site):
+    """The agents have the commit, and a recovery brings it back."""
+
+    def commit_and_empty(txn, *, deadline):
+        site.link.transact(txn, deadline=deadline)
+        etcd.etcdctl("del", "--prefix", site.store.keyspace.prefix.decode())
+        raise Ambiguous("lost")
+
+    site.link.instead = commit_and_empty
+    with pytest.raises(errors.OutcomeUnknown):
+        site.store.execute(query("q"))
