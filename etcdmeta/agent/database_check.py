@@ -74,8 +74,9 @@ class DatabaseMonitor:
             await asyncio.sleep(began + self._interval - time.monotonic())
 
     async def _find_problem(self) -> str:
+        timeout = asyncio.timeout(self._timeout)
         try:
-            async with asyncio.timeout(self._timeout) as timeout:
+            async with timeout:
                 return await (_get(self._check) if isinstance(self._check, str) else self._call(self._check))
         except Exception as error:  # noqa: BLE001 - whatever the user's function raises is its result
             return f"no answer within {self._timeout:g} s" if timeout.expired() else _describe_error(error)

@@ -10,6 +10,7 @@ from etcdmeta.cli.plan_screen import resume_command
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession, confirm
 from etcdmeta.cli.text import format_period, format_size, list_some
 from etcdmeta.errors import EtcdMetaError, Unavailable
+from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
 from etcdmeta.model.moves import find_silent_targets, needs_new_target
@@ -112,12 +113,13 @@ def describe_short_downtimes(snapshot: Snapshot, node_ids: Collection[int], now:
     """Return a warning for each of these nodes that is down, unless it has been for long. ``now``: nanoseconds."""
     warnings = []
     for node in snapshot.nodes():
-        downtime = now - node.down_since if node.down_since else 0
+        down_since = snapshot.down_since(node.id)
+        downtime = now - down_since if down_since else 0
         if node.id in node_ids and snapshot.is_live(node.id) is False and downtime < SHORT_DOWNTIME:
-            length = f"only {format_seconds(downtime / SECOND)}" if node.down_since else "an unknown time"
+            length = f"only {format_seconds(downtime / SECOND)}" if down_since else "an unknown time"
             warnings.append(
-                f"node {node.id} ({node.host}) has been down for {length}; if it still has its disk, start its agent, "
-                "and its shards are back without any copy"
+                f"node {node.id} ({node.host}) has been down for {length}; if it still has its disk, start its "
+                f"{part_to_start(snapshot, node.id)}, and its shards are back without any copy"
             )
     return warnings
 
@@ -145,14 +147,19 @@ def _list_nodes(node_ids: Iterable[int]) -> str:
 
 
 def describe_missing_agents(snapshot: Snapshot, targets: Collection[int]) -> list[str]:
-    """Return one sentence if no agent runs on some of these nodes, which are to copy shards; otherwise none.
+    """Return sentences about those of these nodes, which are to copy shards, whose agent or database does not run.
 
     This is not an error: a database that uses only the library copies shards without an agent.
     """
-    named = [f"n{n.id} ({n.host})" for n in snapshot.nodes() if n.id in targets and not snapshot.is_live(n.id)]
-    if not named:
-        return []
-    return [f"no agent runs on {list_some(named)}: nothing is copied until you start the agent and the database there"]
+    sentences = {
+        "agent": "no agent runs on {}: nothing is copied until you start the agent and the database there",
+        "database": "the database is down on {}: nothing is copied until you start it",
+    }
+    named: dict[str, list[str]] = {}
+    for node in snapshot.nodes():
+        if node.id in targets and not snapshot.is_live(node.id):
+            named.setdefault(part_to_start(snapshot, node.id), []).append(f"n{node.id} ({node.host})")
+    return [sentences[part].format(list_some(nodes)) for part, nodes in named.items()]
 
 
 def describe_missing_service(session: CliSession, plan: MovePlan) -> str:

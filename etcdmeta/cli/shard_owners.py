@@ -30,9 +30,10 @@ from etcdmeta.cli.shard_status import (
     make_status_view,
     parse_shard_id,
 )
-from etcdmeta.cli.text import describe_copy
+from etcdmeta.cli.text import describe_copy, format_time_to_second
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import CopyCancelled, MoveBlocked, NodeUnavailable, Refused
+from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
@@ -99,7 +100,7 @@ def _check_copy(session: CliSession, snapshot: Snapshot, command: BeginCopy) -> 
                 f"cannot copy shard {command.shard_id}: node {node.id} ({node.host}) is down",
                 value=node.id,
                 rule="a copy needs a source and a target that are up",
-                remedy="start its agent, or choose another node: `etcdmeta node list`",
+                remedy=f"start its {part_to_start(snapshot, node.id)}, or choose another node: `etcdmeta node list`",
             )
     warn_of_ungated_copies(session, snapshot, [Move(command.shard_id, to_node=command.target)])
     for warning in describe_missing_agents(snapshot, {command.target}):
@@ -223,6 +224,8 @@ def repair(
     snapshot = session.store().latest()
     with session.show_progress("planning"):
         draft = plan_repair(snapshot, shards=shards, zone_label=options.zone_label)
+    if not draft.moves and not draft.left_out and (behind := _find_catching_up(snapshot, shards)):
+        session.note(f"owners that catch up need no repair; see `etcdmeta shard explain {behind}`")
     if session.dry_run:
         draft = replace(draft, left_out=tuple(left for left in draft.left_out if left.shard_id not in assigned))
     plan = None if draft.moves else _find_active_repair(snapshot, (left.shard_id for left in draft.left_out))
@@ -257,6 +260,12 @@ def repair(
     return code if session.dry_run else code or exit_codes.PARTLY_DONE
 
 
+def _find_catching_up(snapshot: Snapshot, shard_ids: set[int] | None) -> int | None:
+    """The id of one of these shards, or of all, at which an owner catches up."""
+    shards = map(snapshot.shard, shard_ids) if shard_ids else (s for group in snapshot.groups() for s in group.shards)
+    return next((shard.id for shard in shards if any(owner.is_catching_up for owner in shard.owners)), None)
+
+
 def _assign_owners(session: CliSession, snapshot: Snapshot, shards: set[int] | None, owner: str | None) -> set[int]:
     """Give each shard without owners a new one, after asking for confirmation. Returns the ids of these shards."""
     nodes = choose_first_owners(snapshot, shards)
@@ -284,6 +293,7 @@ def _assign_owners(session: CliSession, snapshot: Snapshot, shards: set[int] | N
     with session.show_progress("assigning owners"):
         for first in range(0, len(commands), _OWNERS_PER_TRANSACTION):
             store.execute_all(commands[first : first + _OWNERS_PER_TRANSACTION], timeout=session.remaining_seconds())
+    session.note(f"{data} got an owner without a copy: earlier points may be missing", level="warning")
     session.output.print_message(f"{count} got a new owner (generation {store.latest().generation})")
     return set(nodes)
 
@@ -316,6 +326,9 @@ def _find_active_repair(snapshot: Snapshot, shard_ids: Iterable[int]) -> MovePla
 
 To begin a copy, set the status copying; the node becomes an owner if it is not one. If the owner stops serving the
 shard, the command asks for confirmation.
+
+If no complete copy is left, --force --reason TEXT sets a failed owner to active. The points that it lacks are given up,
+and all other owners fail. The command shows that and asks.
 """,
 )
 def set_status(
@@ -351,10 +364,27 @@ def set_status(
     if status == OwnerStatus.COPYING:
         session.store().plan(command)  # its errors come first
         warn_of_ungated_copies(session, snapshot, [Move(shard, to_node=record.id)])
+    if force and status == OwnerStatus.ACTIVE:
+        question = _describe_forced_owner(snapshot, shard, record.id)
     if status == OwnerStatus.COPYING and snapshot.is_live(record.id) is False:
         for warning in describe_missing_agents(snapshot, {record.id}):
             session.note(warning, level="warning")
     _change_owners(session, command, question)
+
+
+def _describe_forced_owner(snapshot: Snapshot, shard_id: int, node_id: int) -> str:
+    """What is given up if this owner is forced to active; "" unless it has failed."""
+    shard = snapshot.shard(shard_id)
+    owner = shard.owner(node_id)
+    if owner is None or owner.status != OwnerStatus.FAILED:
+        return ""
+    text = f"this gives up the points of {describe_shard_data(snapshot, [shard_id])} that node {node_id} lacks"
+    if owner.source is not None:
+        text += ": its copy was not finished, so any may be missing"
+    elif owner.since:
+        text += f": at least all written since {format_time_to_second(owner.since)}"
+    others = [f"n{other.node_id} ({other.status})" for other in shard.owners if other.status != OwnerStatus.FAILED]
+    return text + (f"; {', '.join(others)} will be set to failed" if others else "")
 
 
 # --- ``shard remove-owner``

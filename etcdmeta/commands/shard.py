@@ -29,6 +29,7 @@ from etcdmeta.errors import (
     StaleAttempt,
     TransitionRefused,
 )
+from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus, check_owner_transition
@@ -38,6 +39,8 @@ from etcdmeta.records.codec import decode_owner, encode_message, parse_group, se
 
 DEFAULT_FAILURE_REASON = "set by hand"
 """Stored if an operator sets an owner to failed and gives no reason."""
+MAX_DATA_LOSSES = 3
+"""How many a shard keeps. All shards of a group share one record, whose size is limited."""
 
 
 # --- Copy a shard to another node. Each attempt has a number, so that a copy that was cancelled cannot finish later.
@@ -241,7 +244,9 @@ class SetOwnerStatus(Command):
     """Sets the status of an owner by hand. The table in `etcdmeta.model.states` must allow the change.
 
     - copying: begins a copy from ``source``, as `BeginCopy` does. The node need not be an owner yet.
-    - active: finishes the current copy, whatever its attempt; or lets an owner stay that was leaving.
+    - active: finishes the current copy, whatever its attempt; or lets an owner stay that was leaving. With ``force``
+      and a reason, a failed owner serves again as the best copy left; all other owners fail then. Nothing proves that
+      a copy is complete which is finished or forced in this way, so the shard gets a `DataLoss`.
     - leaving: the owner serves until it is removed.
     - failed: as `FailOwner`. With ``force`` and a reason, even the last owner that serves can be set to failed.
 
@@ -275,10 +280,64 @@ class SetOwnerStatus(Command):
         if owner.status == status:
             return edit.unchanged(f"node {owner.node_id} is already {status} at shard {edit.shard.id}", owner)
         if owner.status == OwnerStatus.COPYING and status == OwnerStatus.ACTIVE:
+            edit.record_data_loss(owner.node_id, "was set to active by hand before it had reported a complete copy")
             return finish_copy(edit, owner)
+        if owner.status == OwnerStatus.FAILED and status == OwnerStatus.ACTIVE:
+            return _force_active(edit, owner, self.reason, force=self.force)
         if status == OwnerStatus.FAILED:
             return _fail_owner(edit, owner, self.reason or DEFAULT_FAILURE_REASON, force=self.force)
         return change_status(edit, owner, status, self.reason)
+
+
+def _force_active(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: bool) -> PreparedTransaction:
+    """Makes a failed owner the only one that serves.
+
+    The others fail, because their data and running copies of it differ from this owner's. That holds whether or not
+    their nodes are down, so liveness only guards against a mistake, and is not compared (I3).
+    """
+    shard, node_id = edit.shard, owner.node_id
+    rule = check_owner_transition(owner.status, OwnerStatus.ACTIVE)
+    others = edit.other_owners(node_id)
+    refusal = "an owner's status cannot change from failed to active"
+    for other in others:
+        if other.serves and edit.context.snapshot.is_live(other.node_id) is not False:
+            raise TransitionRefused(
+                f"{refusal} while node {other.node_id} serves shard {shard.id}",
+                value="from failed to active",
+                rule=rule,
+                remedy=f"copy it: `etcdmeta shard copy {shard.id} --from {other.node_id} --to {node_id}`; "
+                f"if node {other.node_id} has lost its data, set it to failed first",
+            )
+    if not force:
+        raise TransitionRefused(
+            f"{refusal} without force: node {node_id} may lack points of shard {shard.id}",
+            value="from failed to active",
+            rule=rule,
+            remedy="if it has the best copy that is left, add --force --reason TEXT",
+        )
+    notices = []
+    for other in others:
+        if other.status == OwnerStatus.FAILED:
+            continue
+        check_owner_transition(other.status, OwnerStatus.FAILED)
+        edit.delete_progress(other)
+        edit.set_status(other, OwnerStatus.FAILED, f"n{node_id} was forced to active, and may have other points")
+        notices.append(
+            f"node {other.node_id} fails at shard {shard.id}; if it returns, save its files before a repair or a plan "
+            "replaces them"
+            if other.serves
+            else f"the copy of shard {shard.id} to node {other.node_id} fails, and must begin again"
+        )
+    if owner.source is not None:
+        state = "with an unfinished copy"
+    else:
+        state = "after it had failed" + (f" at {format_time(owner.since // SECOND * SECOND)}" if owner.since else "")
+    edit.record_data_loss(node_id, f"was forced to active {state} ({reason})")
+    edit.set_status(owner, OwnerStatus.ACTIVE)
+    shard.last_attempt += 1  # the write set gains an owner, and delayed marks and failures must not apply to it
+    edit.put_owner(node_id, attempt=shard.last_attempt)
+    summary = f"node {node_id} is active at shard {shard.id}; it was failed, forced: {reason}"
+    return edit.build(summary, edit.owner(node_id), notices, forced_reason=reason)
 
 
 def change_status(edit: ShardEdit, owner: ShardOwner, status: OwnerStatus, reason: str = "") -> PreparedTransaction:
@@ -392,6 +451,7 @@ class AssignOwner(Command):
     """Makes a node the active owner of a shard that has no owners, so that new points have a place again.
 
     Nothing is copied. The shard is empty, unless the node still has its files. Further owners copy it from this one.
+    The shard gets a `DataLoss`.
 
     Compares: ``mod(group)``, ``mod(node/N)``.
     Writes: ``group``.
@@ -417,7 +477,9 @@ class AssignOwner(Command):
                 remedy=f"`etcdmeta shard explain {self.shard_id}` shows what it needs",
             )
         _require_takes_shards(edit, self.node_id, "only a joined node takes shards")
-        edit.put_owner(self.node_id, since=context.now)
+        edit.shard.last_attempt += 1  # the write set gains an owner
+        edit.put_owner(self.node_id, since=context.now, attempt=edit.shard.last_attempt)
+        edit.record_data_loss(self.node_id, "became the owner without a copy")
         owner = edit.owner(self.node_id)
         return edit.build(f"shard {self.shard_id} had no owners; node {self.node_id} owns it without a copy", owner)
 
@@ -460,6 +522,7 @@ class ShardEdit:
         self.group = parse_group(value)
         self.select(shard_id)
         self.builder = builder or TransactionBuilder()
+        self.notices: list[str] = []
         self._key = keys.group(self.database_id, self.policy_id, self.group.start, self.group.id)
         if self.group.HasField("deleted_at"):
             when = format_time(self.group.deleted_at)
@@ -509,6 +572,15 @@ class ShardEdit:
         if owner.catch_up_attempt is not None and not (owner.is_catching_up and status == OwnerStatus.FAILED):
             self.put_owner(owner.node_id, catch_up_attempt=None, has_served=False)
 
+    def record_data_loss(self, node_id: int, cause: str) -> None:
+        """Stores that this owner serves without a copy that is known to be complete; see `DataLoss`.
+
+        Adds a sentence to ``notices``, which `build` passes on.
+        """
+        self.shard.data_losses.add(time=self.context.now, node_id=node_id, cause=cause)
+        del self.shard.data_losses[:-MAX_DATA_LOSSES]
+        self.notices.append(f"shard {self.shard.id} may lack points: node {node_id} {cause}")
+
     def remove_owner(self, node_id: int) -> None:
         while (index := self._index_of(node_id)) is not None:
             del self.shard.owners[index]
@@ -533,7 +605,7 @@ class ShardEdit:
         """Returns the transaction of a command that concerns this owner. ``more``: further values of its result."""
         self.require_group_unchanged()
         self.write_group()
-        return self.builder.build(summary, self._result(owner) | more, notices=notices)
+        return self.builder.build(summary, self._result(owner) | more, notices=[*self.notices, *notices])
 
     def unchanged(self, summary: str, owner: ShardOwner) -> PreparedTransaction:
         """Returns an empty transaction, for an owner that already is as requested."""

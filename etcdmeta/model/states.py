@@ -130,7 +130,12 @@ def _describe(status: OwnerStatus) -> OwnerStatusInfo:
             )
         case OwnerStatus.FAILED:
             return OwnerStatusInfo(
-                next={OwnerStatus.COPYING: _COPY_RETRIED, None: _COPY_CANCELLED},
+                next={
+                    OwnerStatus.COPYING: _COPY_RETRIED,
+                    OwnerStatus.ACTIVE: "a failed owner becomes active without a copy only if forced with a reason, "
+                    "and if no other owner serves the shard on a node that may be up",
+                    None: _COPY_CANCELLED,
+                },
                 serves_reads=False,
                 takes_writes=False,
                 is_replica=False,

@@ -18,6 +18,8 @@ import pytest
 from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.cli.known_agents import KnownAgents
+from etcdmeta.cli.watch import describe_change
+from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import NodeExists
 from etcdmeta.model import health
@@ -68,7 +70,7 @@ class Site:
         group = self.store.create_shard_group("metrics", "autogen", at=SystemClock().now())
         return [owner.node_id for owner in group.shards[0].owners]
 
-    def start(self, number: int, services: tuple[str, ...] = ()) -> None:
+    def start(self, number: int, services: tuple[str, ...] = (), **options) -> None:
         config = AgentConfig(
             data_dir=self.folder / f"db-{number}",
             host=f"db-{number}:8088",
@@ -77,6 +79,7 @@ class Site:
             cluster=self.store.cluster_name,
             ttl=TIMEOUT,
             services=services,
+            **options,
         )
         machine = self._machines[number] = ExitStack()
         agent = machine.enter_context(Agent(config))
@@ -252,6 +255,113 @@ def test_lost_copy(site: Site) -> None:
     site.check_healthy()
 
 
+def test_database_down(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("etcdmeta.agent.database_check.MAX_INTERVAL_SECONDS", 0.02)
+    is_up = True
+    site.start(2, database_check=lambda: is_up)  # becomes node 1
+    site.create(nodes=1)
+    with site.store.changes() as changes:
+        is_up = False
+        change = next(change for change in changes if change.kind == "liveness" and change.after.database_problem)
+    assert describe_change(change).endswith("is down: the check returned False")
+    status = site.check_row("A database is down, and its agent runs", node=1)
+    assert (status.code, "start its agent" in status.out) == (10, False)
+    assert "down (database)" in site.run("etcdmeta node list").out
+    for command in ("shard map", "shard show 1", "check"):
+        assert "database down" in site.run(f"etcdmeta {command}").out
+    agents = site.run("etcdmeta agent status")
+    assert (agents.code, "the database of n1 is down" in agents.messages) == (0, True)
+    assert "start its database" in site.run("etcdmeta node replace 2 1").messages
+    summary = site.run("etcdmeta shard status -o json").json["summary"]
+    assert summary["nodesDown"] == summary["databasesDown"] == ["1"]
+    (node,) = site.run("etcdmeta node show 1 -o json").items
+    assert (node["live"], node["databaseProblem"]) == (False, "the check returned False")
+    is_up = True
+    site.store.wait_for(lambda snapshot: snapshot.is_live(1), TIMEOUT)
+    site.check_healthy()
+
+
+def miss_writes(site: Site) -> None:
+    """Node 2 misses writes of shard 1 that node 1 has stored."""
+    site.store.execute(SetGateUse(node_id=2, uses_gate=True))
+    site.store.execute(MarkMissedWrites(node_id=2, marks=((1, 0, 1),), reason="no answer"))
+
+
+def test_catching_up(site: Site) -> None:
+    site.create(nodes=2)
+    miss_writes(site)
+    site.check_row("A node has missed writes", node=2)
+    for command in ("shard status --state catching-up", "shard show 1", "shard explain 1", "group show 1"):
+        screen = site.run(f"etcdmeta {command}").out.replace("✖ failed", "")
+        assert ("catching" in screen, "failed" in screen, "repair" in screen) == (True, False, False), screen
+    for command in ("shard map", "shard timeline 1"):
+        assert "catching-up" in site.run(f"etcdmeta {command}").out
+    for command in ("shard status", "shard timeline 1"):
+        owners = site.run(f"etcdmeta {command} -o json").items[-1]["owners"]
+        assert {(o["status"], o["catchingUp"]) for o in owners} == {("active", False), ("failed", True)}
+    assert [node["usesGate"] for node in site.run("etcdmeta node list -o json").items] == [False, True]
+
+    assert "need no repair" in site.run("etcdmeta shard repair").messages
+
+    site.transfer.hanging.add((1, 1))
+    site.store.begin_copy(1, 1, 2)
+    site.check_row("A node has missed writes", node=2)
+    site.store.fail_owner(1, 2, "disk full")
+    screen = " ".join(site.run("etcdmeta shard status").out.split())
+    assert "could not catch up at 1 shard: disk full" in screen
+    assert "no operator" not in screen
+    site.store.begin_copy(1, 1, 2)
+    assert site.run("etcdmeta shard wait 1").code == 0
+    site.check_healthy()
+    assert site.run("etcdmeta shard explain 1 -o json").items[0]["dataLosses"] == []
+
+
+def test_last_complete_copy_is_gone(site: Site, etcd_cli: Cli) -> None:
+    site.create(nodes=2)
+    miss_writes(site)
+    site.stop(1)
+    status = site.check_row("The last complete copy is gone", node=1)
+    assert "no operator" not in status.out
+    assert "--yes" in etcd_cli("shard", "set-status", "1", "2", "active", "--force", "--reason", "r").messages
+    assert site.store.read_consistent().shard(1).owner(2).is_catching_up
+    forced = site.follow(site.follow(status, "shard explain"), "active --force")
+    for words in ("metrics.autogen", "all written since", "n1 (active) will be set to failed", "may lack points"):
+        assert words in forced.messages
+    site.start(1)  # its data differs now
+    shard = site.store.read_consistent().shard(1)
+    assert [(owner.node_id, owner.catch_up_attempt) for owner in shard.serving_owners()] == [(2, None)]
+    site.follow(site.run("etcdmeta shard explain 1"), "shard repair")
+    site.check_healthy()
+    assert "may be missing: n2 was forced to active" in etcd_cli("shard", "explain", "1").out
+
+
+def test_forced_removal_names_the_emptied_shards(site: Site) -> None:
+    (node,) = site.create(nodes=2, replicas=1)
+    site.stop(node)
+    removed = site.follow(site.run(f"etcdmeta node show {node}"), "--allow-last")
+    assert re.search(r"shard 1 \([^)]*\) got an empty owner", removed.messages)
+    emptied, other = site.run("etcdmeta shard explain 1 2 -o json").items
+    assert [loss["cause"] for loss in emptied["dataLosses"]] == ["became the owner without a copy"]
+    assert other["dataLosses"] == []
+
+
+@pytest.mark.parametrize(("write", "read"), [("export", "import"), ("backup", "restore")])
+def test_files_keep_catching_up_and_data_losses(site: Site, write: str, read: str) -> None:
+    for host in ("db-1:8088", "db-2:8088"):
+        site.store.add_node(host)
+    site.create(nodes=0)
+    miss_writes(site)
+    site.store.fail_owner(1, 1, "disk error", force=True)
+    shard = site.store.set_owner_status(1, 1, "active", force=True, reason="it works again")
+    assert (len(shard.data_losses), shard.owner(2).is_catching_up) == (1, True)
+    file, name = site.folder / "cluster.json", f"{site.store.cluster_name}-2"
+    assert site.run(f"etcdmeta {write} {file}").code == 0
+    assert site.run(f"etcdmeta {read} {file} --cluster {name} --yes").code == 0
+    with MetaStore.open(site.etcd.endpoints, cluster=name, timeout=TIMEOUT) as store:
+        assert store.snapshot().shard(1) == shard
+        assert store.snapshot().node(2).uses_gate == (read == "restore")
+
+
 def test_all_owners_failed(site: Site) -> None:
     nodes = site.create(nodes=2)
     for node in nodes:
@@ -263,5 +373,6 @@ def test_all_owners_failed(site: Site) -> None:
         site.follow(steps, f"shard cancel 1 {node}")
     repaired = site.follow(steps, "shard repair", code=8)  # its second question, about the copy, gets no yes
     assert "this data is lost" in repaired.messages
+    assert "earlier points may be missing" in repaired.messages
     site.follow(repaired, "shard repair")
     site.check_healthy()

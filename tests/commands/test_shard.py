@@ -87,12 +87,40 @@ def set_status(status: OwnerStatus) -> SetOwnerStatus:
     return SetOwnerStatus(shard_id=SHARD, node_id=3, status=status, source=1 if status == COPYING else None)
 
 
-@pytest.mark.parametrize(("before", "after"), sorted(ALLOWED))
+@pytest.mark.parametrize(("before", "after"), sorted(ALLOWED - {(FAILED, ACTIVE)}))
 def test_set_status_allows_each_transition(cluster, before, after) -> None:
     put_owners(cluster, (1, ACTIVE), (2, ACTIVE), (3, before))
     cluster.run(set_status(after))
     changed = owner(cluster, 3)
     assert (changed.status, changed.since) == (after, cluster.now)
+    assert bool(cluster.snapshot.shard(SHARD).data_losses) == ((before, after) == (COPYING, ACTIVE))
+
+
+FORCE_ACTIVE = SetOwnerStatus(shard_id=SHARD, node_id=3, status=ACTIVE, force=True, reason="best copy")
+
+
+@pytest.mark.parametrize(("other", "force"), [(ACTIVE, True), (LEAVING, True), ("resting", True), (FAILED, False)])
+def test_failed_owner_becomes_active_only_by_force_and_as_the_last_resort(cluster, other, force) -> None:
+    put_owners(cluster, (1, other), (3, FAILED))
+    with pytest.raises(TransitionRefused):
+        cluster.prepare(FORCE_ACTIVE.model_copy(update={"force": force}))
+
+
+def test_forced_owner_ends_running_copies_and_its_old_attempt(cluster) -> None:
+    put_owners(cluster, (1, COPYING), (3, FAILED))
+    cluster.run(FORCE_ACTIVE)
+    assert (owner(cluster, 1).status, owner(cluster, 3).status) == (FAILED, ACTIVE)
+    assert cluster.snapshot.progress(SHARD, 1) is None
+    with pytest.raises(StaleAttempt):
+        cluster.prepare(FailOwner(shard_id=SHARD, node_id=3, attempt=5, reason="late", force=True))
+
+
+def test_shard_keeps_its_latest_data_losses(cluster) -> None:
+    put_owners(cluster, (3, ACTIVE))
+    for reason in "abcd":
+        cluster.run(FailOwner(shard_id=SHARD, node_id=3, reason="r", force=True))
+        cluster.run(FORCE_ACTIVE.model_copy(update={"reason": reason}))
+    assert [loss.cause[-3:] for loss in cluster.snapshot.shard(SHARD).data_losses] == ["(b)", "(c)", "(d)"]
 
 
 @pytest.mark.parametrize(

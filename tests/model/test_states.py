@@ -13,7 +13,7 @@ from etcdmeta.model.states import OWNER_STATUSES, OwnerStatus, Privilege, check_
 A, C, L, F = OwnerStatus.ACTIVE, OwnerStatus.COPYING, OwnerStatus.LEAVING, OwnerStatus.FAILED
 
 # A copy of the transitions, so that accidental changes are noticed. None: not an owner.
-ALLOWED = {None: {A, C}, A: {L, F, None}, C: {A, F, None}, L: {A, F, None}, F: {C, None}}
+ALLOWED = {None: {A, C}, A: {L, F, None}, C: {A, F, None}, L: {A, F, None}, F: {A, C, None}}
 
 
 @pytest.mark.parametrize(("before", "after"), [*itertools.product(ALLOWED, repeat=2)])
