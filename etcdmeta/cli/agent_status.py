@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from textwrap import shorten
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
@@ -21,6 +22,7 @@ from etcdmeta.cli.text import format_age, format_time_to_second, list_some
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, LimitReached
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import format_time
+from etcdmeta.rpc.position import decode_position
 
 if TYPE_CHECKING:
     from etcdmeta.cli.output import SnapshotInfo
@@ -48,6 +50,7 @@ class AgentItem(Item, kind="AgentList", plural="agents"):
     - ``participates``: whether it writes to etcd itself, not through other agents.
     - ``counters``: events since the agent was started.
     - ``services``: services that the agent runs or could run.
+    - ``history``: generations and revisions of two agents are comparable only if this is equal. A restore changes it.
     """
 
     address: Annotated[str, PlainSerializer(lambda address: address or None, return_type=str | None)]
@@ -74,6 +77,7 @@ class AgentItem(Item, kind="AgentList", plural="agents"):
     counters: Mapping[str, int] = Field(default_factory=dict)
     problem: OptionalText = None
     services: ListOf[ServiceItem] = Field(default_factory=list)
+    history: OptionalId = None
 
 
 class ServiceItem(Item):
@@ -229,7 +233,11 @@ def make_listing(items: list[AgentItem], cluster_id: int | None = None) -> Listi
         name=lambda item: item.address or "?",
         csv_cells={"services": _services_cell},
         summary={"agents": len(items), "answering": sum(item.answers for item in items)},
-        warnings=[*find_cluster_warnings(items, cluster_id), *find_service_warnings(items)],
+        warnings=[
+            *find_cluster_warnings(items, cluster_id),
+            *find_history_warnings(items),
+            *find_service_warnings(items),
+        ],
     )
 
 
@@ -238,7 +246,9 @@ def make_agent_item(address: str, answer: pb.StatusResponse | EtcdMetaError, nod
     if isinstance(answer, EtcdMetaError):
         state = "busy" if isinstance(answer, LimitReached) else None
         return AgentItem(address=address, answers=False, node_id=node_id, state=state, problem=answer.message)
-    freshness = answer.freshness
+    freshness, history = answer.freshness, None
+    with suppress(EtcdMetaError):  # a later version may have another format
+        history = position.epoch if (position := decode_position(answer.position)) else None
     return AgentItem.of(
         answer,
         address=address,
@@ -247,6 +257,7 @@ def make_agent_item(address: str, answer: pb.StatusResponse | EtcdMetaError, nod
         live=freshness.live,
         source=_SOURCES.get(freshness.source, "unknown"),
         source_address=freshness.source_address,
+        history=history,
     )
 
 
@@ -305,6 +316,17 @@ def find_cluster_warnings(agents: Sequence[AgentItem], cluster_id: int | None = 
         return []
     members = "; ".join(f"{label}: {_format_addresses(found)}" for label, found in clusters.items())
     return [f"these agents belong to {len(clusters)} clusters, each with its own services: {members}"]
+
+
+def find_history_warnings(agents: Sequence[AgentItem]) -> list[str]:
+    """Return a warning for each cluster whose agents are on different sides of a restore."""
+    warnings = []
+    for members in group_by_cluster(agents).values():
+        histories = dict.fromkeys(agent.history for agent in members if agent.history)
+        if len(histories) > 1:
+            sides = (_format_addresses([a for a in members if a.history == history]) for history in histories)
+            warnings.append(f"after a restore, generations are not comparable between {' and '.join(sides)}")
+    return warnings
 
 
 def _format_agents(agents: Sequence[AgentItem]) -> str:

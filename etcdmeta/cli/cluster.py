@@ -18,6 +18,7 @@ from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.table import Column, format_fields
 from etcdmeta.cli.terminal import print_screens
 from etcdmeta.commands.cluster import InitCluster, SetReadOnly, UpgradeSchema
+from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.records.keys import Keyspace
@@ -79,15 +80,18 @@ def accept_restore(
             metavar="N",
             help="How many ids of each kind to skip, because they may have been used after the snapshot was taken.",
         ),
-    ] = 100_000,
+    ] = ID_MARGIN,
     generation: Annotated[
         int, typer.Option("--generation", metavar="N", help="Highest generation seen before the restore.")
     ] = 0,
 ) -> None:
     """Accept a restored etcd, and allow changes again."""
     snapshot, _ = session.read_snapshot()
-    consequence = f"this gives up all changes made after generation {snapshot.generation}"
-    confirm(session, f"{consequence}; {id_margin} ids of each kind are skipped")
+    notice = snapshot.cluster.announced_restore if snapshot.cluster else None
+    extent = f"{notice.restored_generation}, up to {notice.lost_generation}" if notice else str(snapshot.generation)
+    confirm(
+        session, f"this gives up all changes made after generation {extent}; {id_margin} ids of each kind are skipped"
+    )
     timeout = session.remaining_seconds()
     command = session.store().internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
     execute(session, command, show=partial(make_listing, session))

@@ -326,7 +326,7 @@ def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
     from etcdmeta.commands.group_maintenance import expired_groups
     from etcdmeta.services.retention import cap_reached_message, max_groups_per_pass
 
-    if snapshot.cluster is not None and snapshot.cluster.read_only:
+    if snapshot.cluster is not None and snapshot.cluster.read_only and not snapshot.has_unaccepted_restore:
         yield (
             "the cluster is read-only: nothing can be changed, and copies cannot finish; "
             "`etcdmeta cluster read-only off` allows changes again"

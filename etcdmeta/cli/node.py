@@ -28,6 +28,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.advice import advise_on_lost_node
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
+from etcdmeta.model.epochs import generations_behind
 from etcdmeta.model.health import CATCHING_UP, NodeCondition, can_catch_up, condition_of
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import Snapshot
@@ -42,7 +43,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``live``: null if the node never reported.
     - ``downSince``: when an agent first saw the node down; null if it is live, or if no agent has seen it.
     - ``owners``: number of shards in live groups that the node owns.
-    - ``generation``: what the node last reported; ``lag``: how many generations that is behind this output.
+    - ``generation``: what the node last reported; ``lag``: how many generations that is behind this output, or null
+      if a restore lies between the two.
     - ``cacheAgeSeconds``: age of the data in the node's cache; null if it was never up to date.
     - ``schemaVersion``: the newest version of the stored format that the node's agent supports.
     - ``interruptions``: how often the node lost its lease or was restarted in the last 10 minutes; from 3 on, it is
@@ -247,7 +249,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int) -> NodeItem:
         database_problem=liveness.database_problem or None,
         version=liveness.version or None,
         generation=liveness.generation,
-        lag=max(0, snapshot.generation - liveness.generation),  # the node can be ahead of a snapshot that is stale
+        lag=generations_behind(snapshot, liveness),
         cache_age_seconds=None if liveness.cache_age == NEVER_CURRENT else liveness.cache_age / SECOND,
         agent_address=liveness.agent_address or None,
         instance=liveness.instance,

@@ -253,6 +253,8 @@ class CliSession:
                 age = f"{format_seconds(fresh.age)} old" if math.isfinite(fresh.age) else "of unknown age"
                 reason = f": {fresh.problem.message}" if fresh.problem is not None else ""
                 self.note(f"the data shown is {age}{reason}", level="warning")
+            elif store.latest().has_unaccepted_restore:
+                self.note("the data shown is from a restored etcd; see `etcdmeta health`", level="warning")
         return store
 
     def _show_log(self) -> None:

@@ -113,7 +113,7 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
     facts = [f"cluster {info.cluster_id}", f"generation {info.generation}", *_describe_nodes(summary)]
     if isfinite(info.age) or not view.problem:
         facts.append(f"{format_age(info.age)} behind")
-    if view.snapshot.cluster is not None and view.snapshot.cluster.read_only:
+    if view.snapshot.cluster is not None and view.snapshot.cluster.is_read_only_by_operator:
         facts.append("read-only")
     if view.problem:
         facts.append(view.problem)

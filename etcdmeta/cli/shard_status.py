@@ -19,7 +19,7 @@ from etcdmeta.cli.output import SnapshotInfo
 from etcdmeta.cli.parse import check_time_range, parse_id, parse_policy, parse_time_argument
 from etcdmeta.cli.session import CliSession
 from etcdmeta.errors import InvalidInput, PlanConflict, PolicyNotFound
-from etcdmeta.model.advice import CHECK_ETCD, Advice, advise_on_shards
+from etcdmeta.model.advice import AFTER_RESTORE, CHECK_ETCD, Advice, advise_on_shards
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
     CATCHING_UP,
@@ -77,6 +77,8 @@ class StatusView(NamedTuple):
         """Return what to do next; see `advise_on_shards`."""
         if self.past:
             return []
+        if self.snapshot.has_unaccepted_restore:
+            return list(AFTER_RESTORE)
         if self.problem or self.summary.verdict is Health.UNKNOWN:
             return [CHECK_ETCD]
         return advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
@@ -127,11 +129,11 @@ def evaluate_shards(
 ) -> StatusView:
     """Evaluate the health of the shards that the filter selects.
 
-    If the snapshot is older than ``max_age`` seconds, the health of every shard is unknown.
+    If the snapshot is older than ``max_age`` seconds, or from a restored etcd, the health of every shard is unknown.
 
     Raises what `ShardSelector` raises.
     """
-    stale = max_age is not None and info.age > max_age
+    stale = snapshot.has_unaccepted_restore or (max_age is not None and info.age > max_age)
     nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
     down_databases = snapshot.down_databases()
     builder = ShardStatusBuilder(snapshot, nodes, now, stale=stale, down_databases=down_databases)

@@ -37,6 +37,7 @@ class Advice(NamedTuple):
 
 
 CHECK_ETCD = Advice("etcdmeta health", "the data is not current")
+AFTER_RESTORE = (Advice("etcdmeta cluster accept-restore", "gives up the lost changes"),)
 
 # --- For many shards
 

@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from etcdmeta.errors import ClusterRestored, InvalidInput
-from etcdmeta.model.entities import ClusterRecord, EpochStart
+from etcdmeta.model.entities import ClusterRecord, EpochStart, Liveness
 from etcdmeta.model.snapshot import Snapshot
 
 ID_MARGIN = 100_000
@@ -182,6 +182,14 @@ def supersedes(cluster: ClusterRecord, other: ClusterRecord) -> bool:
         return bool(cluster.generation_base) or cluster.mod_revision != cluster.create_revision
     # Two restores that did not know of each other. Only the clocks can tell which was the later one.
     return other_start is None or start.began_at > other_start.began_at
+
+
+def generations_behind(snapshot: Snapshot, liveness: Liveness) -> int | None:
+    """How far the generation that a node has reported is behind the snapshot. None if it may be of another history."""
+    cluster = snapshot.cluster
+    if snapshot.has_unaccepted_restore or (cluster is not None and liveness.epoch not in (0, cluster.epoch)):
+        return None
+    return max(0, snapshot.generation - liveness.generation)  # the node can be ahead of a snapshot that is stale
 
 
 def unaccepted_restore(lost_generation: int = 0) -> ClusterRestored:

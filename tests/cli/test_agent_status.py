@@ -117,6 +117,7 @@ def test_json_output(cli: Cli, serve: Serve) -> None:
             "counters": {"relists": 2},
             "problem": None,
             "services": [],
+            "history": None,
         }
     ]
     assert result.json["summary"] == {"agents": 1, "answering": 1}
