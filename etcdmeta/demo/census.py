@@ -1,0 +1,132 @@
+"""Counts whether every serving owner has every acknowledged point, from logs, etcd and SQLite files. Asks no node."""
+
+from __future__ import annotations
+
+import sqlite3
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+
+from etcdmeta import MetaStore, point_hash
+from etcdmeta.model.entities import Shard, ShardGroup
+
+Copy = tuple[int, int]
+"""The ids of a shard and of a node."""
+
+
+@dataclass
+class Census:
+    """The result of `count_points`. Points are lines of the logs."""
+
+    acknowledged: int
+    generation: int
+    copies: int = 0
+    """How many files of serving owners were compared."""
+    missing: dict[Copy, set[str]] = field(default_factory=dict)
+    unserved: set[str] = field(default_factory=set)
+    """Points that have no shard with a serving owner."""
+    unread: dict[Copy, str] = field(default_factory=dict)
+    """Why a file was not compared. A paused node can hold its lock, for example."""
+
+    @property
+    def lost(self) -> int:
+        """How many points are missing on any serving owner, or have none."""
+        return len(self.unserved.union(*self.missing.values()))
+
+    @property
+    def is_complete(self) -> bool:
+        return not self.lost and not self.unread
+
+    def __str__(self) -> str:
+        lost = f"at least {self.lost:,}" if self.unread else f"{self.lost:,}"
+        lines = [f"{self.acknowledged:,} points acknowledged, {lost} missing on any serving owner"]
+        for (shard_id, node_id), points in sorted(self.missing.items()):
+            lines.append(f"node {node_id} serves shard {shard_id} without {len(points):,}, such as: {min(points)}")
+        if self.unserved:
+            lines.append(f"no node serves {len(self.unserved):,}, such as: {min(self.unserved)}")
+        lines += [f"shard {shard} on node {node} was not read: {why}" for (shard, node), why in self.unread.items()]
+        return "\n".join(lines)
+
+
+def count_points(
+    store: MetaStore, database: str, logs: Iterable[Path], folders: Mapping[int, Path], *, lock_timeout: float = 30.0
+) -> Census:
+    """Compare the logs of `Writer`s with the files. ``folders``: `ReferenceNode.shards` by the id of the node.
+
+    Writes and moves may continue, because of the order: first the logs, then the owners, then their files. An owner
+    counts by its status, also while its node is down. Raises the errors of `MetaStore.read_consistent`.
+    """
+    points = {line for log in logs for line in log.read_text().split("\n")[:-1]}
+    snapshot = store.read_consistent()
+    census = Census(len(points), snapshot.generation)
+    expected = _assign(points, list(snapshot.policy(database).groups()))
+    shards = {shard_id: snapshot.shard(shard_id) for shard_ids in expected for shard_id in shard_ids}
+    stored = _read_copies(store, shards.values(), folders, lock_timeout, census.unread)
+    census.copies = len(stored)
+    for shard_ids, wanted in expected.items():
+        served = [shard_id for shard_id in shard_ids if shards[shard_id].serving_owners()]
+        if not served:
+            census.unserved |= wanted
+        holes = {copy: wanted - found for copy, found in stored.items() if copy[0] in served}
+        # After a truncation, a point may be in either group. All owners of one of its shards must have it.
+        by_shard = [{p for copy, hole in holes.items() if copy[0] == shard_id for p in hole} for shard_id in served]
+        for copy, hole in holes.items():
+            if lost := hole.intersection(*by_shard):
+                census.missing.setdefault(copy, set()).update(lost)
+    return census
+
+
+def _assign(points: Iterable[str], groups: list[ShardGroup]) -> dict[tuple[int, ...], set[str]]:
+    """The points by the ids of the shards in which a read looks for them."""
+    bounds = sorted({bound for group in groups for bound in (group.start, group.end)})
+    spans = [[], *([group for group in groups if group.start <= bound < group.end] for bound in bounds)]
+
+    @cache
+    def find_shards(series: str, span: int) -> tuple[int, ...]:
+        measurement, *tags = series.split(",")
+        series_hash = point_hash(measurement, dict(tag.split("=") for tag in tags))
+        return tuple(group.shard_for(series_hash).id for group in spans[span] if group.shards)
+
+    assigned = defaultdict(set)
+    for point in points:
+        series, _, time = point.split(" ")
+        assigned[find_shards(series, bisect_right(bounds, int(time)))].add(point)
+    return assigned
+
+
+def _read_copies(
+    store: MetaStore, shards: Iterable[Shard], folders: Mapping[int, Path], timeout: float, unread: dict[Copy, str]
+) -> dict[Copy, set[str]]:
+    attempts = {(shard.id, owner.node_id): owner.attempt for shard in shards for owner in shard.serving_owners()}
+    stored = {}
+    for shard_id, node_id in attempts:
+        try:
+            stored[shard_id, node_id] = read_shard_file(folders[node_id] / f"{shard_id}.sqlite", timeout)
+        except sqlite3.Error as error:
+            unread[shard_id, node_id] = str(error)
+    after = store.read_consistent()
+    for copy in list(stored):
+        shard = after.find_shard(copy[0])
+        owner = None if shard is None else shard.owner(copy[1])
+        if owner is None or owner.attempt != attempts[copy]:  # so its node may have deleted the file
+            unread[copy] = "the owner changed during the count"
+            del stored[copy]
+    return stored
+
+
+def read_shard_file(path: Path, lock_timeout: float = 30.0) -> set[str]:
+    """One line for each field of each point, and none if there is no file. Raises `sqlite3.Error`."""
+    if not path.exists():
+        return set()
+    # Not read-only: SQLite must roll back what a killed node has left unfinished.
+    with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", lock_timeout, uri=True)) as connection:
+        if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'points'").fetchall():
+            return set()
+        # As one row: between rows, other threads would run while the file is locked against the node's writes.
+        query = "SELECT group_concat(series || ' ' || field || '=' || value || ' ' || time, char(10)) FROM points"
+        [(text,)] = connection.execute(query).fetchall()
+    return set(text.split("\n")) if text else set()
