@@ -354,6 +354,11 @@ class Follower:
             self._switch_member(item.error)
 
     def _publish_list(self, listing: Snapshot, continuity: Continuity) -> None:
+        theirs, ours = self._upstream.current_at, self._current_at
+        if continuity is not Continuity.PROVEN and theirs is not None and ours is not None and theirs < ours:
+            # The agent may have been cut off since before a recovery. Its data would look like another restore.
+            self._refuse_older(listing.revision, self._published.revision)
+            return
         first = self._published.snapshot is None
         before_restore = self.restores.before_restore
         if self.restores.last_good is None:

@@ -110,3 +110,15 @@
   inputs: [watch created, read, read]
   actions: [read b generation at 2, read b generation, read b live at 2, read b progress at 2, live]
   age: 0
+
+- name: another history is not taken from an agent whose data is older than the snapshot
+  given: {history: [init, database metrics, database logs], after: [follow, watch fails, wait 1]}
+  inputs: ["etcd: restore 3", agent created disconnected, read, list from agent 60, read]
+  published: []
+  counters: {restores: 0, older: 1}
+
+- name: another history is taken from an agent that is current
+  given: {history: [init, database metrics, database logs], after: [follow, watch fails, wait 1]}
+  inputs: ["etcd: restore 3", agent created, read, list from agent 0, read]
+  published: [3 joined]
+  counters: {restores: 1}
