@@ -33,6 +33,7 @@ from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.http_auth import Authenticator
 from etcdmeta.agent.http_query import InfluxApi
 from etcdmeta.agent.http_server import HttpServer, monitoring_routes
+from etcdmeta.agent.incidents import IncidentFiles
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
 from etcdmeta.agent.metrics import AgentMetrics
@@ -63,6 +64,8 @@ STOP_TIMEOUT_SECONDS = 10.0
 MAX_RETRY_DELAY_SECONDS = 5.0
 ATTEMPT_TIMEOUT_SECONDS = 5.0
 """Timeout of one attempt to reach etcd or another agent during the start."""
+CHECK_INTERVAL_SECONDS = 0.25
+"""How often the agent looks in its own memory whether etcd has lost data."""
 DRAIN_TIMEOUT_SECONDS = 2.0
 """Timeouts of the steps of a shutdown: ending clients' requests, revoking leases, closing the store. The first two
 steps run at the same time."""
@@ -101,6 +104,7 @@ class Agent:
         self.health = HealthMonitor(self._info)
         self._directory: DataDirectory | None = None
         self._membership: NodeMembership | None = None
+        self._incident_files: IncidentFiles | None = None
         self._certificates: ServerCertificates | None = None
         self._authenticator = Authenticator(config, lambda: self.store)
         self._influx_api = InfluxApi(lambda: self.store, self._info, self._authenticator, config.data_url)
@@ -272,6 +276,9 @@ class Agent:
             self._info.node_id = self._membership.identity.node_id
         self._sources = await self._find_sources()
         self._open_store()
+        if self._directory is not None:
+            self._incident_files = IncidentFiles(self.store, self._directory.path)
+            self._create_task(self._keep_incident_files(self._incident_files))
         self._create_task(report_restores(self.store))
         if self._info.snapshot() is not None:
             freshness = self.store.freshness()
@@ -407,6 +414,7 @@ class Agent:
                 database=lambda: self._info.database,
             )
             heartbeat.start()
+            self._create_task(self._stay_member(membership))
             if not await run_in_daemon_thread(heartbeat.wait_live, ATTEMPT_TIMEOUT_SECONDS):
                 log.warning("node %d is not live yet; the agent keeps trying", node_id)
         if config.services and self._sources.etcd:
@@ -452,6 +460,26 @@ class Agent:
             await asyncio.sleep(backoff_delay(failures, random.random(), first=0.5, maximum=MAX_RETRY_DELAY_SECONDS))
 
     # --- background tasks and their failures
+
+    async def _keep_incident_files(self, files: IncidentFiles) -> None:
+        while True:
+            if files.find_unsaved() is not None:
+                await run_in_daemon_thread(files.save)
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+
+    async def _stay_member(self, membership: NodeMembership) -> None:
+        """Joins again whenever a restore has lost the node. A refusal does not end the agent: an operator can help."""
+        last_reason = ""
+        while True:
+            await asyncio.sleep(MAX_RETRY_DELAY_SECONDS if last_reason else CHECK_INTERVAL_SECONDS)
+            try:
+                if membership.is_forgotten(self.store.latest()):
+                    await run_in_daemon_thread(membership.join_again, self.store, ATTEMPT_TIMEOUT_SECONDS)
+                last_reason = ""
+            except EtcdMetaError as error:
+                if error.reason != last_reason:
+                    log.warning("node %d cannot join the restored cluster yet: %s", self.node_id, error)
+                last_reason = error.reason
 
     def _create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs a coroutine in the background. If it raises an error, the agent stops with that error."""
@@ -500,6 +528,8 @@ class Agent:
             if part is not None:
                 stop = partial(part.stop, REVOKE_TIMEOUT_SECONDS)
                 steps.append(self._run_with_timeout(action, stop, REVOKE_TIMEOUT_SECONDS))
+        if (files := self._incident_files) is not None:
+            steps.append(self._run_with_timeout("keeping the lost metadata", files.save, DRAIN_TIMEOUT_SECONDS))
         await asyncio.gather(*steps)
         if self._info.store is not None:
             await self._run_with_timeout("closing the store", self._info.store.close, CLOSE_TIMEOUT_SECONDS)

@@ -3,6 +3,7 @@
 ========================  =============================================================================
 ``node.json``             identity: node id, cluster and secret (`NodeIdentity`)
 ``picture.cache``         the last snapshot of the metadata, for a start while etcd is unreachable
+``incident-….cache``      the last snapshot before etcd lost data (`etcdmeta.agent.incidents`)
 ``sources.json``          endpoints that the node used last (`etcdmeta.agent.sources`)
 ``members.json``          etcd's members, from its member list (`etcdmeta.agent.sources`)
 ``starts.json``           times at which the node became live (`InterruptionHistory`)

@@ -1,4 +1,4 @@
-"""Makes the node of a starting agent a member of the cluster."""
+"""Makes the node of an agent a member of the cluster: at the start, and if a restore has lost its record."""
 
 from __future__ import annotations
 
@@ -89,6 +89,19 @@ class NodeMembership:
             and (not self._config.labels or dict(node.labels) == dict(self._config.labels))
             and hmac.compare_digest(node.identity_hash, identity.secret_hash)
         )
+
+    def is_forgotten(self, snapshot: Snapshot) -> bool:
+        """Whether the snapshot is of this node's cluster, restored to a time before the node joined."""
+        cluster, node_id = snapshot.cluster, self.identity.node_id
+        if cluster is None or cluster.cluster_id != self.identity.cluster_id or not cluster.epochs:
+            return False
+        node = snapshot.find_node(node_id)
+        return not snapshot.has_unaccepted_restore and (node is None or not node.identity_hash)
+
+    def join_again(self, store: MetaStore, timeout: float) -> None:
+        """Like `join`, as a new operation."""
+        self._operation_id = new_operation_id()
+        self.join(store, timeout)
 
     def join(self, store: MetaStore | None, timeout: float) -> pb.JoinResponse:
         """Joins with the agent's store or, before there is one, through the agents in the configuration.

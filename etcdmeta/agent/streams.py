@@ -45,6 +45,9 @@ class StreamingMethods:
     async def fetch(self, call: Call, request: pb.FetchRequest) -> None:
         """Sends what the caller lacks. With ``wait``, waits for changes until the call's deadline if there are none."""
         cache, caller_position = self._watch_cache, decode_position(request.position)
+        if request.last_good:
+            await self._send_fetched_snapshot(call, cache.last_good())
+            return
         coverage = await self._freshness_check.wait_until_covered(caller_position, call.deadline_within())
         cache.check_max_age()
         offset = None if coverage.caller_revision is None else cache.log.offset_at(coverage.caller_revision)
@@ -83,10 +86,14 @@ class StreamingMethods:
             offset = batch.offset
         return None if batch is None else batches
 
-    async def _send_fetched_snapshot(self, call: Call) -> None:
-        """Sends the newest snapshot, or an equal one that is already being sent to others."""
-        newest = self._watch_cache.latest()
-        async with self._encode(pb.FetchResponse, lambda latest: latest.offset >= newest.offset) as encoded:
+    async def _send_fetched_snapshot(self, call: Call, wanted: LatestSnapshot | None = None) -> None:
+        """Sends the wanted snapshot. By default the newest, or an equal one that is already being sent to others."""
+        newest = wanted or self._watch_cache.latest()
+
+        def is_suitable(latest: LatestSnapshot) -> bool:
+            return latest.snapshot is wanted.snapshot if wanted else latest.offset >= newest.offset
+
+        async with self._encode(pb.FetchResponse, is_suitable, newest) as encoded:
             snapshot = encoded.latest.snapshot
             first = self._first_message(pb.FetchResponse.SNAPSHOT, snapshot.position, snapshot.generation)
             prefix = first.SerializeToString()
@@ -179,7 +186,7 @@ class StreamingMethods:
 
     @asynccontextmanager
     async def _encode(
-        self, message_type: Any, is_suitable: Callable[[LatestSnapshot], bool]
+        self, message_type: Any, is_suitable: Callable[[LatestSnapshot], bool], newest: LatestSnapshot | None = None
     ) -> AsyncIterator[EncodedSnapshot]:
         """Provides a snapshot while the block runs: a suitable one that other clients are getting, or the newest.
 
@@ -197,7 +204,7 @@ class StreamingMethods:
                     rule="snapshots are large, so an agent sends only a few at a time",
                     remedy="try again in a moment, or ask another agent",
                 )
-            encoded = EncodedSnapshot(self._watch_cache.latest(), self._keyspace, message_type, self._limits)
+            encoded = EncodedSnapshot(newest or self._watch_cache.latest(), self._keyspace, message_type, self._limits)
             shared.append(encoded)
         encoded.readers += 1
         try:

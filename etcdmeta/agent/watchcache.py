@@ -108,6 +108,11 @@ class WatchCache:
             )
         return LatestSnapshot(self.log.snapshot, self.log.end)
 
+    def last_good(self) -> LatestSnapshot:
+        """Like `latest`. But if etcd was emptied or restored, the last snapshot before that, which has no offset."""
+        current = self._store.latest()  # first, in case the store notices a restore in between
+        return LatestSnapshot(self._store.internal.last_good_snapshot() or current, -1)
+
     def check_open(self) -> None:
         """Raises `Unavailable` while the agent shuts down, so that clients continue at another agent."""
         if self.is_closing:

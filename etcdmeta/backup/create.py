@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from etcdmeta import __version__
-from etcdmeta.backup.file import BACKUP_PREFIXES, EPHEMERAL_PREFIXES, Backup, encode_backup, parse_backup
+from etcdmeta.backup.file import Backup, belongs_in_backup, encode_backup, find_id_counters, parse_backup
 from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
 from etcdmeta.consensus.base import Compacted, DelegatingStrategy, Strategy
 from etcdmeta.errors import HistoryCompacted, InvalidInput, NotInitialised, Refused
@@ -39,25 +39,9 @@ def read_records(store: MetaStore, timeout: float | None = None) -> tuple[int, l
     `PermissionDenied` if the etcd user must not read some of the keys, and `HistoryCompacted` if etcd is compacted
     faster than its content can be read.
     """
-    require_etcd_access(store.strategy)
-    prefix = store.keyspace.prefix
-    records = []
-    revision = 0
     deadline = time.monotonic() + (READ_TIMEOUT if timeout is None else timeout)
-    try:
-        for page in store.strategy.list(prefix, keys.prefix_end(prefix), deadline=deadline):
-            revision = revision or page.header.revision
-            for kv in page.kvs:
-                key = store.keyspace.relative(kv.key)
-                if key.startswith(BACKUP_PREFIXES) and not key.startswith(EPHEMERAL_PREFIXES) and not kv.lease:
-                    records.append(KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version))
-    except Compacted:
-        raise HistoryCompacted(
-            f"etcd was compacted beyond revision {revision} while it was read",
-            value=revision,
-            rule="everything is read at one revision",
-            remedy="try again",
-        ) from None
+    revision, found = list_cluster_keys(store.strategy, store.keyspace, deadline)
+    records = [record for record in found if belongs_in_backup(record)]
     if not any(record.key == keys.CLUSTER for record in records):
         raise NotInitialised(
             f"there is no cluster named {store.keyspace.cluster!r}",
@@ -65,6 +49,27 @@ def read_records(store: MetaStore, timeout: float | None = None) -> tuple[int, l
             remedy="check --cluster and --endpoints",
         )
     return revision, records
+
+
+def list_cluster_keys(strategy: Strategy, keyspace: keys.Keyspace, deadline: float) -> tuple[int, list[KeyValue]]:
+    """Like `read_records`, but reads all keys below the cluster's prefix, also if there is no cluster."""
+    require_etcd_access(strategy)
+    found = []
+    revision = 0
+    try:
+        for page in strategy.list(keyspace.prefix, keys.prefix_end(keyspace.prefix), deadline=deadline):
+            revision = revision or page.header.revision
+            for kv in page.kvs:
+                key = keyspace.relative(kv.key)
+                found.append(KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease))
+    except Compacted:
+        raise HistoryCompacted(
+            f"etcd was compacted beyond revision {revision} while it was read",
+            value=revision,
+            rule="everything is read at one revision",
+            remedy="try again",
+        ) from None
+    return revision, found
 
 
 def read_metadata(store: MetaStore, timeout: float | None = None) -> ClusterMetadata:
@@ -95,12 +100,20 @@ def write_backup(
     `read_records` and `write_atomically`.
     """
     revision, records = read_records(store, timeout)
+    with write_atomically(path, overwrite=overwrite) as file:
+        file.write(encode_cluster(store.keyspace.cluster, revision, records, now=now))
+        file.seek(0)
+        return parse_backup(file.read())
+
+
+def encode_cluster(name: str, revision: int, records: list[KeyValue], *, now: int) -> bytes:
+    """Returns the content of a backup of these records, which must be in order and include the cluster record."""
     by_key = {record.key: record for record in records}
     cluster = decode_record(ClusterRecord, (by_key[keys.CLUSTER].value, 0, 0))
     commits = by_key[keys.GENERATION].version if keys.GENERATION in by_key else 0
     header = pb.BackupHeader(
         oldest_reader=1,
-        cluster=store.keyspace.cluster,
+        cluster=name,
         cluster_id=cluster.cluster_id,
         epoch=cluster.epoch,
         generation=cluster.generation_base + commits,
@@ -108,17 +121,15 @@ def write_backup(
         created_at=now,
         made_by=f"etcdmeta {__version__}",
     )
-    with write_atomically(path, overwrite=overwrite) as file:
-        file.write(encode_backup(header, records))
-        file.seek(0)
-        return parse_backup(file.read())
+    return encode_backup(header, records)
 
 
 @dataclass(frozen=True, slots=True)
 class BackupDifference:
     """How a cluster differs from a backup: the keys of records that are missing, changed and added in the cluster.
 
-    A restore itself writes the cluster record, the generation and new ledger entries. They do not count as differences.
+    A restore itself writes the cluster record, the generation and new ledger entries, and raises the id counters. They
+    do not count as differences.
     """
 
     missing: list[bytes]
@@ -133,9 +144,12 @@ class BackupDifference:
 
 def compare_with_backup(store: MetaStore, backup: Backup, timeout: float | None = None) -> BackupDifference:
     """Compares the records in etcd with those of a backup, byte for byte. Raises the errors of `read_records`."""
-    written_by_restore = {keys.CLUSTER, keys.GENERATION}
+    _, records = read_records(store, timeout)
+    counters = find_id_counters(backup.records)
+    raised = (kind for kind, highest in find_id_counters(records).items() if highest >= counters.get(kind, 0))
+    written_by_restore = {keys.CLUSTER, keys.GENERATION, *map(keys.id_counter, raised)}
     expected = {record.key: record.value for record in backup.records if record.key not in written_by_restore}
-    found = {r.key: r.value for r in read_records(store, timeout)[1] if r.key not in written_by_restore}
+    found = {r.key: r.value for r in records if r.key not in written_by_restore}
     return BackupDifference(
         missing=[key for key in expected if key not in found],
         changed=[key for key, value in expected.items() if found.get(key, value) != value],

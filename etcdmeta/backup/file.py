@@ -73,6 +73,20 @@ class Backup:
         return replace(self, records=records, end=end)
 
 
+def belongs_in_backup(record: KeyValue) -> bool:
+    """Whether a key of a cluster is a persistent record."""
+    return record.key.startswith(BACKUP_PREFIXES) and not record.key.startswith(EPHEMERAL_PREFIXES) and not record.lease
+
+
+def find_id_counters(records: Iterable[KeyValue]) -> dict[str, int]:
+    """The highest id of each kind, from those of the records that are readable id counters."""
+    return {
+        record.key.removeprefix(b"ids/").decode("latin-1"): parse_message(records_pb2.IdCounter, record.value).highest
+        for record in records
+        if record.key.startswith(b"ids/") and _is_readable(record)
+    }
+
+
 def encode_backup(header: pb.BackupHeader, records: Iterable[RawKeyValue]) -> bytes:
     """Returns the content of a backup. ``records`` must be in ascending order of their keys."""
     content = bytearray(MAGIC + _encode_block(pb.BackupBlock(header=header)))

@@ -1,4 +1,4 @@
-"""Restores a backup into an empty prefix of etcd, completely or not at all.
+"""Restores a backup into a prefix of etcd that has no cluster, completely or not at all.
 
 A backup is usually too large for one transaction. `restore_backup` writes its records in many transactions, and the
 cluster record (``state/cluster``) in the last one. Without that record there is no cluster, so no client sees an
@@ -17,16 +17,28 @@ import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from pathlib import Path
+from typing import Final
 
 from etcdmeta.backup.create import require_etcd_access
-from etcdmeta.backup.file import BACKUP_PREFIXES, Backup
+from etcdmeta.backup.file import BACKUP_PREFIXES, Backup, find_id_counters
+from etcdmeta.backup.target import RestoreTarget, read_running_nodes
+from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.consensus.base import Ambiguous, Strategy
 from etcdmeta.errors import ConflictPersists, Fenced, NotFound, PrefixNotEmpty, Refused, SchemaTooNew, Unavailable
-from etcdmeta.model.entities import ClusterRecord
+from etcdmeta.model.entities import ClusterRecord, Liveness, Node
+from etcdmeta.model.epochs import ID_MARGIN, KnownHistory, begin_epoch
 from etcdmeta.model.names import text_from_bytes
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
-from etcdmeta.records.codec import SCHEMA_VERSION, decode_record, encode_record, parse_message
+from etcdmeta.records.codec import (
+    SCHEMA_VERSION,
+    decode_record,
+    encode_entity,
+    encode_id_counter,
+    encode_record,
+    parse_message,
+)
 from etcdmeta.records.keys import Keyspace, RecordKind
 from etcdmeta.records.pb import backup_pb2
 from etcdmeta.records.pb import records_pb2 as pb
@@ -48,12 +60,14 @@ _RETRY_INTERVAL: Final = 0.2
 class RestoreResult:
     """A finished restore. ``resumed_from`` is the number of records that an interrupted restore had written before.
 
-    ``generation`` is the cluster's new generation, the next one after that of the backup.
+    ``generation`` is the cluster's new generation, the next one after all that are known. ``added_nodes``: the
+    running nodes that had joined after the backup.
     """
 
     generation: int
     operation_id: str
     resumed_from: int
+    added_nodes: tuple[int, ...] = ()
 
 
 def restore_backup(
@@ -66,11 +80,16 @@ def restore_backup(
     now: int,
     report: Callable[[int, int], None] = lambda _done, _total: None,
     retry_timeout: float = RETRY_TIMEOUT,
+    id_margin: int = ID_MARGIN,
+    known: Iterable[Snapshot] = (),
 ) -> RestoreResult:
-    """Restores the cluster of a backup into an empty prefix.
+    """Restores the cluster of a backup under a name that has no cluster. Its agents may be running.
 
-    The cluster keeps its ids, its cluster id, its id counters and its history. It gets a new epoch and the next
-    generation. If the restore is interrupted at any point, the same call continues it.
+    The cluster keeps its ids, its cluster id and its history. It gets a new epoch, and is held until an operator
+    releases it. If the restore is interrupted at any point, the same call continues it.
+
+    Ids that were handed out after the backup must not be used again. So the counters continue ``id_margin`` above
+    all ids in the backup, in etcd, and in ``known``: later snapshots of the cluster, such as those of its agents.
 
     ``source`` is the name of the file, for people. ``now`` is in nanoseconds since 1970. ``report`` is called with the
     number of records that are written, and of all records.
@@ -79,30 +98,126 @@ def restore_backup(
     `Unavailable`, and `Refused` if the prefix has an unfinished restore of another file.
     """
     require_etcd_access(strategy)
-    _check_schema(backup)
-    marker = backup_pb2.Restore(
-        digest=backup.end.sha256,
-        records=len(backup.records) - len(KEYS_WRITTEN_LAST),
-        source=to_valid_utf8(source)[:256],
-        author=to_valid_utf8(actor)[:256],
-        started_at=now,
-        holder=secrets.randbits(64),
-    )
+    check_schema(decode_record(ClusterRecord, (backup.cluster_record, 0, 0)))
+    snapshot = load_snapshot(backup.records)
+    history = KnownHistory.of(snapshot) | KnownHistory(highest_ids=find_id_counters(backup.records))
+    history.ids_with_margin(id_margin)  # raises for an invalid margin, before anything is written
+    known = list(known)
+    target = check_restorable(strategy, keyspace, backup, time.monotonic() + retry_timeout, known)
+    history |= target.known
+    for other in known:
+        history |= KnownHistory.of(other)
+    marker = _make_marker(backup, target, source=source, actor=actor, now=now, known=history)
     writer = _RestoreWriter(strategy, keyspace, retry_timeout)
-    writer.begin(marker)
+    writer.begin(target, marker)
     resumed_from = marker.done
     for batch in split_into_transactions(order_records(backup.records)[resumed_from:]):
         marker.done += len(batch)
         writer.write(batch, marker)
         report(marker.done, marker.records)
+    nodes = _find_later_nodes(snapshot, read_running_nodes(strategy, keyspace, time.monotonic() + retry_timeout))
+    for node in nodes:
+        history |= KnownHistory(highest_ids={"node": node.id})
+        writer.write(list(encode_entity(node)), marker)
+    assert snapshot.cluster is not None
+    cluster = begin_epoch(
+        snapshot.cluster,
+        epoch=secrets.randbits(63) + 1,
+        generation=backup.header.generation,
+        known=history,
+        now=now,
+        id_margin=id_margin,
+    )
     operation_id = new_operation_id()
-    writer.finish(_make_last_records(backup, marker, operation_id, now), keys.ledger(operation_id))
-    return RestoreResult(backup.header.generation + 1, operation_id, resumed_from)
+    writer.finish(_make_last_records(backup, cluster, marker, operation_id, now), keys.ledger(operation_id))
+    return RestoreResult(cluster.generation_base + 1, operation_id, resumed_from, tuple(node.id for node in nodes))
 
 
-def _check_schema(backup: Backup) -> None:
-    """Raises `SchemaTooNew` if this program must not write records of the backup's schema version."""
-    cluster = decode_record(ClusterRecord, (backup.cluster_record, 0, 0))
+def begin_recovery(
+    strategy: Strategy,
+    keyspace: Keyspace,
+    backup: Backup,
+    target: RestoreTarget,
+    *,
+    source: str,
+    actor: str,
+    now: int,
+    known: KnownHistory,
+    saved: Path | None,
+) -> None:
+    """Replaces the records in etcd by an unfinished restore, in one transaction. `restore_backup` continues it.
+
+    ``saved``: the backup of these records. Raises `Fenced` if there was a commit since ``target`` was read.
+    """
+    marker = _make_marker(backup, target, source=source, actor=actor, now=now, known=known | target.known)
+    marker.recovered_generation, marker.replaced = backup.header.generation, to_valid_utf8(str(saved or ""))
+    deletes = [] if marker.done else _delete_records(keyspace)
+    _RestoreWriter(strategy, keyspace, RETRY_TIMEOUT).begin(target, marker, deletes)
+
+
+def check_restorable(
+    strategy: Strategy, keyspace: Keyspace, backup: Backup, deadline: float, known: Iterable[Snapshot] = ()
+) -> RestoreTarget:
+    """Returns what etcd has, if the backup can be restored there. ``known``: see `restore_backup`.
+
+    Raises `PrefixNotEmpty`, and `Refused` if there is an unfinished restore of something else.
+    """
+    target, header = _read_unused_target(strategy, keyspace, deadline), backup.header
+    found = target.marker
+    if found is not None and found.digest != backup.end.sha256:
+        resume = "run `etcdmeta cluster recover` again" if found.recovered_generation else "restore that file"
+        raise Refused(
+            f"there is an unfinished restore of {found.source!r}, started by {found.author}",
+            value=found.source,
+            rule="only one backup can be restored at a time",
+            remedy=f"{resume} to continue, or undo it with `etcdmeta restore --abort`",
+        )
+    cluster_ids = {snapshot.cluster.cluster_id for snapshot in known if snapshot.cluster}
+    has_unknown_agents = not cluster_ids and any(kv.lease for kv in target.by_key.values())
+    if cluster_ids - {header.cluster_id} or (has_unknown_agents and header.cluster != keyspace.cluster):
+        raise PrefixNotEmpty(
+            f"agents of cluster {keyspace.cluster!r} are running, but this is a backup of another cluster: "
+            f"{header.cluster_id} ({header.cluster!r})",
+            value=keyspace.cluster,
+            rule="a node belongs to one cluster",
+            remedy="use a backup of their cluster, or choose a new name with --cluster",
+        )
+    return target
+
+
+def _make_marker(
+    backup: Backup, target: RestoreTarget, *, source: str, actor: str, now: int, known: KnownHistory
+) -> backup_pb2.Restore:
+    """The marker with which this process takes over an interrupted restore of the same backup, or begins a new one."""
+    marker = target.marker
+    if marker is None or marker.digest != backup.end.sha256:
+        count = sum(record.key not in KEYS_WRITTEN_LAST for record in backup.records)
+        marker = backup_pb2.Restore(digest=backup.end.sha256, records=count, started_at=now)
+    marker.source, marker.author = to_valid_utf8(source)[:256], to_valid_utf8(actor)[:256]
+    marker.holder = secrets.randbits(64)
+    marker.known_ids.update(known.highest_ids)
+    marker.known_generation, marker.known_epochs[:] = known.generation, sorted(known.epochs)
+    return marker
+
+
+def _find_later_nodes(snapshot: Snapshot, running: Iterable[Liveness]) -> list[Node]:
+    """Records for the running nodes that the snapshot lacks. Their agents add identity and labels when they join.
+
+    Agents of older releases cannot return without such a record.
+    """
+    nodes = {
+        live.host: Node(id=live.node_id, host=live.host, reports_liveness=True)
+        for live in running
+        if live.host
+        and live.node_id not in snapshot.tables.nodes
+        and live.host not in snapshot.tables.host_names
+        and keys.node(live.node_id) not in snapshot.unreadable
+    }
+    return list(nodes.values())
+
+
+def check_schema(cluster: ClusterRecord) -> None:
+    """Raises `SchemaTooNew` if this program must not write records of the cluster's schema version."""
     required = max(cluster.oldest_writer, cluster.oldest_reader)
     if required > SCHEMA_VERSION:
         raise SchemaTooNew(
@@ -114,23 +229,17 @@ def _check_schema(backup: Backup) -> None:
 
 
 def _make_last_records(
-    backup: Backup, marker: backup_pb2.Restore, operation_id: str, now: int
+    backup: Backup, cluster: ClusterRecord, marker: backup_pb2.Restore, operation_id: str, now: int
 ) -> list[tuple[bytes, bytes]]:
-    """Creates the records of the last transaction: cluster record, generation, and the ledger entry of the restore."""
+    """Creates the records of the last transaction: cluster record, id counters, generation and ledger entry."""
     header = backup.header
-    cluster = decode_record(ClusterRecord, (backup.cluster_record, 0, 0))
-    changes: dict[str, Any] = {
-        "epoch": secrets.randbits(63) + 1,
-        "generation_base": header.generation,
-        # The floor is a revision of the old etcd, which means nothing here. The new ledger has not been pruned yet.
-        "ledger_floor": 0,
-    }
+    origin = marker.source if marker.recovered_generation else "a backup"
     entry = pb.LedgerEntry(
         operation_id=operation_id,
         command="restore backup",
         fingerprint=marker.digest,
         summary=f"restored generation {header.generation} of cluster {header.cluster_id} "
-        f"({to_valid_utf8(header.cluster)[:80]!r}) from a backup: {marker.records} records",
+        f"({to_valid_utf8(header.cluster)[:80]!r}) from {origin}: {marker.records} records",
         actor=marker.author,
         time=now,
         touched=["state/*", "secret/*", "ids/*", "ledger/*", "import/*"],
@@ -138,7 +247,9 @@ def _make_last_records(
         lasting=True,
     )
     return [
-        (keys.CLUSTER, encode_record(cluster.model_copy(update=changes))),
+        # The floor is a revision of the old etcd, which means nothing here. The new ledger has not been pruned yet.
+        (keys.CLUSTER, encode_record(cluster.model_copy(update={"ledger_floor": 0}))),
+        *((keys.id_counter(kind), encode_id_counter(highest)) for kind, highest in cluster.ids_before_restore.items()),
         (keys.GENERATION, encode_generation(secrets.randbits(63), [operation_id])),
         (keys.ledger(operation_id), entry.SerializeToString()),
     ]
@@ -225,51 +336,38 @@ class _RestoreWriter:
         self._marker_key = keyspace.absolute(keys.RESTORE_MARKER)
         self._marker_revision = 0
 
-    def begin(self, marker: backup_pb2.Restore) -> None:
-        """Takes an empty prefix, or continues an interrupted restore of the same file from its ``done`` on.
-
-        Raises `PrefixNotEmpty`, and `Refused` if there is an unfinished restore of another file.
-        """
-        unfinished = find_unfinished_restore(self._strategy, self._keyspace, time.monotonic() + self._retry_timeout)
-        if unfinished is None:
-            prefix = self._keyspace.prefix
-            compare = Compare.empty_range(prefix, keys.prefix_end(prefix))
-        else:
-            found, revision = unfinished
-            if found.digest != marker.digest:
-                raise Refused(
-                    f"there is an unfinished restore of {found.source!r}, started by {found.author}",
-                    value=found.source,
-                    rule="only one backup can be restored at a time",
-                    remedy="restore that file to continue, or undo it with `etcdmeta restore --abort`",
-                )
-            marker.done, marker.started_at = found.done, found.started_at
-            compare = Compare.mod_revision(self._marker_key, revision)
-        self._write_marker(compare, [], marker)
+    def begin(self, target: RestoreTarget, marker: backup_pb2.Restore, deletes: Sequence[Write] = ()) -> None:
+        """Writes the marker, unless a commit or another restore has changed the target."""
+        watched = (keys.RESTORE_MARKER, keys.CLUSTER, keys.GENERATION)
+        compares = [Compare.mod_revision(self._keyspace.absolute(key), target.mod_revision(key)) for key in watched]
+        self._write_marker(compares, deletes, marker)
 
     def write(self, records: Sequence[tuple[bytes, bytes]], marker: backup_pb2.Restore) -> None:
         """Writes records and the marker in one transaction, exactly once."""
-        self._write_marker(Compare.mod_revision(self._marker_key, self._marker_revision), self._puts(records), marker)
+        self._write_marker(self._compare_marker(), self._puts(records), marker)
 
     def finish(self, records: Sequence[tuple[bytes, bytes]], proof: bytes) -> None:
         """Writes the last records and deletes the marker. ``proof`` is the key of one that nothing else writes."""
-        compare = Compare.mod_revision(self._marker_key, self._marker_revision)
-        self._commit(compare, [*self._puts(records), Delete(self._marker_key)], self._keyspace.absolute(proof))
+        writes: list[Write] = [*self._puts(records), Delete(self._marker_key)]
+        self._commit(self._compare_marker(), writes, self._keyspace.absolute(proof))
+
+    def _compare_marker(self) -> list[Compare]:
+        no_cluster = Compare.absent(self._keyspace.absolute(keys.CLUSTER))
+        return [Compare.mod_revision(self._marker_key, self._marker_revision), no_cluster]
 
     def _puts(self, records: Sequence[tuple[bytes, bytes]]) -> list[Put]:
         return [Put(self._keyspace.absolute(key), value) for key, value in records]
 
-    def _write_marker(self, compare: Compare, puts: list[Put], marker: backup_pb2.Restore) -> None:
+    def _write_marker(self, compares: Sequence[Compare], writes: Sequence[Write], marker: backup_pb2.Restore) -> None:
         marker_put = Put(self._marker_key, marker.SerializeToString(deterministic=True))
-        self._marker_revision = self._commit(compare, [*puts, marker_put], self._marker_key)
+        self._marker_revision = self._commit(compares, [*writes, marker_put], self._marker_key)
 
-    def _commit(self, compare: Compare, writes: Sequence[Write], proof: bytes) -> int:
+    def _commit(self, compares: Sequence[Compare], writes: Sequence[Write], proof: bytes) -> int:
         """Repeats a transaction until its outcome is known, and returns its revision.
 
         If the key ``proof`` has the value that the transaction writes, an earlier copy of it was successful.
         """
-        compares = (compare, Compare.absent(self._keyspace.absolute(keys.CLUSTER)))
-        txn = Transaction(compares, tuple(writes), (Read(proof),))
+        txn = Transaction(tuple(compares), tuple(writes), (Read(proof),))
         expected = next(write.value for write in writes if isinstance(write, Put) and write.key == proof)
         deadline = time.monotonic() + self._retry_timeout
         while True:
@@ -299,22 +397,34 @@ class _RestoreWriter:
 def find_unfinished_restore(
     strategy: Strategy, keyspace: Keyspace, deadline: float
 ) -> tuple[backup_pb2.Restore, int] | None:
-    """Returns the marker of an unfinished restore and its mod revision, or None if the prefix is empty.
+    """Returns the marker of an unfinished restore and its mod revision, or None if the prefix has no records.
 
-    Raises `PrefixNotEmpty` if there is anything else.
+    Raises `PrefixNotEmpty` if there is a cluster, or the remains of one.
     """
-    prefix = keyspace.prefix
-    if not strategy.read(prefix, range_end=keys.prefix_end(prefix), limit=1, keys_only=True, deadline=deadline).kvs:
-        return None
-    try:
-        return read_unfinished_restore(strategy, keyspace, deadline)
-    except NotFound:
-        raise PrefixNotEmpty(
-            f"there are already keys under {prefix.decode()}",
-            value=keyspace.cluster,
-            rule="a backup is only restored into an empty prefix",
-            remedy="choose a new name with --cluster",
-        ) from None
+    target = _read_unused_target(strategy, keyspace, deadline)
+    return None if target.marker is None else (target.marker, target.mod_revision(keys.RESTORE_MARKER))
+
+
+def _read_unused_target(strategy: Strategy, keyspace: Keyspace, deadline: float) -> RestoreTarget:
+    if not strategy.read(keyspace.absolute(keys.CLUSTER), deadline=deadline).kvs:  # saves listing a whole cluster
+        target = RestoreTarget.read(strategy, keyspace, deadline)
+        if not target.is_in_use:
+            return target
+    raise PrefixNotEmpty(
+        f"there are already keys under {keyspace.prefix.decode()}",
+        value=keyspace.cluster,
+        rule="a backup is only restored under a name that has no records",
+        remedy="for a copy, choose a new name with --cluster; if this cluster has lost data, see "
+        "`etcdmeta help recovery`",
+    )
+
+
+def _delete_records(keyspace: Keyspace) -> list[Write]:
+    """Deletes all records. The liveness of nodes stays, because it says where the agents are."""
+    live_start, live_end = keys.LIVENESS_RANGE
+    ranges = [(prefix, keys.prefix_end(prefix)) for prefix in (*BACKUP_PREFIXES, b"grace/") if prefix != b"state/"]
+    ranges += [(keys.STATE_PREFIX, live_start), (live_end, keys.prefix_end(keys.STATE_PREFIX))]
+    return [DeleteRange(keyspace.absolute(start), keyspace.absolute(end)) for start, end in ranges]
 
 
 def read_unfinished_restore(strategy: Strategy, keyspace: Keyspace, deadline: float) -> tuple[backup_pb2.Restore, int]:
@@ -335,7 +445,7 @@ def abort_restore(strategy: Strategy, keyspace: Keyspace, *, retry_timeout: floa
     Raises `NotFound` if there is none, `ConflictPersists` and `Unavailable`.
     """
     absolute = keyspace.absolute
-    deletes = [DeleteRange(absolute(prefix), absolute(keys.prefix_end(prefix))) for prefix in BACKUP_PREFIXES]
+    deletes = _delete_records(keyspace)
     deadline = time.monotonic() + retry_timeout
     was_sent = False
     while time.monotonic() < deadline:

@@ -1,15 +1,17 @@
-"""``etcdmeta restore``: restores a backup under a cluster name that is not in use, or compares the two."""
+"""``etcdmeta restore``: restores a backup under a name that has no cluster in etcd, or compares the two."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from etcdmeta.backup.create import compare_with_backup, require_etcd_access
-from etcdmeta.backup.restore import abort_restore, find_unfinished_restore, read_unfinished_restore, restore_backup
+from etcdmeta.backup.create import READ_TIMEOUT, compare_with_backup, require_etcd_access
+from etcdmeta.backup.restore import abort_restore, check_restorable, read_unfinished_restore, restore_backup
+from etcdmeta.backup.sources import RecoverySource, ask_agents
 from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.cli.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.backup import read_backup
@@ -17,10 +19,23 @@ from etcdmeta.cli.exit_codes import REFUSED
 from etcdmeta.cli.items import Id, Item
 from etcdmeta.cli.keep_expired import KeepExpired, find_expired
 from etcdmeta.cli.output import Listing
-from etcdmeta.cli.session import CliSession, confirm
+from etcdmeta.cli.session import CONNECT_SECONDS, CliSession, confirm
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.epochs import ID_MARGIN, MAX_ID_MARGIN
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import format_time
+
+IdMargin = Annotated[
+    int,
+    typer.Option(
+        "--id-margin",
+        metavar="N",
+        min=0,
+        max=MAX_ID_MARGIN,
+        help="How many ids of each kind to skip above all known ones, because lost changes may have used them.",
+    ),
+]
+NEXT_STEPS = "plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`"
 
 
 class RestoreItem(Item, kind="RestoreList", plural="restores"):
@@ -28,7 +43,8 @@ class RestoreItem(Item, kind="RestoreList", plural="restores"):
 
     ``state``: planned, restored, verified, different or aborted. ``generation``: that of the restored cluster; null if
     nothing was restored. ``resumedFrom``: number of records that an interrupted restore had already written.
-    ``missing``, ``changed``, ``added`` and ``firstDifference`` are set only by ``--verify``.
+    ``missing``, ``changed``, ``added`` and ``firstDifference`` are set only by ``--verify``. ``idMargin``: how
+    many ids of each kind a restore skips.
     """
 
     file: str | None
@@ -43,6 +59,7 @@ class RestoreItem(Item, kind="RestoreList", plural="restores"):
     changed: int | None = None
     added: int | None = None
     first_difference: str | None = None
+    id_margin: int | None = None
 
 
 app = single_command()
@@ -65,10 +82,12 @@ def restore(
     ] = False,
     abort: Annotated[bool, typer.Option("--abort", help="Remove what an interrupted restore has written.")] = False,
     keep_expired: KeepExpired = False,
+    id_margin: IdMargin = ID_MARGIN,
 ) -> int:
-    """Restore a backup under a cluster name that is not in use (--cluster).
+    """Restore a backup into an emptied etcd, or as a copy under a new name (--cluster).
 
-    Ids, users and history are the same as before. The cluster gets a new epoch and the next generation.
+    Ids, users and history are the same as in the backup. The cluster's agents may keep running; if they have newer
+    metadata, `etcdmeta cluster recover` restores that instead.
     """
     if (file is None) != abort or (abort and verify):
         raise InvalidInput("give either FILE or --abort", rule="--verify needs FILE")
@@ -78,11 +97,23 @@ def restore(
     elif verify:
         return _verify_restored(session, file)
     else:
-        _restore(session, file, keep_expired=keep_expired)
+        _restore(session, file, keep_expired=keep_expired, id_margin=id_margin)
     return 0
 
 
-def _restore(session: CliSession, file: Path, *, keep_expired: bool) -> None:
+def ask_cluster_agents(
+    session: CliSession, addresses: Sequence[str] = (), files: Sequence[RecoverySource] = ()
+) -> list[RecoverySource]:
+    """`ask_agents` with the session's settings."""
+    store, (ca, cert, key) = session.store(), map(session.settings.get, ("cacert", "cert", "key"))
+    timeout = min(CONNECT_SECONDS, session.remaining_seconds(CONNECT_SECONDS * 4) / 4)  # leaves time for the rest
+    with session.show_progress("asking the agents"):
+        return ask_agents(
+            store.strategy, store.keyspace, addresses, timeout=timeout, files=files, ca=ca, cert=cert, key=key
+        )
+
+
+def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: int) -> None:
     store = session.store()
     require_etcd_access(store.strategy)
     backup = read_backup(session, file)
@@ -92,10 +123,18 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool) -> None:
     if unlimited_policies:
         backup = backup.with_policies(unlimited_policies)
     header, count = backup.header, len(backup.records)
-    unfinished = find_unfinished_restore(
-        store.strategy, store.keyspace, store.internal.deadline(session.remaining_seconds())
-    )
-    resumed_from = unfinished[0].done if unfinished and unfinished[0].digest == backup.end.sha256 else 0
+    agents = ask_cluster_agents(session)
+    known = [state.snapshot for state in {agent.state for agent in agents} if state]
+    deadline = store.internal.deadline(session.remaining_seconds(READ_TIMEOUT))
+    unfinished = check_restorable(store.strategy, store.keyspace, backup, deadline, known).marker
+    resumed_from = unfinished.done if unfinished else 0
+    if (newest := max((agent.generation or 0 for agent in agents), default=0)) > header.generation:
+        session.note(
+            f"the agents have generation {newest}, and this gives up all changes after generation "
+            f"{header.generation}; to keep them, see `etcdmeta cluster recover --dry-run`",
+            level="warning",
+        )
+    session.note(f"{id_margin} ids of each kind are skipped above all known ones")
     source = (
         f"generation {header.generation} of cluster {header.cluster_id} ({header.cluster}, taken "
         f"{format_time(header.created_at)}): {pluralize(count, 'record')}"
@@ -108,6 +147,7 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool) -> None:
         backup_generation=header.generation,
         records=count,
         resumed_from=resumed_from,
+        id_margin=id_margin,
     )
     if session.dry_run:
         _print_restore(session, item, f"would restore {source}, to cluster {store.cluster_name!r}")
@@ -123,9 +163,14 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool) -> None:
             actor=store.actor,
             now=time.time_ns(),
             report=progress.update,
+            id_margin=id_margin,
+            known=known,
         )
     changes = {"state": "restored", "generation": done.generation, "resumed_from": done.resumed_from}
     _print_restore(session, item.model_copy(update=changes), f"restored {source} (generation {done.generation})")
+    if done.added_nodes:
+        session.note(f"added the nodes that joined after the backup: {', '.join(f'n{i}' for i in done.added_nodes)}")
+    session.note(NEXT_STEPS)
 
 
 def _verify_restored(session: CliSession, file: Path) -> int:

@@ -13,7 +13,8 @@ a node                     no node; the node is live elsewhere  refused: `NodeAl
 a node                     no node                              the node returns, with its new address
 a node                     another node                         refused: `NodeExists`
 no node                    no node                              a new node; refused if its data directory contains a
-                                                                node id: `NodeIdentityRefused`
+                                                                node id: `NodeIdentityRefused`. But a node whose
+                                                                record a restore has lost returns with its old id.
 no node                    a node without an identity, added    that node gets this identity
                            with ``etcdmeta node join``
 no node                    a node with an identity              refused: `NodeExists`. A new machine that uses an old
@@ -65,6 +66,7 @@ class JoinNode(Command):
       `InitCluster` if there is no cluster;
     - for a node that returns: ``mod(node/N)``; with a new address also ``mod(name/host/E1)``,
       ``create(name/host/E2)=0`` and ``create(live/N)``;
+    - for a node that a restore has lost: those for a new node, and ``create(live/N)``;
     - for a node that gets an identity: ``mod(node/N)``, ``create(name/identity/H)=0``.
 
     Writes: ``node/N``; if they are new also ``name/host/E``, ``name/identity/H`` and ``cluster``.
@@ -95,6 +97,8 @@ class JoinNode(Command):
             return self._add_node(context)
         if known is not None:
             return self._rejoin(known, context)
+        if self._was_lost_by_restore(snapshot):
+            return self._readmit(context)
         registered = snapshot.node_by_host(self.host)
         return self._add_node(context) if registered is None else self._adopt(registered, context)
 
@@ -138,6 +142,8 @@ class JoinNode(Command):
             return
         claimed = snapshot.find_node(self.node_id)
         if claimed is None:
+            if self._was_lost_by_restore(snapshot):
+                return
             raise self._identity_refused(f"there is no node {self.node_id}")
         if claimed.identity_hash:
             raise self._identity_refused(f"its secret does not belong to node {claimed.id}")
@@ -145,6 +151,11 @@ class JoinNode(Command):
             raise _node_removed_error(claimed)
         if claimed.host != self.host:
             raise self._identity_refused(f"node {claimed.id} has no identity yet, and its address is {claimed.host}")
+
+    def _was_lost_by_restore(self, snapshot: Snapshot) -> bool:
+        """Whether the node has no record, and an id that a restore has skipped. No other node can get such an id."""
+        highest = snapshot.cluster.ids_before_restore.get("node", 0) if snapshot.cluster else 0
+        return bool(self.expected_cluster_id) and 0 < self.node_id <= highest and not snapshot.find_node(self.node_id)
 
     def _identity_refused(self, why: str) -> NodeIdentityRefused:
         return NodeIdentityRefused(
@@ -160,14 +171,7 @@ class JoinNode(Command):
         builder = TransactionBuilder()
         update: dict[str, Any] = {}
         if node.host != self.host:
-            other = snapshot.node_by_host(self.host)
-            if other is not None:
-                raise NodeExists(
-                    f"node {node.id} cannot use the address {self.host}: it belongs to node {other.id}",
-                    value=self.host,
-                    rule="no two nodes have the same address",
-                    remedy=f"start it with another address, or give node {other.id} another one first",
-                )
+            self._check_host_is_free(snapshot, node.id)
             self._require_not_live_elsewhere(builder, node, snapshot)
             change_host(builder, snapshot, node, self.host)
             update["host"] = self.host
@@ -179,6 +183,25 @@ class JoinNode(Command):
         changed = [f"new {what}" for field, what in (("host", "address"), ("labels", "labels")) if field in update]
         summary = f"node {node.id} at {self.host} is back" + (f", with {' and '.join(changed)}" if changed else "")
         return builder.build(summary, result, notices=state_notices(node))
+
+    def _readmit(self, context: CommandContext) -> PreparedTransaction:
+        """Creates the record that a restore has lost. Raises `NodeExists`, `NodeAlreadyRunning`."""
+        snapshot, builder, node = context.snapshot, TransactionBuilder(), self._make_node(context)
+        self._check_host_is_free(snapshot, node.id)
+        self._require_not_live_elsewhere(builder, node, snapshot)
+        claim_identity(builder.create(node), self.identity_hash, node.id)
+        summary = f"node {node.id} at {self.host} is back, after a restore had lost its record"
+        return builder.build(summary, self._result(node.id, snapshot))
+
+    def _check_host_is_free(self, snapshot: Snapshot, node_id: int) -> None:
+        other = snapshot.node_by_host(self.host)
+        if other is not None:
+            raise NodeExists(
+                f"node {node_id} cannot use the address {self.host}: it belongs to node {other.id}",
+                value=self.host,
+                rule="no two nodes have the same address",
+                remedy=f"start it with another address, or give node {other.id} another one first",
+            )
 
     def _require_not_live_elsewhere(self, builder: TransactionBuilder, node: Node, snapshot: Snapshot) -> None:
         """Makes sure that a copy of a data directory does not take the address from the node that still runs.
@@ -226,15 +249,17 @@ class JoinNode(Command):
         )
 
     def _add_node(self, context: CommandContext) -> PreparedTransaction:
-        node = Node(
-            id=0,
+        return add_node(context, self._make_node(context), self.cluster_id, self.epoch, known=False)
+
+    def _make_node(self, context: CommandContext) -> Node:
+        return Node(
+            id=self.node_id,
             host=self.host,
             labels=self.labels,
             identity_hash=self.identity_hash,
             reports_liveness=True,
             joined_at=context.now,
         )
-        return add_node(context, node, self.cluster_id, self.epoch, known=False)
 
     def _changed_fields(self, node: Node, context: CommandContext) -> dict[str, Any]:
         """Returns the fields of the node's record that differ from this request, except the address."""

@@ -94,16 +94,11 @@ def load_snapshot(path: Path, cluster: str) -> CachedSnapshot | None:
         raw = path.read_bytes()
     except FileNotFoundError:
         return None
-    line, _, body = raw.partition(b"\n")
-    try:
-        header = json.loads(line)
-        is_intact = header["format"] == CACHE_FILE_FORMAT and hashlib.sha256(body).hexdigest() == header["sha256"]
-        revision, current_at, name = int(header["revision"]), int(header["provenAt"]), header["cluster"]
-    except (ValueError, TypeError, KeyError):
-        is_intact, revision, current_at, name = False, 0, 0, cluster
-    if not is_intact:
+    parsed = parse_cache_file(raw)
+    if parsed is None:
         log.warning("the cache file %s is damaged: starting without it", path)
         return None
+    name, cached = parsed
     if name != cluster:
         raise ConfigurationInvalid(
             f"the cache file {path} belongs to cluster {name!r}, not to {cluster!r}",
@@ -111,9 +106,22 @@ def load_snapshot(path: Path, cluster: str) -> CachedSnapshot | None:
             rule="each cluster needs a cache file of its own",
             remedy="choose another file, or check the name of the cluster",
         )
+    return cached
+
+
+def parse_cache_file(raw: bytes) -> tuple[str, CachedSnapshot] | None:
+    """The name of the cluster and the snapshot in the content of a cache file. None if it is damaged."""
+    line, _, body = raw.partition(b"\n")
+    try:
+        header = json.loads(line)
+        if header["format"] != CACHE_FILE_FORMAT or hashlib.sha256(body).hexdigest() != header["sha256"]:
+            return None
+        revision, current_at, name = int(header["revision"]), int(header["provenAt"]), header["cluster"]
+    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        return None
     loader = SnapshotLoader(0)
     loader.add(_decode(body))
-    return CachedSnapshot(loader.finish(revision), max(0.0, (time.time_ns() - current_at) / 1e9))
+    return name, CachedSnapshot(loader.finish(revision), max(0.0, (time.time_ns() - current_at) / 1e9))
 
 
 def _encode(snapshot: Snapshot) -> Iterator[bytes]:

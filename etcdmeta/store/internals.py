@@ -117,6 +117,10 @@ class StoreInternals:
         reserved, revisions = self._read_counters(None)
         return CompleteRestore(**fields, reserved=reserved, counters=revisions)
 
+    def lost_snapshot(self) -> Snapshot | None:
+        """Like `last_good_snapshot`, but it stays after the restore is accepted, and takes no lock."""
+        return self._cache.lost_snapshot()
+
     def last_good_snapshot(self) -> Snapshot | None:
         """While etcd is empty, or restored and not accepted: the last snapshot that this store had before."""
         return self._cache.last_good_snapshot()

@@ -297,6 +297,12 @@ class LocalCache:
             is_destroyed = isinstance(self._follower.problem, ClusterDestroyed)
             return self.snapshot_before_restore() or (self._snapshot if is_destroyed else None)
 
+    def lost_snapshot(self) -> Snapshot | None:
+        """Like `last_good_snapshot`, but it stays after the restore is accepted, and takes no lock."""
+        snapshot, restores = self._snapshot, self._follower.restores
+        is_destroyed = isinstance(self._follower.problem, ClusterDestroyed) and self._snapshot is snapshot
+        return restores.last_good or (snapshot if is_destroyed else restores.before_restore)
+
     def restore_evidence(self) -> RestoreEvidence:
         """Raises the same errors as `snapshot`."""
         with self._mutex:

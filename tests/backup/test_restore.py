@@ -15,8 +15,11 @@ from etcdmeta.backup.file import Backup
 from etcdmeta.backup.restore import RestoreResult, abort_restore, read_unfinished_restore, restore_backup
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import Fenced, NotFound, PrefixNotEmpty, Refused
+from etcdmeta.model.epochs import ID_KINDS, ID_MARGIN
 from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_id_counter
 from etcdmeta.records.keys import Keyspace
+from etcdmeta.records.pb.records_pb2 import IdCounter
 from etcdmeta.store import MetaStore
 from etcdmeta.testing import local_store
 from tests.backup.sample_cluster import NOW, fill_cluster, read_records, read_store_records, visible_lists
@@ -71,6 +74,8 @@ def check_restored(cluster: LocalCluster, source: MetaStore, result: RestoreResu
             key: value for key, value in read_store_records(source).items() if not key.startswith(b"state/progress/")
         }
         new = read_store_records(store)
+        for key in map(keys.id_counter, ID_KINDS):
+            old[key] = encode_id_counter(IdCounter.FromString(old.get(key, b"")).highest + ID_MARGIN)
         added = {keys.ledger(result.operation_id)}
         assert new.keys() == old.keys() | added
         assert {key: value for key, value in new.items() if key not in WRITTEN_BY_RESTORE | added} == {

@@ -14,6 +14,7 @@ from etcdmeta.cli.cluster_document import read_document
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import Refused
 from etcdmeta.influxdb import decode
+from etcdmeta.model.epochs import ID_KINDS
 from etcdmeta.records import keys
 from etcdmeta.store import MetaStore
 from etcdmeta.store.metastore import open_strategy
@@ -176,7 +177,7 @@ def test_backup_and_restore(
         old, new = read_store_records(filled_cluster[1]), read_store_records(store)
         differ = {key for key in old.keys() | new.keys() if old.get(key) != new.get(key)}
         assert {key for key in differ if not key.startswith((b"state/progress/", b"ledger/"))} == {
-            keys.CLUSTER, keys.GENERATION
+            keys.CLUSTER, keys.GENERATION, *map(keys.id_counter, ID_KINDS)
         }  # fmt: skip
         store.drop_database("with space")
     different = cli("restore", str(file), "--verify", env=target)

@@ -109,7 +109,9 @@ class AgentStrategy(Strategy):
         ranges are read from etcd.
         """
         if is_state_range(start, end) and not revision:
-            return self._fetch_snapshot(cluster_name_in(start), deadline, page_timeout, endpoint)
+            return self._fetch_snapshot(
+                pb.FetchRequest(cluster=cluster_name_in(start)), deadline, page_timeout, endpoint
+            )
         return super().list(
             start,
             end,
@@ -130,11 +132,14 @@ class AgentStrategy(Strategy):
         request = pb.WatchRequest(cluster=cluster_name_in(start), revision=max(0, from_revision - 1))
         return AgentWatchStream(self._transport, endpoint, request)
 
-    def _fetch_snapshot(
-        self, cluster: str, deadline: float, page_timeout: float, endpoint: str | None
-    ) -> Iterator[ReadResult]:
-        request = pb.FetchRequest(cluster=cluster)
+    def fetch_last_good(self, cluster: str, *, page_timeout: float) -> Iterator[ReadResult]:
+        """The pages of the first agent's snapshot: if etcd was emptied or restored, the last one from before that."""
+        request = pb.FetchRequest(cluster=cluster, last_good=True)
+        return self._fetch_snapshot(request, math.inf, page_timeout, self.endpoints[0])
 
+    def _fetch_snapshot(
+        self, request: pb.FetchRequest, deadline: float, page_timeout: float, endpoint: str | None
+    ) -> Iterator[ReadResult]:
         def start(agent: str, until: float) -> tuple[str, Any, pb.FetchResponse | None]:
             call = self._transport.start_call(agent, "Fetch", request, deadline)
             return agent, call, self._transport.next_message(call, agent, until - time.monotonic())

@@ -74,7 +74,14 @@ class BackupEnd(_message.Message):
     def __init__(self, sha256: _Optional[bytes] = ..., records: _Optional[int] = ..., counts: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class Restore(_message.Message):
-    __slots__ = ("digest", "holder", "done", "records", "source", "author", "started_at")
+    __slots__ = ("digest", "holder", "done", "records", "source", "author", "started_at", "known_ids", "known_generation", "known_epochs", "recovered_generation", "replaced")
+    class KnownIdsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
@@ -82,6 +89,11 @@ class Restore(_message.Message):
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     AUTHOR_FIELD_NUMBER: _ClassVar[int]
     STARTED_AT_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_IDS_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_GENERATION_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    RECOVERED_GENERATION_FIELD_NUMBER: _ClassVar[int]
+    REPLACED_FIELD_NUMBER: _ClassVar[int]
     digest: bytes
     holder: int
     done: int
@@ -89,4 +101,9 @@ class Restore(_message.Message):
     source: str
     author: str
     started_at: int
-    def __init__(self, digest: _Optional[bytes] = ..., holder: _Optional[int] = ..., done: _Optional[int] = ..., records: _Optional[int] = ..., source: _Optional[str] = ..., author: _Optional[str] = ..., started_at: _Optional[int] = ...) -> None: ...
+    known_ids: _containers.ScalarMap[str, int]
+    known_generation: int
+    known_epochs: _containers.RepeatedScalarFieldContainer[int]
+    recovered_generation: int
+    replaced: str
+    def __init__(self, digest: _Optional[bytes] = ..., holder: _Optional[int] = ..., done: _Optional[int] = ..., records: _Optional[int] = ..., source: _Optional[str] = ..., author: _Optional[str] = ..., started_at: _Optional[int] = ..., known_ids: _Optional[_Mapping[str, int]] = ..., known_generation: _Optional[int] = ..., known_epochs: _Optional[_Iterable[int]] = ..., recovered_generation: _Optional[int] = ..., replaced: _Optional[str] = ...) -> None: ...

@@ -75,14 +75,16 @@ class Freshness(_message.Message):
     def __init__(self, age: _Optional[float] = ..., live: bool = ..., source: _Optional[_Union[Freshness.Source, str]] = ..., source_address: _Optional[str] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("cluster", "position", "wait")
+    __slots__ = ("cluster", "position", "wait", "last_good")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     WAIT_FIELD_NUMBER: _ClassVar[int]
+    LAST_GOOD_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     position: bytes
     wait: bool
-    def __init__(self, cluster: _Optional[str] = ..., position: _Optional[bytes] = ..., wait: bool = ...) -> None: ...
+    last_good: bool
+    def __init__(self, cluster: _Optional[str] = ..., position: _Optional[bytes] = ..., wait: bool = ..., last_good: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("kind", "position", "generation", "freshness", "revisions", "records", "revision")
