@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -124,7 +125,7 @@ def rebalance(session: CliSession, options: PlanOptions) -> int:
     """
     snapshot = read_current_snapshot(session)
     with session.show_progress("planning"):
-        draft = plan_rebalance(snapshot, zone_label=options.zone_label)
+        draft = plan_rebalance(snapshot, zone_label=options.zone_label, now=time.time_ns())
     return process_draft(session, draft, options)
 
 

@@ -13,7 +13,6 @@ No single move can improve the result. In rare cases, exchanging several owners 
 from __future__ import annotations
 
 import heapq
-import time
 from collections import defaultdict
 
 from etcdmeta.model.entities import ZONE_LABEL
@@ -28,15 +27,15 @@ def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int
     """Spreads the owners of each shard over the zones, and levels the number of owners per node.
 
     Only live nodes that accept new shards take part. Owners on other nodes stay. So do owners that are copying, leaving
-    or failed, and shards that an active plan moves. ``now`` (nanoseconds; by default the system clock) decides which
-    shards are hot.
+    or failed, and shards that an active plan moves. ``now`` (nanoseconds) decides which shards are hot. Without it,
+    the oldest shards move first.
     """
     layout = ClusterLayout(snapshot, zone_label)
     placements = [placement for placement in layout.placements.values() if _can_move(layout, placement)]
     for placement in placements:
         if len(layout.owners_per_zone(placement)) < len(placement.planned_nodes):
             _spread_over_zones(layout, placement)
-    ranks = _rank_written_groups(snapshot, time.time_ns() if now is None else now)
+    ranks = _rank_written_groups(snapshot, now)
     hottest_first = sorted(placements, key=lambda placement: -ranks.get(placement.group, 0))
     while _level_load(layout, hottest_first):
         pass
@@ -45,12 +44,18 @@ def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int
     return layout.to_draft(PlanKind.REBALANCE)
 
 
-def _rank_written_groups(snapshot: Snapshot, now: int) -> dict[int, int]:
-    """Returns 2 for each group that accepts points of the time ``now``, and 1 for those that will later, by id."""
+def _rank_written_groups(snapshot: Snapshot, now: int | None) -> dict[int, int]:
+    """Returns 2 for each group that accepts points of the time ``now``, and 1 for those that will later, by id.
+
+    Without ``now``, the rank of a group is its end.
+    """
+    policies = [policy for database in snapshot.databases() for policy in database.policies()]
+    if now is None:
+        tables = (snapshot.tables.policy(policy.database.id, policy.id) for policy in policies)
+        return {group_id: end for table in tables if table is not None for _, end, group_id in table.serving}
     return {
         group.id: 2 if group.contains(now) else 1
-        for database in snapshot.databases()
-        for policy in database.policies()
+        for policy in policies
         for group in policy.groups_between(now, MAX_TIME)
         if group.effective_end > max(now, group.start)
     }

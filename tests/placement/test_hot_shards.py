@@ -22,6 +22,11 @@ def test_rebalance_from_3_to_5_nodes_leaves_hot_shards(replicas, hours, moved):
     draft = plan_rebalance(cluster.snapshot, now=MONDAY)
     assert {(cluster.snapshot.group_of_shard(move.shard_id).start - MONDAY) // HOUR for move in draft.moves} <= moved
     assert max(draft.after.values()) - min(draft.after.values()) <= 1
+    if hours[0] < 0:  # the caller need not say what time it is
+        starts = [
+            cluster.snapshot.group_of_shard(move.shard_id).start for move in plan_rebalance(cluster.snapshot).moves
+        ]
+        assert max(starts) < MONDAY
 
 
 def test_rebalance_spreads_hot_shards_if_there_are_no_others():
