@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+import shutil
 from collections.abc import Iterator
 from importlib import resources
 from typing import Annotated
 
 import typer
 
+from etcdmeta.api.offered import find_offered
+from etcdmeta.api.reference import TITLE, format_reference
 from etcdmeta.cli.app import PROGRAM, make_root_command, single_command, subcommand
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import GREEN
@@ -37,7 +40,14 @@ def help_(
     if not topic:
         width = max(map(len, pages))
         lines = [f"  {name:{width}}  {text.splitlines()[0].removeprefix('# ')}" for name, text in pages.items()]
-        session.output.print_lines([f"Usage: {PROGRAM} help TOPIC", "", *lines])
+        lines.append(f"  {'api':{width}}  {TITLE}")
+        session.output.print_lines([f"Usage: {PROGRAM} help TOPIC", "", *sorted(lines)])
+    elif topic[0] == "api":
+        width = min(shutil.get_terminal_size().columns, MAX_WIDTH)
+        with session.show_progress("reading the docstrings"):
+            lines = format_reference(find_offered("\n".join(pages.values())), ".".join(topic[1:]), width=width)
+        session.output.flags = {}
+        print_via_pager(session, lines)
     elif len(topic) == 1 and topic[0] in pages:
         text = pages[topic[0]]
         session.output.flags = {}  # the examples of the manual are not meant for the user's cluster

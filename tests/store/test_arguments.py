@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from etcdmeta import MetaStore, errors
+from etcdmeta.api.offered import find_members
 from etcdmeta.store.command_methods import CommandMethods
 
 
@@ -20,8 +21,9 @@ def store(etcd_store: MetaStore) -> MetaStore:
 
 
 def test_public_methods_are_documented_and_commands_have_a_timeout() -> None:
-    for name, member in inspect.getmembers(MetaStore):
-        if not name.startswith("_"):
+    for name in find_members(MetaStore):
+        member = getattr(MetaStore, name, None)
+        if member and not name.startswith("_"):
             assert member.__doc__, name
             if hasattr(CommandMethods, name) and name != "snapshot":
                 assert "timeout" in inspect.signature(member).parameters, name

@@ -1,0 +1,141 @@
+"""Writes the API reference as plain text, from signatures and docstrings."""
+
+from __future__ import annotations
+
+import difflib
+import enum
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from etcdmeta.api.offered import find_members, format_annotation, is_described, read_attributes, unwrap_member
+from etcdmeta.errors import NotFound
+
+TITLE = "The Python API"
+_INTRODUCTION = """Later versions keep everything that is listed here, and everything that earlier releases offered.
+A name that was replaced gives a DeprecationWarning with its successor. All other names are private.
+
+To see one package, class or method, add its name:
+
+    etcdmeta help api MetaStore.open"""
+_BUILT_IN_ERRORS = (TimeoutError, ValueError)
+_INDENT = "    "
+
+
+def format_reference(offered: Mapping[str, Any], name: str = "", *, width: int = 80) -> list[str]:
+    """Returns the lines of the whole reference, or of the parts whose path contains ``name``. Raises `NotFound`.
+
+    ``offered``: from `etcdmeta.api.offered.find_offered`.
+    """
+    lines = [] if name else [TITLE, "", *_wrap_text(_INTRODUCTION, "", width), ""]
+    classes = {value for value in offered.values() if inspect.isclass(value)}
+    shown, known = set(), set()
+    for path, value in offered.items():
+        members = find_members(value) if inspect.isclass(value) else {}
+        known |= {*path.split("."), *members}
+        if id(value) in shown:
+            continue
+        if not name or f".{name}." in f".{path}.":
+            lines += _format_entry(*_describe_object(path, value, classes), "", width)
+            bases = classes & set(getattr(value, "__mro__", ())[1:])
+            inherited = {member for base in bases for member in find_members(base)}
+            for member, owner in members.items():
+                if member not in inherited and not member.startswith("_"):
+                    lines += _format_entry(*_describe_member(member, member, owner), _INDENT, width)
+        elif (member := name.rpartition(".")[2]) in members and f".{path}.{member}".endswith(f".{name}"):
+            lines += _format_entry(*_describe_member(f"{path}.{member}", member, members[member]), "", width)
+        else:
+            continue
+        lines += [""] * bool(lines[-1])
+        if is_described(value):
+            shown.add(id(value))
+    if not lines:
+        similar = difflib.get_close_matches(name.rpartition(".")[2], sorted(known), n=1)
+        hint = f"did you mean {similar[0]}? " if similar else ""
+        raise NotFound(f"the API has no {name!r}", value=name, remedy=f"{hint}`etcdmeta help api` shows all of it")
+    return lines[:-1]
+
+
+def _describe_object(path: str, value: Any, classes: set[type]) -> tuple[str, str]:
+    """Returns heading and text. ``classes``: all that are offered."""
+    if not is_described(value):
+        return f"{path} = {value!r}" if isinstance(value, int | float | str) else path, ""
+    if not inspect.isclass(value):
+        return _format_function(path, value), inspect.getdoc(value) or ""
+    text = inspect.cleandoc(value.__doc__ or "")
+    texts = [] if text.startswith(f"{value.__name__}(") else [text]  # what Python writes for dataclasses and tuples
+    constructor = vars(value).get("__init__")
+    texts.append(inspect.cleandoc(constructor.__doc__ or "") if constructor else "")
+    if bases := [base.__name__ for base in value.__mro__[1:] if base in classes or base in _BUILT_IN_ERRORS]:
+        texts.append(f"Subclass of {', '.join(bases)}.")
+    has_no_arguments = issubclass(value, enum.Enum | Exception) or vars(value).get("_is_protocol")
+    arguments = "" if has_no_arguments else _format_arguments(value, typed=not inspect.get_annotations(value))
+    return f"class {path}{arguments}", "\n\n".join(filter(None, texts))
+
+
+def _describe_member(title: str, name: str, owner: type) -> tuple[str, str]:
+    member = vars(owner).get(name)
+    function = unwrap_member(member)
+    if inspect.isfunction(function) and name not in inspect.get_annotations(owner):
+        text = inspect.getdoc(function) or ""
+        if callable(method := getattr(owner, name)):
+            return _format_function(title, method), text
+        return f"{title}: {format_annotation(function.__annotations__.get('return', Any))}", text
+    value = owner[name].value if issubclass(owner, enum.Enum) and name in owner.__members__ else member
+    if isinstance(value, int | float | str):
+        title += f" = {value!r}"
+    elif annotation := inspect.get_annotations(owner).get(name):
+        title += f": {format_annotation(annotation)}"
+    return title, read_attributes(owner).get(name, "")
+
+
+def _format_function(title: str, function: Any) -> str:
+    result = inspect.signature(function).return_annotation
+    returns = "" if result in (inspect.Signature.empty, "None", None) else f" -> {format_annotation(result)}"
+    return f"{'async ' * inspect.iscoroutinefunction(function)}{title}{_format_arguments(function)}{returns}"
+
+
+def _format_arguments(function: Any, *, typed: bool = True) -> str:
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except ValueError:  # inherited from a built-in class
+        return ""
+    parts: list[str] = []
+    for parameter in parameters:
+        if parameter.kind is parameter.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
+            parts.append("*")
+        text = str(parameter.replace(annotation=parameter.empty, default=parameter.empty))
+        if typed and parameter.annotation is not parameter.empty:
+            text += f": {format_annotation(parameter.annotation)}"
+        if (default := parameter.default) is not parameter.empty:
+            shown = repr(default.value if isinstance(default, enum.Enum) else default)
+            text += (" = " if ":" in text else "=") + ("..." if "<" in shown or len(shown) > 30 else shown)
+        if parameter.name != "self":
+            parts.append(text)
+    return f"({', '.join(parts)})"
+
+
+def _format_entry(heading: str, text: str, indent: str, width: int) -> Iterator[str]:
+    yield from _wrap(heading, indent, indent + 2 * _INDENT, width)
+    if text:
+        yield from _wrap_text(text, indent + _INDENT, width)
+        yield ""
+
+
+def _wrap_text(text: str, indent: str, width: int) -> Iterator[str]:
+    """Fills paragraphs and the items of lists. Indented examples stay as they are."""
+    for number, paragraph in enumerate(text.replace("``", "`").split("\n\n")):
+        yield from [""] * bool(number)
+        if paragraph.startswith((" ", ">>>")):
+            yield from textwrap.indent(paragraph, indent).splitlines()
+            continue
+        for item in re.split(r"\n(?=- |\d\. |[A-Z]\w+: )", paragraph):
+            yield from _wrap(" ".join(item.split()), indent, indent + "  " * item.startswith("- "), width)
+
+
+def _wrap(text: str, first: str, later: str, width: int) -> list[str]:
+    return textwrap.wrap(
+        text, width, initial_indent=first, subsequent_indent=later, break_long_words=False, break_on_hyphens=False
+    )
