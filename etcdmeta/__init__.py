@@ -10,6 +10,8 @@ import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from etcdmeta._compat import finder as _finder
+
 if TYPE_CHECKING:
     from etcdmeta import errors
     from etcdmeta.cache.changes import Change, Lagged
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
 # gRPC's fork handlers crash in up to a third of the child processes on Debian 13. gRPC reads this variable when it is
 # imported, so it is set here, before any module of this package does that.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "false")
+
+_finder.install()
 
 __version__ = "0.2.0"
 

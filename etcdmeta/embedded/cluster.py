@@ -44,6 +44,7 @@ class Cluster:
 
     - ``unsafe_no_fsync``: faster, but data is lost if the machine (not only the process) crashes. Needs etcd 3.4.23.
     - ``quota_bytes``: the limit for the size of the data. Without it, etcd's default applies.
+    - ``snapshot_count``: transactions after which a member writes a snapshot and shortens its log.
     - ``extra_args``: additional flags of etcd. They override the others.
 
     The members end when this process ends, even if it is killed. Not thread-safe.
@@ -58,6 +59,7 @@ class Cluster:
         host: str = "127.0.0.1",
         unsafe_no_fsync: bool = False,
         quota_bytes: int | None = None,
+        snapshot_count: int | None = None,
         tls: TlsFiles | None = None,
         extra_args: Sequence[str] = (),
         binaries: Binaries | None = None,
@@ -79,6 +81,8 @@ class Cluster:
             self._flags.append("--unsafe-no-fsync=true")
         if quota_bytes is not None:
             self._flags.append(f"--quota-backend-bytes={quota_bytes}")
+        if snapshot_count is not None:
+            self._flags.append(f"--snapshot-count={snapshot_count}")
         self._flags += extra_args
         self._directory: Path | None = None
         self._config: ClusterConfig | None = None

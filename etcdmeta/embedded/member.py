@@ -40,12 +40,13 @@ class EtcdctlFailed(EtcdMetaError):
 class TlsFiles:
     """Certificate files (PEM) for the connections between clients and members.
 
-    Clients must show a certificate. The members connect to each other without TLS.
+    The members connect to each other without TLS.
     """
 
     ca: Path
     cert: Path
     key: Path
+    require_client_cert: bool = True
 
     def client_context(self) -> ssl.SSLContext:
         """The TLS context of a client that uses the same certificate."""
@@ -57,12 +58,10 @@ class TlsFiles:
 
     def server_arguments(self) -> list[str]:
         """etcd's flags."""
-        return [
-            f"--cert-file={self.cert}",
-            f"--key-file={self.key}",
-            f"--trusted-ca-file={self.ca}",
-            "--client-cert-auth=true",
-        ]
+        arguments = [f"--cert-file={self.cert}", f"--key-file={self.key}"]
+        if self.require_client_cert:
+            arguments += [f"--trusted-ca-file={self.ca}", "--client-cert-auth=true"]
+        return arguments
 
     def client_arguments(self) -> list[str]:
         """etcdctl's flags."""

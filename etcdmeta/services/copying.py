@@ -51,6 +51,7 @@ from etcdmeta.services.file_deletion import FileDeletion, NodeFiles
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.agent_status import read_agent_statuses
 from etcdmeta.store.listeners import Publication
+from etcdmeta.store.operations import Clock
 
 log = logging.getLogger(__name__)
 
@@ -139,7 +140,7 @@ class Copying:
     - ``fence``: returns the liveness of the node, which its commits must compare. While it returns None, commits wait.
       So if another instance of the node has taken over, this one cannot change anything. Use `AgentFence`, or
       ``Agent.fence`` if the agent runs in this process. Without ``fence``, commits compare nothing of this kind.
-    - ``monotonic``: for tests.
+    - ``clock``, ``monotonic``: for tests.
 
     Nothing about copies is remembered between runs, because the owners' statuses contain everything:
 
@@ -161,6 +162,7 @@ class Copying:
         grace: float | None = DEFAULT_GRACE_SECONDS,
         look_every: float = DROP_INTERVAL_SECONDS,
         fence: Callable[[], Fence | None] | None = None,
+        clock: Clock | None = None,
         monotonic: Callable[[], float] = time.monotonic,
         gate: Gate | None = None,
     ) -> None:
@@ -171,6 +173,7 @@ class Copying:
         self._transfer = transfer
         self._at_once = at_once
         self._fence = fence
+        self._clock = clock or SystemClock()
         self._monotonic = monotonic
         files = NodeFiles(store, node_id, transfer.shards, self._drop, self._reserve, self._require_fence)
         self._deletion = FileDeletion(files, grace, look_every, monotonic)
@@ -301,7 +304,7 @@ class Copying:
             self._store,
             copy,
             self._node_id,
-            SystemClock(),
+            self._clock,
             self._monotonic,
             last_report_at=self._last_reports.get(copy.key),
             fence=self._require_fence,

@@ -1,0 +1,143 @@
+"""Old names do what they did, and warn."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import pkgutil
+import signal
+import subprocess
+import sys
+from importlib import import_module
+
+import pytest
+
+from etcdmeta import HistoryEntry, MetaStore, embedded
+from etcdmeta._compat.tables import FIELDS, MEMBERS, MODULES, NAMES
+from etcdmeta.api.offered import find_members
+from etcdmeta.cache.config import FollowerConfig
+from etcdmeta.commands.database import CreateDatabase
+from etcdmeta.model.durations import HOUR
+from etcdmeta.testing.stores import make_certificates
+from tests.influxdb.fixture_files import FIXTURES
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+
+@pytest.fixture
+def store(single_etcd, etcd_prefix):
+    with MetaStore.open(single_etcd.endpoints, cluster=etcd_prefix) as opened:
+        opened.add_node("db-1:8088")
+        yield opened
+
+
+def test_every_successor_exists():
+    for old, new in MODULES.items():
+        name = next(name for name in dir(import_module(f"etcdmeta.{new}")) if not name.startswith("_"))
+        assert pkgutil.resolve_name(f"etcdmeta.{old}:{name}") is pkgutil.resolve_name(f"etcdmeta.{new}:{name}")
+    for old in NAMES:
+        with pytest.warns(DeprecationWarning, match="use etcdmeta"):
+            pkgutil.resolve_name(f"etcdmeta.{old}")
+    for path, members in (*MEMBERS.items(), *FIELDS.items()):
+        cls = pkgutil.resolve_name(f"etcdmeta.{path}")
+        assert {new for new in members.values() if isinstance(new, str)} <= find_members(cls).keys(), path
+
+
+def test_a_program_is_warned_at_its_own_lines_and_shims_are_loaded_on_use():
+    script = """if 1:
+        import sys, etcdmeta
+        from etcdmeta.commands.planning import rebalance
+        from etcdmeta.replica.config import FollowerConfig
+        FollowerConfig(backoff_cap=1)
+        with etcdmeta.MetaStore.open("local://") as store:
+            assert not {"etcdmeta._compat.members", "etcdmeta._compat.importing"} & set(sys.modules)
+            store.wait_usable()"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
+    assert [line.replace(" DeprecationWarning:", "") for line in done.stderr.splitlines() if "Warning" in line] == [
+        "<string>:3: etcdmeta.commands.planning.rebalance is deprecated; use etcdmeta.placement.plan_rebalance",
+        "<string>:4: etcdmeta.replica.config.FollowerConfig is deprecated; use etcdmeta.cache.config.FollowerConfig",
+        "<string>:5: FollowerConfig(backoff_cap=) is deprecated; use backoff_max=",
+        "<string>:8: MetaStore.wait_usable is deprecated; use wait_live",
+    ]
+
+
+@pytest.mark.parametrize("module", ["etcdmeta.store", "etcdmeta.commands.owner", "etcdmeta.replica"])
+def test_unknown_names_stay_unknown(module):
+    with pytest.raises(ImportError):
+        exec(f"from {module} import nothing")
+
+
+def test_a_command_that_overrides_old_members(store):
+    class CreateLoudly(CreateDatabase):
+        SECRET = frozenset({"name"})
+
+        def plan(self, context):
+            prepared = super().plan(context)
+            return dataclasses.replace(prepared, summary=prepared.summary.upper())
+
+    assert "METRICS" in store.execute(CreateLoudly(name="metrics")).summary
+    assert "name" not in CreateLoudly(name="metrics").public()
+
+
+def test_old_fields():
+    config = dataclasses.replace(FollowerConfig(held_events=5), backoff_cap=2)
+    assert (config.max_held_events, config.backoff_max, config.backoff_cap) == (5, 2, 2)
+    texts = dict.fromkeys(("operation_id", "actor", "command", "summary"), "")
+    entry = HistoryEntry(**texts, generation=1, revision=2, time=3, touched=(), touched_count=0, void=False, shard_id=7)
+    assert (entry.shard_id, entry.node_id, entry.generation) == (7, 0, 1)
+    with pytest.raises(TypeError, match="revision"):
+        HistoryEntry(**texts)
+
+
+def test_old_methods_of_store_and_snapshot(store):
+    from etcdmeta.commands.planning import rebalance, repair
+
+    published = []
+    store.tap(published.append)
+    store.create_database("metrics", group_duration="1h")
+    first, second = (store.create_shard_group("metrics", "autogen", hour * HOUR) for hour in (1, 5))
+    store.add_node("db-2:8088")
+    snapshot = store.snapshot()
+    policy = snapshot.policy("metrics", "autogen")
+    assert published
+    assert [policy.group_at_or_before(hour * HOUR) for hour in (0, 4, 5)] == [None, first, second]
+    assert (first.overlaps(0, HOUR), first.overlaps(2 * HOUR, 3 * HOUR)) == (True, False)
+    assert first.with_shard(first.shards[0].model_copy(update={"owners": ()})).shards[0].owners == ()
+    assert snapshot.database("metrics").policy_name_revision("autogen") == policy.create_revision
+    assert repair(snapshot, now=0).moves == ()
+    store.execute(store.proposal(rebalance(snapshot), reason="why"))
+    assert (store.snapshot().plan(1).reason, store.snapshot().plan(1).removes_subjects) == ("why", False)
+
+
+def test_old_import_with_an_owner(store):
+    from etcdmeta.influxdb import arrive, detect, hand_on
+    from etcdmeta.store.importing import Intake, preview_import, run_import
+
+    data = detect((FIXTURES / "v1.6" / "meta.db").read_bytes()).decode()
+    intake = Intake("meta.db", bytes(32), lambda now: hand_on(arrive(data, now=now, owner=99)), {99: 1})
+    reports = []
+    record = run_import(store, intake, now=1, report=reports.append)
+    assert 0 < reports[-1].done == reports[-1].total < reports[-1].bytes
+    assert preview_import(store, intake, now=1).stands
+    snapshot = store.snapshot()
+    assert (snapshot.find_import(record.id), snapshot.find_import(99)) == (record, None)
+    assert [record.holds_database(snapshot.databases()[-1].id + more) for more in (0, 1)] == [True, False]
+    assert any(snapshot.shards_of(1))
+
+
+def test_old_ways_to_run_etcd(tmp_path, etcd_binaries):
+    files = make_certificates(tmp_path)
+    tls = embedded.Tls(files.ca, files.cert, files.key, require_client_cert=False)
+    binaries = embedded.find_binaries(etcd_binaries.etcd.parent)
+    with embedded.Cluster(1, data_dir=tmp_path / "etcd", snapshot_count=77, tls=tls, binaries=binaries) as cluster:
+        (member,), endpoints = cluster.members, cluster.endpoints
+        first = member.pid
+        cluster.restart_all()
+        (pid,) = cluster.detach()
+    try:
+        assert pid != first
+        assert '"snapshot-count":77' in member.log.read_text()
+        with MetaStore.open(endpoints, cacert=str(files.ca)) as store:
+            assert store.add_node("db-1:8088").id == 1
+    finally:
+        os.kill(pid, signal.SIGKILL)
