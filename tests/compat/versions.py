@@ -1,0 +1,101 @@
+"""Runs the programs of one version of etcdmeta, with the dependencies of this environment."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+from etcdmeta.embedded.ports import PortLease
+
+ROOT = Path(__file__).parents[2]
+SURFACES = Path(__file__).parent / "surfaces"
+RELEASES = sorted(file.stem for file in SURFACES.glob("*.txt"))
+SECONDS = 120
+
+
+@dataclass
+class AgentProcess:
+    process: subprocess.Popen
+    address: str
+    http_address: str
+    log: Path
+
+    def get(self, path):
+        with build_opener(ProxyHandler({})).open(f"http://{self.http_address}{path}", timeout=SECONDS) as response:
+            return response.read().decode()
+
+    def is_ready(self):
+        try:
+            return bool(self.get("/ready"))
+        except OSError:
+            return False
+
+    def wait_until(self, condition):
+        deadline = time.monotonic() + SECONDS
+        while True:
+            is_over = self.process.poll() is not None or time.monotonic() > deadline
+            if condition():
+                return
+            assert not is_over, self.log.read_text()
+            time.sleep(0.05)
+
+
+@dataclass
+class Version:
+    """``path``: the folder that contains its package. ``directory``: where its programs run."""
+
+    path: Path
+    directory: Path
+    endpoints: tuple[str, ...]
+    cluster: str
+
+    @property
+    def environ(self):
+        return {
+            "PATH": os.environ["PATH"],
+            "HOME": str(self.directory),
+            "PYTHONPATH": str(self.path),
+            "ETCDMETA_ENDPOINTS": ",".join(self.endpoints),
+            "ETCDMETA_CLUSTER": self.cluster,
+        }
+
+    def python(self, *arguments, code=0):
+        """Returns the standard output."""
+        done = subprocess.run(
+            [sys.executable, *map(str, arguments)],
+            cwd=self.directory,
+            env=self.environ,
+            input="",
+            capture_output=True,
+            text=True,
+            timeout=SECONDS,
+            check=False,
+        )
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout
+
+    @contextmanager
+    def agent(self, name, *flags, ready=True):
+        """The agent of the node ``name:8088``, with the data directory ``name``."""
+        with ExitStack() as stack:
+            lease, log = PortLease("127.0.0.1", 2), self.directory / f"{name}.log"
+            stack.callback(lease.release)
+            address, http_address = (f"127.0.0.1:{port}" for port in lease.ports)
+            command = [sys.executable, "-m", "etcdmeta", "agent", "run", "--data-dir", name, "--host", f"{name}:8088"]
+            command += ["--listen", address, "--metrics", http_address, *flags]
+            environ = self.environ | ({"ETCDMETA_ENDPOINTS": ""} if "--join" in flags else {})
+            output = stack.enter_context(log.open("w"))
+            process = subprocess.Popen(command, cwd=self.directory, env=environ, stdout=output, stderr=output)
+            stack.callback(process.kill)
+            stack.callback(process.wait, SECONDS)
+            stack.callback(process.terminate)
+            agent = AgentProcess(process, address, http_address, log)
+            if ready:
+                agent.wait_until(agent.is_ready)
+            yield agent
