@@ -157,7 +157,7 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
         liveness = snapshot.liveness(node.id)
         if liveness is not None and liveness.is_flapping(now):
             flapping.append(node.id)
-    return NodeCounts(total, live, down, flapping, [node_id for node_id in down if snapshot.database_problem(node_id)])
+    return NodeCounts(total, live, down, flapping, tuple(filter(snapshot.database_problem, down)))
 
 
 def count_troubled_shards(snapshot: Snapshot) -> tuple[int, int]:

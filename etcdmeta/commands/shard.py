@@ -305,7 +305,7 @@ def _force_active(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: boo
                 f"{refusal} while node {other.node_id} serves shard {shard.id}",
                 value="from failed to active",
                 rule=rule,
-                remedy=f"copy it: `etcdmeta shard copy {shard.id} --from {other.node_id} --to {node_id}`; "
+                remedy=f"`etcdmeta shard explain {shard.id}` shows how it gets a complete copy; "
                 f"if node {other.node_id} has lost its data, set it to failed first",
             )
     if not force:

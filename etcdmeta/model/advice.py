@@ -299,6 +299,11 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
         else:
             yield Advice(remark="If it is gone for good, start an agent on a new machine, and look here again.")
     yield Advice(remark="If its data is lost, for example because it was rebuilt with an empty disk:")
+    for shard in shards:
+        has_part = any(owner.status == OwnerStatus.FAILED and owner.node_id != node.id for owner in shard.owners)
+        if has_part and not shard.serving_owners(snapshot):
+            yield Advice(f"etcdmeta shard explain {shard.id}", "another node may have a part of it")
+            break
     remove = f"etcdmeta node remove {node.id} --force --reason 'data lost'"
     if last_copies:
         yield Advice(f"{remove} --allow-last", f"gives up the only copy of {pluralize(last_copies, 'shard')}")
