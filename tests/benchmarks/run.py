@@ -22,6 +22,7 @@ from tests.benchmarks import (
     routing,
     snapshot,
     startup,
+    writes,
 )
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
 from tests.benchmarks.report import as_json, as_markdown
@@ -32,6 +33,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "cold_start": cold_start.run,
     "snapshot": snapshot.run,
     "routing": routing.run,
+    "writes": writes.run,
     "memory_gc": memory_gc.run,
     "startup": startup.run,
     "agents": agents.run,

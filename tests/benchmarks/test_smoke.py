@@ -11,7 +11,7 @@ from tests.benchmarks.report import as_json, as_markdown
 from tests.benchmarks.run import measure
 
 TINY = Scale(groups=100, rounds=1, operations=4)
-ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(1, 11)} | {9: 3, 13: 1, 14: 7, 15: 2}
+ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(1, 11)} | {9: 3, 13: 1, 14: 7, 15: 2, 30: 4}
 """Number of a goal → number of results for it."""
 
 _SPREAD = {

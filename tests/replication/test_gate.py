@@ -1,0 +1,168 @@
+"""What a gate lets in, also after restarts, lost files and restores."""
+
+import pytest
+
+from etcdmeta import errors
+from etcdmeta.replication import Gate
+from etcdmeta.store.cache_file import save_snapshot
+from tests.replication.database import NOW, Database
+
+
+def enter(admission):
+    with admission as shard_id:
+        return shard_id
+
+
+def test_tickets_for_others_are_refused(db):
+    (node,) = db.create(nodes=1, replicas=1)
+    ticket = db.ticket(1)
+    for use in (node.gate.admit, node.gate.read, node.gate.export):
+        assert enter(use(str(ticket))) == 1
+        for field in ("cluster_id", "epoch", "node_id", "shard_id"):
+            with pytest.raises(errors.StaleRoute):
+                enter(use(ticket._replace(**{field: 99})))
+        for text in ("", "1.2.3", f"{ticket}\n", "-1.1.1.1.1.1", "9" * 9999):
+            with pytest.raises(errors.InvalidInput):
+                use(text)
+
+
+def test_owner_that_copies_takes_only_writes(db):
+    db.create(nodes=1, replicas=1)
+    gate = db.add_node().gate
+    db.store.begin_copy(1, 1, 2)
+    ticket = db.ticket(2)
+    assert enter(gate.admit(ticket)) == 1
+    for admission in (gate.read(ticket), gate.export(ticket), gate.drop(1)):
+        with pytest.raises(errors.StaleRoute):
+            enter(admission)
+
+
+def test_requests_that_exclude_each_other(db):
+    (node,) = db.create(nodes=1, replicas=1)
+    db.add_node()
+    node.open_gate(timeout=0.3)
+    gate = node.gate
+
+    def ticket():
+        node.store.read_consistent()
+        return db.ticket(1)
+
+    with gate.admit(ticket()):
+        db.store.begin_copy(1, 1, 2)
+        with pytest.raises(errors.WaitTimedOut):
+            enter(gate.export(ticket()))
+    with gate.admit(ticket()), gate.export(ticket()):
+        db.store.finish_copy(1, 2, 1)
+        node.store.remove_owner(1, 1)
+        with pytest.raises(errors.WaitTimedOut):
+            enter(gate.drop(1))
+    with gate.drop(1):
+        db.store.begin_copy(1, 2, 1)
+        with pytest.raises(errors.WaitTimedOut):
+            enter(gate.admit(ticket()))
+    assert enter(gate.admit(ticket())) == 1
+
+
+@pytest.mark.parametrize("event", ["export", "drop", "lost file", "new epoch", None])
+def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, single_etcd, proxy_factory):
+    (node,) = db.create(nodes=1, replicas=1)
+    old = db.ticket(1)
+    save_snapshot(tmp_path / "cache", db.cluster, db.store.snapshot(), age=0)
+    db.store.begin_copy(1, 1, db.add_node().id)
+    if event == "export":
+        enter(node.gate.export(db.ticket(1)))
+    elif event == "drop":
+        db.store.finish_copy(1, 2, 1)
+        node.store.remove_owner(1, 1)
+        enter(node.gate.drop(1))
+    elif event == "lost file":
+        node.path.unlink()
+        node.open_gate(shard_files="intact")
+    elif event == "new epoch":
+        node.store.accept_restore()
+        db.store.wait_for(lambda now: now.cluster.epoch != old.epoch)
+        db.write()
+    proxy = proxy_factory(single_etcd.endpoints[0])
+    proxy.cut()
+    node.store = db.open(proxy.address, cache_file=tmp_path / "cache", wait=False)
+    node.open_gate(timeout=0.05)
+    if event is None:
+        assert enter(node.gate.admit(old)) == 1
+    for use in (node.gate.admit, node.gate.read, node.gate.export):
+        with pytest.raises((errors.Unavailable, errors.WaitTimedOut)):
+            enter(use(old if event else db.ticket(1)))
+
+
+def test_lost_file_needs_a_decision(db):
+    one, two = db.create(nodes=2, replicas=2)
+    intact = two.path.read_bytes()
+    for content in (b"", intact[:-9], intact.replace(b'"generation": ', b'"generation": 1'), None):
+        two.path.unlink() if content is None else two.path.write_bytes(content)
+        with pytest.raises(errors.GateFileLost, match="owns 1 shard"):
+            two.open_gate()
+    two.points.clear()
+    two.open_gate(shard_files="lost")
+    assert db.statuses() == {1: "active", 2: "catching up"}
+    two.start()
+    db.wait_until_all_serve()
+    db.check()
+
+    two.crash()
+    db.write()
+    one.path.unlink()
+    one.open_gate(shard_files="lost")
+    assert db.statuses() == {1: "failed", 2: "catching up"}
+
+
+def test_first_start_of_an_existing_database(db, tmp_path):
+    db.store.add_node("db-1:8088")
+    db.store.create_database("metrics")
+    db.store.create_shard_group("metrics", "", NOW)
+    old = db.ticket(1)
+    db.store.begin_copy(1, 1, db.store.add_node("db-2:8088").id)
+    with Gate(db.store, 1, tmp_path / "gate") as gate:
+        assert enter(gate.admit(db.ticket(1))) == 1
+        with pytest.raises(errors.StaleRoute):
+            enter(gate.admit(old))
+    assert [node.uses_gate for node in db.store.snapshot().nodes()] == [True, False]
+
+
+def test_file_belongs_to_one_gate(db, meta_store, tmp_path):
+    one, _ = db.create(nodes=2, replicas=2)
+    with pytest.raises(errors.NodeAlreadyRunning):
+        Gate(db.store, 1, one.path)
+    one.gate.close()
+    for error, arguments in [
+        (errors.NodeIdentityRefused, (db.store, 2, one.path)),
+        (errors.WrongCluster, (meta_store, 1, one.path)),
+        (errors.NodeNotFound, (db.store, 9, tmp_path / "new")),
+        (errors.ConfigurationInvalid, (db.store, 1, tmp_path / "no" / "folder")),
+    ]:
+        with pytest.raises(error):
+            Gate(*arguments)
+
+
+def test_no_points_until_a_restore_is_accepted(etcd_cluster_factory, tmp_path):
+    etcd = etcd_cluster_factory(1)
+    db = Database(etcd.endpoints, "restored", tmp_path)
+    with db.resources:
+        (node,) = db.create(nodes=1, replicas=1)
+        etcd.snapshot(tmp_path / "backup")
+        db.store.begin_copy(1, 1, db.store.add_node("lost:1").id)
+        lost = db.ticket(1)
+        enter(node.gate.export(lost))
+        etcd.restore(tmp_path / "backup")
+        for store in (db.store, node.store):
+            store.wait_for(lambda now: now.has_unaccepted_restore)
+        ignorant = db.make_router(db.open())
+        for router in (ignorant, db.make_router(send=lambda *_: None)):
+            with pytest.raises(errors.NotAcknowledged) as raised:
+                db.write(router)
+            assert isinstance(raised.value.__cause__, errors.ClusterRestored)
+
+        db.store.accept_restore()
+        node.store.wait_for(lambda now: not now.has_unaccepted_restore)
+        db.write()  # with token 0, below the floor of the lost epoch
+        with pytest.raises(errors.StaleRoute, match="epoch"):
+            enter(node.gate.admit(lost))
+        db.check()

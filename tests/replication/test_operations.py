@@ -1,0 +1,168 @@
+"""No acknowledged point is lost while the cluster is operated. Points arrive at the worst moment: after an export."""
+
+import threading
+
+import pytest
+
+from etcdmeta import errors
+from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
+from etcdmeta.placement import plan_decommission, plan_rebalance
+from etcdmeta.services.copying import Copying
+from tests.replication.database import NOW, TIMEOUT, WEEK
+from tests.store.worlds import wait_until
+
+both_ways = pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
+
+
+@both_ways
+def test_drain_under_writes(db):
+    for node in db.create(nodes=2, replicas=1):
+        node.start(grace=0, look_every=0.05)
+    db.after_export = db.write
+    db.apply(plan_decommission, [1])
+    wait_until(lambda: not db.nodes[1].points, "the drained node deletes its files")
+    db.check()
+
+
+@both_ways
+def test_rebalance_under_writes(db):
+    db.create(nodes=2, replicas=2)
+    db.write(at=NOW - WEEK)
+    db.after_export = lambda: (db.write(), db.write(at=NOW - WEEK))
+    db.add_node().start()
+    db.add_node().start()
+    db.apply(plan_rebalance)
+    db.check()
+
+
+@both_ways
+def test_move_while_a_router_lags(db):
+    db.create(nodes=1, replicas=1)
+    db.add_node().start()
+    during, after = db.lagging_router(), db.lagging_router()
+    db.after_export = lambda: db.write(during)
+    db.apply(plan_decommission, [1])
+    db.write(after)
+    db.check()
+    assert not db.store.history(commands=["mark missed writes"])
+
+
+@both_ways
+def test_returning_node_serves_only_after_it_has_caught_up(db):
+    _, away = db.create(nodes=2, replicas=2)
+    away.crash()
+    db.write()
+    assert db.statuses() == {1: "active", 2: "catching up"}
+    db.after_export = db.write
+    away.start()
+    db.wait_until_all_serve()
+    db.check()
+
+
+@both_ways
+@pytest.mark.parametrize("drained", [1, 2], ids=["its partner", "itself"])
+def test_drain_after_a_node_missed_writes(db, drained):
+    _, away = db.create(nodes=2, replicas=2)
+    away.crash()
+    db.write()
+    db.add_node().start()
+
+    def return_during_the_move():
+        db.after_export = db.write
+        away.start()
+
+    db.after_export = return_during_the_move
+    db.apply(plan_decommission, [drained])
+    db.wait_until_all_serve()
+    assert db.statuses() == {3 - drained: "active", 3: "active"}
+    db.check()
+
+
+def test_copy_begins_from_the_silent_owner_before_its_mark(db):
+    db.create(nodes=2, replicas=2)
+    db.add_node().start()
+    stored = threading.Event()
+
+    def send(to, points):
+        if to.node_id != 2:
+            db.send(to, points)
+            return stored.set()
+        assert stored.wait(TIMEOUT)
+        db.store.begin_copy(1, 2, 3)
+        db.wait_until_all_serve()
+        raise TimeoutError
+
+    db.write(db.make_router(send=send))
+    assert db.statuses() == {1: "active", 2: "catching up", 3: "active"}
+    db.check()
+
+
+def test_draining_node_catches_up_a_few_shards_at_a_time(db):
+    _, away = db.create(nodes=2, replicas=2)
+    away.crash()
+    for weeks in range(6):
+        db.write(at=NOW - weeks * WEEK)
+    db.store.drain_node(2)
+    copies = []
+    db.after_export = lambda: copies.append(len(list(db.store.read_consistent().shards_of(2, "copying"))))
+    away.start(at_once=2)
+    db.wait_until_all_serve()
+    assert len(copies) == 6
+    assert max(copies) <= 2
+    db.check()
+
+
+def test_failed_catch_up_is_tried_again_after_a_pause(db):
+    _, away = db.create(nodes=2, replicas=2)
+    away.crash()
+    db.write()
+    clock = [0.0]
+    db.after_export = lambda: 1 / 0
+    away.start(monotonic=lambda: clock[0], at_once=1)
+    db.store.wait_for(lambda now: "ZeroDivisionError" in now.shard(1).owner(2).reason)
+    db.after_export = lambda: None
+
+    # Without the pause, the newer shard 1 would come before this one.
+    def send(to, points):
+        assert to.node_id == 1 or to.ticket.token
+        db.send(to, points)
+
+    db.write(db.make_router(send=send), at=NOW - WEEK)
+    db.store.wait_for(lambda now: now.shard(2).owner(2).serves)
+    assert db.store.snapshot().shard(1).last_attempt == 1
+    clock[0] += 1
+    db.wait_until_all_serve()
+    db.check()
+
+
+def test_only_missed_writes_are_caught_up(db):
+    db.create(nodes=2, replicas=2)
+    command = BeginCatchUp(shard_id=1, source=1, target=2)
+    db.store.fail_owner(1, 2, "missed writes (no answer)")
+    assert not db.store.execute(command).changed
+    db.store.remove_owner(1, 2)
+    with pytest.raises(errors.OwnerNotFound):
+        db.store.execute(command)
+
+
+def test_finished_copy_waits_while_the_cluster_is_read_only(db, caplog):
+    db.create(nodes=1, replicas=1)
+    exports = []
+    db.after_export = lambda: exports.append(db.store.set_read_only(True))
+    db.add_node().start()
+    db.store.begin_copy(1, 1, 2)
+    wait_until(lambda: "finish copy will be tried again" in caplog.text, "the result is refused")
+    db.store.set_read_only(False)
+    db.wait_until_all_serve()
+    assert len(exports) == 1
+
+
+def test_copying_cannot_forget_the_gate(db):
+    one, two = db.create(nodes=2, replicas=2)
+    for gate in (None, two.gate):
+        with pytest.raises(errors.ConfigurationInvalid, match="gate of node 1"):
+            Copying(db.store, 1, one, gate=gate)
+    db.store.execute(SetGateUse(node_id=1, uses_gate=False))
+    Copying(db.store, 1, one)
+    one.start()
+    assert db.store.wait_for(lambda now: now.node(1).uses_gate)
