@@ -16,7 +16,7 @@ import pytest
 from google.rpc import error_details_pb2
 
 import etcdmeta
-from etcdmeta import MetaStore, embedded, errors, testing
+from etcdmeta import MetaStore, embedded, errors, replication, testing
 from etcdmeta.cli import exit_codes
 from etcdmeta.cli.app import PROGRAM, make_root_command
 from etcdmeta.cli.printed_commands import has_command
@@ -216,7 +216,7 @@ def test_named_parts_of_the_library_exist() -> None:
         for name in re.findall(r"`((?:etcd|meta|proxy|local)_\w+)`", text):
             assert hasattr(plugin, name) or hasattr(testing, name), name
         for name in re.findall(r"`([A-Z][a-z]\w+)`", text):
-            places = (errors, etcdmeta, embedded, copying, error_details_pb2)
+            places = (errors, etcdmeta, embedded, copying, replication, error_details_pb2)
             assert name in calls or any(hasattr(place, name) for place in places), f"{path.name}: {name}"
 
 

@@ -148,9 +148,9 @@ def first_states(nodes):
     return [State((ACTIVE,) * k + (NONE,) * (nodes - k), (False,) * nodes, (0,) * nodes) for k in range(1, nodes + 1)]
 
 
-def check(nodes, attempts, without=None):
+def check(nodes, attempts, without=None, first=None):
     """The shortest steps that lose the point, empty if there are none; and all states that were reached."""
-    seen = dict.fromkeys(first_states(nodes))
+    seen = dict.fromkeys(first or first_states(nodes))
     queue = deque(seen)
     while queue:
         s = queue.popleft()

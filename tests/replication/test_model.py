@@ -1,6 +1,6 @@
 import pytest
 
-from tests.replication.model import INGREDIENTS, check
+from tests.replication.model import INGREDIENTS, check, first_states
 
 NEED_THREE_NODES = ("new round after a mark", "tombstone")
 
@@ -13,5 +13,8 @@ def test_the_protocol_loses_no_point():
 
 @pytest.mark.parametrize("ingredient", INGREDIENTS)
 def test_each_ingredient_is_needed(ingredient):
-    lost, _ = check(nodes=3 if ingredient in NEED_THREE_NODES else 2, attempts=2, without=ingredient)
+    if ingredient in NEED_THREE_NODES:
+        lost, _ = check(nodes=3, attempts=1, without=ingredient, first=first_states(3)[1:2])
+    else:
+        lost, _ = check(nodes=2, attempts=2, without=ingredient)
     assert "acknowledge" in lost
