@@ -57,6 +57,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── CommandTooLarge
     │   ├── RecordUnreadable
     │   ├── OldAgentsRunning
+    │   ├── ClusterHeld
     │   ├── StaleRoute
     │   ├── GateFileLost
     │   └── ReadOnly
@@ -371,6 +372,10 @@ class StaleRoute(Refused):
 
 class GateFileLost(Refused):
     """The file of a node's gate is missing or damaged, so the node's shards may be, too."""
+
+
+class ClusterHeld(Refused):
+    """After a restore, plans and retention wait until an operator releases the cluster."""
 
 
 class ReadOnly(Refused):

@@ -48,6 +48,7 @@ FLAT_TABLES: dict[RecordKind, str] = {
     RecordKind.USER: "users",
     RecordKind.PLAN: "plans",
     RecordKind.IMPORT: "imports",
+    RecordKind.FILE_REPORT: "file_reports",
     RecordKind.LIVENESS: "liveness",
 }
 """Kinds that have a table in `Tables`, with its name. Its keys are the ids or names in the records' keys."""

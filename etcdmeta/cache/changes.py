@@ -24,10 +24,11 @@ INDEX_KINDS = frozenset(
         RecordKind.IDENTITY_NAME,
         RecordKind.POLICY_NAME,
         RecordKind.PLAN_MOVES,
+        RecordKind.FILE_REPORT,
         RecordKind.OTHER,
     }
 )
-"""Kinds that listeners do not receive: indexes that only help to find other records, and unknown keys."""
+"""Kinds that listeners do not receive: indexes that only help to find other records, file reports, unknown keys."""
 
 _KINDS_BELOW_DATABASE = frozenset(
     {

@@ -28,6 +28,7 @@ class ClusterItem(Item, kind="ClusterList", plural="cluster"):
     """``id`` is unique to this cluster. ``epoch`` changes when a restored etcd is accepted.
 
     ``oldestReader`` and ``oldestWriter``: the lowest schema version that may read the metadata, or change it.
+    ``held``: after a restore, plans, repair and retention wait for ``cluster release``.
     """
 
     id: Id
@@ -40,6 +41,7 @@ class ClusterItem(Item, kind="ClusterList", plural="cluster"):
     nodes: int
     databases: int
     users: int
+    held: bool
 
 
 app = command_group("cluster")
@@ -163,6 +165,7 @@ def info(session: CliSession) -> None:
             ("Revision", info.revision),
             ("Behind", f"{info.age:.1f} s"),
             ("Read only", "yes" if item.read_only else "no"),
+            *([("Held", "yes, after a restore: see `etcdmeta cluster files`")] if item.held else []),
             ("Nodes", item.nodes),
             ("Databases", item.databases),
             ("Users", item.users),

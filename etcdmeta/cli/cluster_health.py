@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.cli.hold_notices import HELD, find_file_warnings, summarise_hold
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.text import format_age, list_some
 from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, SchemaTooNew, Unavailable
@@ -65,6 +66,7 @@ class ClusterHealth:
     - ``warnings`` do not affect the verdict.
     - ``unavailable_shards``: number of shards that no owner serves.
     - ``catching_up``: number of shards with an owner that must catch up.
+    - ``hold``: see `summarise_hold`.
     """
 
     members: Mapping[str, MemberStatus | EtcdMetaError]
@@ -75,6 +77,7 @@ class ClusterHealth:
     warnings: Sequence[str] = field(default_factory=list)
     unavailable_shards: int = 0
     catching_up: int = 0
+    hold: Mapping[str, object] = field(default_factory=lambda: {"held": None, "keptFiles": None})
 
     @property
     def answering(self) -> list[MemberStatus]:
@@ -125,10 +128,11 @@ def collect_health(session: CliSession, *, quota: int, any_version: bool = False
         snapshot = store.snapshot()
     except EtcdMetaError:  # `cache.problem` has the reason
         return ClusterHealth(members, cache, are_agents=are_agents, warnings=warnings)
-    warnings += find_snapshot_warnings(snapshot)
+    warnings += [*find_snapshot_warnings(snapshot), *find_file_warnings(snapshot)]
+    hold = summarise_hold(snapshot)
     nodes, (unavailable, catching_up) = count_nodes(snapshot), count_troubled_shards(snapshot)
     return ClusterHealth(
-        members, cache, nodes, len(snapshot.unreadable), are_agents, warnings, unavailable, catching_up
+        members, cache, nodes, len(snapshot.unreadable), are_agents, warnings, unavailable, catching_up, hold
     )
 
 
@@ -185,6 +189,8 @@ def judge_health(found: ClusterHealth) -> tuple[Health, list[str]]:
     findings = [*_judge_endpoints(found), *_judge_cache(found), *_judge_nodes(found.nodes)]
     if found.unavailable_shards:  # only degraded, because the metadata can still be read and changed
         findings.append((Health.DEGRADED, f"{pluralize(found.unavailable_shards, 'shard')} unavailable"))
+    if found.hold["held"]:
+        findings.append((Health.DEGRADED, HELD))
     findings.sort(key=lambda finding: finding[0].severity)
     return (findings[0][0] if findings else Health.OK), [reason for _, reason in findings]
 
@@ -332,7 +338,7 @@ def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
             "`etcdmeta cluster read-only off` allows changes again"
         )
     left, most = sum(1 for _ in expired_groups(snapshot, time.time_ns())), max_groups_per_pass(snapshot)
-    if left > most:
+    if left > most and not snapshot.is_held:
         yield cap_reached_message(left, most)
 
 

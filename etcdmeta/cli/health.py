@@ -12,6 +12,7 @@ import typer
 from etcdmeta.cli.app import single_command, subcommand
 from etcdmeta.cli.cluster_health import ClusterHealth, collect_health, judge_health
 from etcdmeta.cli.exit_codes import find_verdict_exit_code
+from etcdmeta.cli.hold_notices import advise_on_hold
 from etcdmeta.cli.items import Id, Item
 from etcdmeta.cli.next_steps import next_lines
 from etcdmeta.cli.output import Listing, SnapshotInfo
@@ -95,6 +96,8 @@ def _advise(session: CliSession, found: ClusterHealth) -> list[Advice]:
         advice += [Advice(remark=step) for step in steps]
     if found.nodes.down:
         advice += advise_on_down_nodes(session.store().snapshot(), found.nodes.down, time.time_ns())
+    if found.hold["held"]:
+        advice += advise_on_hold(session.store().snapshot())
     if found.unavailable_shards:
         advice.append(Advice("etcdmeta shard status", "shows the unavailable shards"))
     return advice
@@ -142,6 +145,7 @@ def make_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> L
             },
             "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
             "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,
+            **found.hold,
         },
         warnings=[*found.warnings, *found.unchecked],
     )

@@ -187,6 +187,8 @@ def describe_missing_service(session: CliSession, plan: MovePlan) -> str:
 
 def find_plan_obstacles(snapshot: Snapshot, plan: MovePlan) -> list[str]:
     """Return what a running plan waits for until an operator acts, each with the way out."""
+    if plan.is_active and snapshot.is_held:
+        return [f"plan {plan.id} waits, because the cluster is held after a restore; see `etcdmeta cluster files`"]
     if plan.state != PlanState.RUNNING:
         return []
     moves = snapshot.plan_moves(plan.id)

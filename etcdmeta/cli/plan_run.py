@@ -42,6 +42,7 @@ from etcdmeta.cli.plan_view import (
 )
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.text import list_some
+from etcdmeta.commands.hold import require_not_held
 from etcdmeta.errors import EtcdMetaError, InvalidInput, Refused, WaitTimedOut
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import format_seconds
@@ -138,6 +139,8 @@ def process_draft(session: CliSession, draft: PlanDraft, options: PlanOptions, *
     so that it is not left behind.
     """
     if options.starts:
+        if draft.moves or draft.subjects:
+            require_not_held(session.store().latest(), "run a plan")
         confirm_plan(session, session.store().latest(), draft, question)
     plan_id = _store_draft(session, draft, options)
     if plan_id is None or not options.starts:

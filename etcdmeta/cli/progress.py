@@ -48,6 +48,7 @@ class ProgressMeter:
     """How much of a long operation is done: the records, their rate, and the time left."""
 
     def __init__(self, label: str) -> None:
+        self.unit = "records"
         self._label = label
         self._done = 0
         self._total = 0
@@ -67,7 +68,7 @@ class ProgressMeter:
             return f"{self._label} ({elapsed:.0f} s)"
         rate = self._done / elapsed
         left = format_seconds((self._total - self._done) / rate)
-        return f"{self._label}: {self._done:,} of {self._total:,} records, {rate:,.0f} records/s, {left} left"
+        return f"{self._label}: {self._done:,} of {self._total:,} {self.unit}, {rate:,.0f} {self.unit}/s, {left} left"
 
 
 @contextmanager

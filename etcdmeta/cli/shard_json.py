@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 from pydantic import AliasPath, Field, PlainSerializer
 
+from etcdmeta.cli.hold_notices import summarise_hold
 from etcdmeta.cli.items import Id, Item, OptionalText, OptionalTime, Time
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.shard_overview import overview_json
@@ -100,12 +101,13 @@ def make_status_listing(view: StatusView, statuses: Sequence[ShardStatus] | None
     """
     shown = view.statuses if statuses is None else statuses
     owners = {status.shard_id: status.owners for status in shown}
+    hold = summarise_hold(view.snapshot) if view.snapshot.is_held or view.snapshot.tables.file_reports else {}
     return Listing(
         ShardStatusItem,
         [ShardStatusItem.model_validate(status) for status in shown],
         name=lambda item: str(item.shard_id),
         csv_cells={"owners": lambda item: ",".join(map(format_owner_words, owners[item.shard_id]))},
-        summary=summary_json(view.summary) | (overview_json(view) if statuses is None else {}),
+        summary=summary_json(view.summary) | (overview_json(view) if statuses is None else {}) | hold,
         warnings=view.warnings,
     )
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import typer
 
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.cli.hold_notices import advise_on_hold, find_file_warnings
 from etcdmeta.cli.output import SnapshotInfo
 from etcdmeta.cli.parse import check_time_range, parse_id, parse_policy, parse_time_argument
 from etcdmeta.cli.session import CliSession
@@ -54,7 +55,7 @@ class StatusView(NamedTuple):
     - ``problem``: why the local cache does not follow etcd; "" while it does.
     - ``filtered``: the user asked for some shards only.
     - ``past``: the snapshot is an old one (``--at-generation``), so no commands are suggested.
-    - ``warnings``: records that could not be decoded.
+    - ``warnings``: records that could not be decoded, and files that are kept after a restore.
     """
 
     snapshot: Snapshot
@@ -81,7 +82,8 @@ class StatusView(NamedTuple):
             return list(AFTER_RESTORE)
         if self.problem or self.summary.verdict is Health.UNKNOWN:
             return [CHECK_ETCD]
-        return advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
+        advice = advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
+        return [*advise_on_hold(self.snapshot), *advice]
 
 
 def make_status_view(
@@ -147,7 +149,9 @@ def evaluate_shards(
     return StatusView(
         snapshot=snapshot,
         snapshot_info=info,
-        summary=summarise_health(statuses, builder.availability, stale=stale, down_databases=down_databases),
+        summary=summarise_health(
+            statuses, builder.availability, stale=stale, down_databases=down_databases, held=snapshot.is_held
+        ),
         statuses=worst_first(statuses),
         availability=builder.availability,
         now=now,
@@ -157,7 +161,8 @@ def evaluate_shards(
         warnings=[
             f"{key.decode('ascii', 'backslashreplace')} cannot be decoded and is left out: {reason}"
             for key, reason in snapshot.unreadable.items()
-        ],
+        ]
+        + list(find_file_warnings(snapshot)),
     )
 
 

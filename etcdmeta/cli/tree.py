@@ -50,7 +50,11 @@ COMMANDS: tuple[TopLevelCommand, ...] = (
     TopLevelCommand("backup", "Back up the metadata of the cluster to one file."),
     TopLevelCommand("restore", "Restore a backup into an emptied etcd, or as a copy."),
     TopLevelCommand("demo", "Show a typical day: nodes join, one crashes, shards move."),
-    TopLevelCommand("cluster", "The cluster itself: create it, show it, block changes to it.", ("cluster", "recover")),
+    TopLevelCommand(
+        "cluster",
+        "The cluster itself: create it, show it, block changes to it.",
+        ("cluster", "recover", "cluster_hold"),
+    ),
     TopLevelCommand("node", "Database nodes: join, label, drain, replace, remove.", ("node", "node_drain")),
     TopLevelCommand("agent", "The agent that runs beside each database node.", ("agent", "agent_status")),
     TopLevelCommand("db", "Databases."),

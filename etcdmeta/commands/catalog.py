@@ -7,6 +7,7 @@ from etcdmeta.commands.cluster import InitCluster
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import PrecreateShardGroups, PruneShardGroups, TruncateShardGroups
+from etcdmeta.commands.hold import ReleaseCluster, ReleaseFiles
 from etcdmeta.commands.join import JoinNode
 from etcdmeta.commands.node import (
     AddNode,

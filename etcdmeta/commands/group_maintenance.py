@@ -27,6 +27,7 @@ from etcdmeta.commands.group import (
     require_nodes_unchanged,
     update_group,
 )
+from etcdmeta.commands.hold import require_not_held
 from etcdmeta.errors import InvalidInput, InvalidTime, RecordUnreadable, Refused
 from etcdmeta.model.durations import DAY
 from etcdmeta.model.entities import ShardGroup
@@ -294,7 +295,7 @@ class ExpireShardGroups(Command):
     longer.
     Writes: ``group`` of each with the time of deletion; deletes the progress of copies in these groups.
     Result: ``group_ids``, and ``left``: the number of other groups that have expired, including those beyond ``most``.
-    Errors: `InvalidTime`, `InvalidInput`, `DatabaseNotFound`, `PolicyNotFound`.
+    Errors: `InvalidTime`, `InvalidInput`, `DatabaseNotFound`, `PolicyNotFound`, `ClusterHeld`.
     Source: InfluxDB's retention enforcement. A group expires when it ends before ``now`` minus the policy's duration.
     """
 
@@ -314,6 +315,7 @@ class ExpireShardGroups(Command):
         result = {"group_ids": [group.id for group in step], "left": len(due) - len(step)}
         if not step:
             return unchanged("no shard group has expired", result)
+        require_not_held(context.snapshot, "delete expired shard groups")
         builder = TransactionBuilder()
         for policy in {policy.id: policy for policy, _ in due[: len(step)]}.values():
             builder.require_mod_revision(keys.policy_info(policy.database.id, policy.id), policy.mod_revision)
@@ -362,7 +364,7 @@ class PruneShardGroups(Command):
     Compares: ``mod(group)`` of each group.
     Writes: deletes the groups.
     Result: ``group_ids``.
-    Errors: `InvalidTime`.
+    Errors: `InvalidTime`, `ClusterHeld`.
     """
 
     NAME: ClassVar[str] = "prune shard groups"
@@ -384,6 +386,7 @@ class PruneShardGroups(Command):
         result = {"group_ids": [group.id for group in step]}
         if not step:
             return unchanged("no deleted shard group is old enough to prune", result)
+        require_not_held(context.snapshot, "prune shard groups")
         builder = TransactionBuilder()
         for group in step:
             builder.require_mod_revision(group_key(group), group.mod_revision)

@@ -3,6 +3,8 @@
 `etcdmeta.placement` works out the moves. `CreatePlan` and `AddPlanMoves` store them. `StartPlan` starts the plan. Then
 the service ``plans`` (`etcdmeta.services.applier`) runs `AdvanceMove` for one move after the other, and `FinishPlan` at
 the end. `etcdmeta.model.plans` has the table of a plan's states, `etcdmeta.model.moves` the steps of a move.
+
+While the cluster is held after a restore, `StartPlan`, `AdvanceMove` and `FinishPlan` raise `ClusterHeld`.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from etcdmeta.commands.base import (
     require_readable_range,
     unchanged,
 )
+from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import finish_node_removal, set_node_state
 from etcdmeta.commands.shard import ShardEdit, begin_copy, change_status, remove_owner
 from etcdmeta.errors import InvalidInput, MoveBlocked, NodeUnavailable, PlanConflict
@@ -327,6 +330,7 @@ class StartPlan(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
         plan = snapshot.plan(self.plan_id)
+        require_not_held(snapshot, f"run plan {plan.id}")
         if plan.state == PlanState.RUNNING:
             return unchanged(f"plan {plan.id} is already running", _result(plan))
         check_plan_transition(plan, PlanState.RUNNING)
@@ -446,6 +450,7 @@ class FinishPlan(Command):
         plan = snapshot.plan(self.plan_id)
         if plan.has_ended:
             return unchanged(f"plan {plan.id} is already {plan.state}", _result(plan))
+        require_not_held(snapshot, f"finish plan {plan.id}")
         after = PlanState.ABORTED if plan.state == PlanState.ABORTING else PlanState.DONE
         check_plan_transition(plan, after)
         require_readable_groups(snapshot, f"cannot check whether plan {plan.id} is complete")
@@ -604,6 +609,7 @@ class AdvanceMove(Command):
                 rule="moves are only carried out while a plan is running or aborting",
                 remedy=None if plan.has_ended else f"`etcdmeta plan apply {plan.id}` starts it",
             )
+        require_not_held(snapshot, f"carry out a move of plan {plan.id}")
         move = snapshot.find_move(plan.id, self.number)
         if move is None:
             raise InvalidInput(

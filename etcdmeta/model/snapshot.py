@@ -55,6 +55,7 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
+from etcdmeta.model.file_report import FileReport
 from etcdmeta.model.names import format_policy, quote_name
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
@@ -515,6 +516,19 @@ class Snapshot:
             self.require_readable(f"page {page} of plan {plan_id}", "moves", plan_id, page)
             return None
         return self._cache.get(("moves", plan_id, page), row, self.decoder.moves, row)
+
+    # --- After a restore
+
+    @property
+    def is_held(self) -> bool:
+        """Whether plans, repair and retention wait for an operator to release the cluster."""
+        return self.cluster is not None and self.cluster.held
+
+    def file_report(self, node_id: int) -> FileReport | None:
+        """What the node has reported about its files since the last restore. See `etcdmeta.model.kept_files`."""
+        row = self.tables.file_reports.get(node_id)
+        report = None if row is None else self.decode(FileReport, row, node_id)
+        return report if report and self.cluster and report.epoch == self.cluster.epoch else None
 
     # --- Imports
 

@@ -151,6 +151,7 @@ class Tables(_Table):
     progress: PersistentMap[tuple[int, int], PolicyChildRow] = EMPTY_MAP
     others: PersistentMap[bytes, Row] = EMPTY_MAP
     unreadable: Mapping[bytes, str] = _EMPTY
+    file_reports: PersistentMap[int, Row] = EMPTY_MAP
 
     def policy(self, database_id: int, policy_id: int) -> PolicyTable | None:
         """The table of a retention policy. None if the record of the policy or of its database does not exist."""

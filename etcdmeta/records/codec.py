@@ -36,6 +36,7 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
+from etcdmeta.model.file_report import FileReport
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanLimits
 from etcdmeta.model.snapshot import Snapshot
@@ -81,6 +82,7 @@ _FORMATS: dict[type[Record], _Format] = {
     ShardGroup: _Format(RecordKind.GROUP, pb.ShardGroup, ("database_id", "policy_id", "start", "id")),
     MovePlan: _Format(RecordKind.PLAN, pb.Plan, ("id",)),
     Import: _Format(RecordKind.IMPORT, pb.Import, ("id",)),
+    FileReport: _Format(RecordKind.FILE_REPORT, pb.FileReport, ("node_id",)),
     Liveness: _Format(RecordKind.LIVENESS, pb.Liveness, ("node_id",)),
     CopyProgress: _Format(RecordKind.PROGRESS, pb.Progress, ("database_id", "policy_id", "shard_id", "node_id")),
 }

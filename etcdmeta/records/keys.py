@@ -119,6 +119,10 @@ def node(node_id: int) -> bytes:
 NODES_RANGE = (b"state/node/", b"state/node0")
 
 
+def file_report(node_id: int) -> bytes:
+    return b"state/files/%016x" % node_id
+
+
 def user(user_id: int) -> bytes:
     return b"state/user/%016x" % user_id
 
@@ -298,6 +302,7 @@ class RecordKind(StrEnum):
     PLAN = "plan"
     PLAN_MOVES = "moves"
     IMPORT = "import"
+    FILE_REPORT = "file report"
     LIVENESS = "liveness"
     PROGRESS = "progress"
     OTHER = "other"
@@ -337,6 +342,7 @@ _LAYOUTS = {
     RecordKind.PLAN: b"state/plan/%016x",
     RecordKind.PLAN_MOVES: b"state/plan/%016x/moves/%016x",
     RecordKind.IMPORT: b"state/import/%016x",
+    RecordKind.FILE_REPORT: b"state/files/%016x",
     RecordKind.LIVENESS: b"state/live/%016x",
     RecordKind.PROGRESS: b"state/progress/%016x/%016x/%016x/%016x",
 }

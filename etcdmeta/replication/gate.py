@@ -17,7 +17,7 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
-from etcdmeta.replication.tickets import Ticket, require_trusted
+from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, require_trusted
 from etcdmeta.store import MetaStore
 
 _MAX_WAITING_THREADS = 32
@@ -221,6 +221,8 @@ def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
     if use is _Use.DROP:
         if owner is not None:
             raise _stale(ticket, f"{node} owns shard {shard_id}")
+    elif use is _Use.EXPORT and ticket.token == MERGE_TOKEN and snapshot.is_held:
+        return  # a merge takes whatever the node has, and makes nobody an owner
     elif found is None or owner is None:
         raise _stale(ticket, f"{node} does not own shard {shard_id}")
     elif not (owner.in_write_set if use is _Use.WRITE else owner.serves):

@@ -17,6 +17,9 @@ from etcdmeta.errors import (
 from etcdmeta.model.entities import ClusterRecord, Shard, ShardGroup
 from etcdmeta.model.snapshot import Snapshot
 
+MERGE_TOKEN = 0
+"""In the ticket of an export for a merge after a restore. Other exports belong to copies, which count from 1."""
+
 _TICKET = re.compile(r"[0-9]{1,20}(?:\.[0-9]{1,20}){5}")
 _REFUSALS = {kind.reason: kind for kind in (StaleRoute, PointsRefused, ClusterRestored)}
 

@@ -112,7 +112,8 @@ class PlanApplier:
                 self._process_changes(snapshot, changes)
                 if until_settled is not None and until_settled not in self._schedulers:
                     return
-                self._send_steps(snapshot, pool)
+                if not snapshot.is_held:
+                    self._send_steps(snapshot, pool)
         finally:
             unsubscribe()
             pool.shutdown(wait=True, cancel_futures=True)
@@ -130,6 +131,8 @@ class PlanApplier:
         """Wait for changes, for the next retry, or for the next check of the leadership."""
         times = [scheduler.next_retry_at for scheduler in self._schedulers.values()]
         times += [time for plan_id, (time, _) in self._next_finish_try.items() if self._schedulers[plan_id].is_finished]
+        if self._store.latest().is_held:
+            times = []  # no retry is due before the release
         soonest = min((t for t in times if t is not None), default=float("inf"))
         with self._condition:
             changes = self._changes
@@ -301,7 +304,7 @@ class _Changes:
             kind, ids = change.ref
             if kind is RecordKind.GROUP:
                 self.groups.add(int(ids[3]))
-            elif kind is RecordKind.PLAN:
+            elif kind in {RecordKind.PLAN, RecordKind.CLUSTER}:
                 self.plans = True
             elif kind in {RecordKind.NODE, RecordKind.POLICY} or (
                 kind is RecordKind.LIVENESS and change.action != "changed"

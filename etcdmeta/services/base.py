@@ -54,6 +54,14 @@ class PassContext:
         """The fence that every commit of the pass must use. Raises `Fenced` if this process may no longer lead."""
         return require_leader(self.name, self.find_fence())
 
+    def waits_for_release(self) -> bool:
+        """Whether the cluster is held after a restore. If so, adds a note, and the next pass follows the release."""
+        is_held = self.store.latest().is_held
+        if is_held:
+            text = f"{self.name} waits, because the cluster is held after a restore; see `etcdmeta cluster files`"
+            self.notes.append(ServiceNote(text, is_outdated=lambda: not self.store.latest().is_held))
+        return is_held
+
     def now(self) -> int:
         """The time in nanoseconds, according to several clocks. Raises `TooStale`: see `etcdmeta.services.clock`."""
         return agreed_time(self.store, self.clock.now(), self.node_id)

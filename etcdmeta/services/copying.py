@@ -32,11 +32,12 @@ from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Fenced, NotFound, ReadOnly, Refused, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.kept_files import MergeStep
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.replication.gate import Gate
 from etcdmeta.replication.marks import format_reason
-from etcdmeta.replication.tickets import Ticket, make_destination
+from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, make_destination
 from etcdmeta.services.catching_up import CatchingUp
 from etcdmeta.services.copy_progress import ProgressReporter
 from etcdmeta.services.copy_requests import (
@@ -47,7 +48,9 @@ from etcdmeta.services.copy_requests import (
     is_useless,
     replacement_source,
 )
-from etcdmeta.services.file_deletion import FileDeletion, NodeFiles
+from etcdmeta.services.file_deletion import FileDeletion
+from etcdmeta.services.file_inventory import NodeFiles
+from etcdmeta.services.merging import ShardMerger
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.agent_status import read_agent_statuses
 from etcdmeta.store.listeners import Publication
@@ -77,7 +80,10 @@ class CopySource(NamedTuple):
 
 @dataclass(eq=False)
 class CopyJob:
-    """One attempt to copy a shard to this node. Send ``ticket`` to the source, for `Gate.export`."""
+    """One attempt to copy a shard to this node. Send ``ticket`` to the source, for `Gate.export`.
+
+    ``attempt`` is 0 in a merge after a restore. Then this node may be serving the shard.
+    """
 
     shard: Shard
     group: ShardGroup
@@ -136,9 +142,10 @@ class Copying:
     - ``gate``: the node's `Gate`. With it, the node also catches up by itself after it has missed writes.
     - ``at_once``: how many shards are copied at the same time.
     - ``grace``: seconds until the files of a shard are deleted that the node no longer owns. None keeps them forever.
+      After a restore, files that the metadata does not explain are kept until an operator releases them.
     - ``look_every``: seconds between two checks for such files.
     - ``fence``: returns the liveness of the node, which its commits must compare. While it returns None, commits wait.
-      So if another instance of the node has taken over, this one cannot change anything. Use `AgentFence`, or
+      So if another instance of the node has taken over, this one changes and deletes nothing. Use `AgentFence`, or
       ``Agent.fence`` if the agent runs in this process. Without ``fence``, commits compare nothing of this kind.
     - ``clock``, ``monotonic``: for tests.
 
@@ -175,15 +182,19 @@ class Copying:
         self._fence = fence
         self._clock = clock or SystemClock()
         self._monotonic = monotonic
-        files = NodeFiles(store, node_id, transfer.shards, self._drop, self._reserve, self._require_fence)
+        files = NodeFiles(
+            store, node_id, transfer.shards, self._drop, self._reserve, self._require_fence, gate is not None
+        )
         self._deletion = FileDeletion(files, grace, look_every, monotonic)
         self._requested_copies = RequestedCopies(store, node_id)
         self._catching_up: CatchingUp | None = None
+        self._merger: ShardMerger | None = None
         if gate is not None:
+            self._merger = ShardMerger(files, self._deletion.inventory, self._merge, at_once)
             self._catching_up = CatchingUp(store, node_id, self._requested_copies, self._commit, at_once, monotonic)
         self._running: dict[CopyKey, asyncio.Task[None]] = {}
         self._reserved: set[int] = set()
-        """The shards whose files are being deleted."""
+        """The shards whose files are being deleted or merged."""
         self._last_reports: dict[CopyKey, float] = {}
         """When the progress of each copy was last reported. A restarted task of the same copy continues from there."""
         self._reporting_result: set[CopyKey] = set()
@@ -232,7 +243,9 @@ class Copying:
 
     async def _follow(self) -> None:
         self._loop = asyncio.get_running_loop()
-        parts = [asyncio.ensure_future(part.run()) for part in (self._deletion, self._catching_up) if part is not None]
+        parts = [
+            asyncio.ensure_future(part.run()) for part in (self._deletion, self._catching_up, self._merger) if part
+        ]
         try:
             while not self._stopping.is_set():
                 self._changed.clear()
@@ -314,6 +327,8 @@ class Copying:
             if not copy.progress_revision:
                 # The record was deleted manually. It is needed, because the limits of plans count these records.
                 await asyncio.to_thread(reporter.write, None, None)
+            if self._gate is None:
+                await self._deletion.inventory.require_replaceable(shard_id)
             await self._transfer.copy(self._make_job(snapshot, copy, reporter))
         except StoreClosed:
             raise
@@ -351,12 +366,21 @@ class Copying:
             await self._commit(fail, BeginCopy(shard_id=shard_id, source=other_source, target=self._node_id))
 
     def _make_job(self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter) -> CopyJob:
-        node, liveness = snapshot.find_node(copy.source), snapshot.liveness(copy.source)
-        source = CopySource(
-            copy.source, "" if node is None else node.host, "" if liveness is None else liveness.agent_address
-        )
+        source = _find_source(snapshot, copy.source)
         ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
         return CopyJob(copy.shard, copy.group, source, copy.attempt, reporter.report, ticket)
+
+    async def _merge(self, step: MergeStep) -> str:
+        """Add the points of another node to a shard, without changing its owners. Returns why that failed, or ""."""
+        snapshot = self._store.latest()
+        try:
+            group, shard = snapshot.group_of_shard(step.shard_id), snapshot.shard(step.shard_id)
+            ticket = make_destination(snapshot, group, shard, step.source).ticket._replace(token=MERGE_TOKEN)
+            await self._transfer.copy(CopyJob(shard, group, _find_source(snapshot, step.source), 0, _no_report, ticket))
+        except Exception as error:  # noqa: BLE001 - the transfer may raise anything
+            log.warning("merging shard %d from node %d failed: %s", step.shard_id, step.source, format_reason(error))
+            return format_reason(error)
+        return ""
 
     async def _commit(self, *commands: Command) -> None:
         """Commit the commands in one transaction, and retry until that succeeds.
@@ -409,6 +433,15 @@ class Copying:
         finally:
             self._reserved.discard(shard_id)
             self._changed.set()
+
+
+def _find_source(snapshot: Snapshot, node_id: int) -> CopySource:
+    node, liveness = snapshot.find_node(node_id), snapshot.liveness(node_id)
+    return CopySource(node_id, "" if node is None else node.host, "" if liveness is None else liveness.agent_address)
+
+
+async def _no_report(_done: int | None, _total: int | None) -> None:
+    """A merge counts its steps, not their bytes."""
 
 
 def _check_gate(store: MetaStore, node_id: int, gate: Gate | None) -> None:

@@ -56,6 +56,9 @@ class RepairService(ClusterService):
         self._lock_revision = 0
 
     def run(self, context: PassContext) -> str:
+        if context.waits_for_release():
+            self._first_seen = {}
+            return ""
         lock_revision = context.require_fence().create_revision
         if lock_revision != self._lock_revision:
             self._first_seen, self._lock_revision = {}, lock_revision  # another process was the leader in between

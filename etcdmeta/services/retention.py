@@ -51,6 +51,8 @@ class RetentionService(ClusterService):
         """In seconds of ``time.monotonic()``. Passes that are repeated before, after a failure, share one cap."""
 
     def run(self, context: PassContext) -> str:
+        if context.waits_for_release():
+            return ""
         marked = self._mark_expired(context)
         removed = self._remove_deleted(context)
         done = [f"marked {pluralize(marked, 'expired shard group')} as deleted"] if marked else []

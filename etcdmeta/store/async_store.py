@@ -124,6 +124,8 @@ class AsyncMetaStore:
     generation_time = _awaited(MetaStore.generation_time)
     owner_history = _awaited(MetaStore.owner_history)
     members = _awaited(MetaStore.members)
+    release_cluster = _awaited(MetaStore.release_cluster)
+    release_files = _awaited(MetaStore.release_files)
     set_read_only = _awaited(MetaStore.set_read_only)
     prune_ledger = _awaited(MetaStore.prune_ledger)
     accept_restore = _awaited(MetaStore.accept_restore)

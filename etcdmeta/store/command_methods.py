@@ -486,6 +486,18 @@ class CommandMethods(ABC):
             timeout=timeout,
         )
 
+    # --- After a restore
+
+    def release_cluster(self, *, timeout: float | None = None) -> Outcome:
+        """End the hold after a restore: plans, repair and retention continue. Files that nodes keep stay."""
+        return self.execute(commands.ReleaseCluster(epoch=self.snapshot().position.epoch), timeout=timeout)
+
+    def release_files(self, node_id: int, shard_ids: Sequence[int], *, timeout: float | None = None) -> Outcome:
+        """Let a node delete files that it keeps, see `etcdmeta.model.kept_files.kept_files`. Raises `NotFound`."""
+        epoch = self.snapshot().position.epoch
+        command = commands.ReleaseFiles(node_id=node_id, epoch=epoch, shard_ids=tuple(shard_ids))
+        return self.execute(command, timeout=timeout)
+
     # --- Plans: stored sets of shard moves.
 
     def propose(

@@ -25,6 +25,7 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
+from etcdmeta.model.file_report import FileReport, MergeState
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege, SubscriptionMode
@@ -173,6 +174,18 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         place=u32,
     ),
     Grant: st.builds(Grant, database_id=ids, user_id=ids, privilege=st.sampled_from(Privilege) | words),
+    FileReport: st.builds(
+        FileReport,
+        node_id=ids,
+        epoch=ids,
+        is_final=st.booleans(),
+        merge=st.sampled_from(MergeState) | words,
+        failure=words,
+        **dict.fromkeys(
+            ("shards", "kept", "released", "merged_shards", "merged_sources", "failed_shards", "failed_sources"),
+            st.lists(ids, max_size=3).map(tuple),
+        ),
+    ),
     Liveness: st.builds(
         Liveness,
         node_id=ids,

@@ -18,6 +18,7 @@ from etcdmeta.commands.group_maintenance import (
     TruncateShardGroups,
     UntruncateShardGroups,
 )
+from etcdmeta.commands.hold import HoldCluster, ReleaseCluster, ReleaseFiles, ReportFiles, ReportMerge, RequestMerge
 from etcdmeta.commands.imports import AbortImport
 from etcdmeta.commands.join import JoinNode
 from etcdmeta.commands.node import (
@@ -95,6 +96,7 @@ BASE: tuple[Command, ...] = (
     FinishNodeRemoval(node_id=6),
     CreateDatabase(name="metrics", replicas=2, duration=Duration(30 * DAY), group_duration=Duration(HOUR)),
     CreateDatabase(name="empty"),
+    ReportFiles(node_id=1, epoch=1, kept=(900,)),
     CreatePolicy(database="metrics", name="long", duration=Duration(0), replicas=1, group_duration=Duration(HOUR)),
     *(CreateShardGroup(database="metrics", at=NOW + hours * HOUR) for hours in (0, 1, 5, 9)),
     DeleteShardGroup(group_id=3),
@@ -327,6 +329,12 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         CompleteRestore(epoch=3, lost_epochs=(4,), generation=900, highest={}, reserved={}, counters={}),
         UpgradeSchema(version=SCHEMA_VERSION + 1),
         RaiseLedgerFloor(floor=5),
+        HoldCluster(epoch=1),
+        ReleaseCluster(epoch=1),
+        ReportFiles(node_id=1, epoch=1, kept=(900, 901)),
+        ReleaseFiles(node_id=1, epoch=1, shard_ids=(900,)),
+        RequestMerge(node_id=1, epoch=1),
+        ReportMerge(node_id=1, epoch=1, merged=((shard, 2),)),
         ExpireShardGroups(now=NOW + 31 * DAY, most=2),
         UntruncateShardGroups(group_ids=(4,)),
         StartPlan(plan_id=6),

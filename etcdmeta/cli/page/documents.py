@@ -110,7 +110,7 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str]) -> List
     summary = {
         **listing.summary,
         "cluster": cluster,
-        "cause": _describe_cause(view.summary, problems),
+        "cause": ("held after a restore · " if view.snapshot.is_held else "") + _describe_cause(view.summary, problems),
         "problems": [describe_problem(problem) for problem in problems],
         "advice": [
             {"command": add_connection_flags(command, flags), "remark": add_connection_flags(remark, flags)}
@@ -132,7 +132,7 @@ def _describe_cause(summary: HealthSummary, problems: list[ShardProblem]) -> str
     for problem in problems:
         if problem.kind != "zone":  # it does not affect the verdict
             causes.setdefault(problem.kind, tuple(sorted(problem.nodes)))
-    if summary.verdict is Health.OK:
+    if summary.verdict is Health.OK or summary.verdict not in summary.by_health:
         parts = [f"{shards} on {pluralize(summary.nodes, 'node')}"]
     else:
         parts = [f"{summary.by_health[summary.verdict]:,} of {shards}"]

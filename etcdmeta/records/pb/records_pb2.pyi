@@ -112,6 +112,32 @@ class Node(_message.Message):
     uses_gate: bool
     def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: bool = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: bool = ...) -> None: ...
 
+class FileReport(_message.Message):
+    __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_FIELD_NUMBER: _ClassVar[int]
+    IS_FINAL_FIELD_NUMBER: _ClassVar[int]
+    MERGE_FIELD_NUMBER: _ClassVar[int]
+    MERGED_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    MERGED_SOURCES_FIELD_NUMBER: _ClassVar[int]
+    FAILED_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    FAILED_SOURCES_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    kept: _containers.RepeatedScalarFieldContainer[int]
+    released: _containers.RepeatedScalarFieldContainer[int]
+    is_final: bool
+    merge: str
+    merged_shards: _containers.RepeatedScalarFieldContainer[int]
+    merged_sources: _containers.RepeatedScalarFieldContainer[int]
+    failed_shards: _containers.RepeatedScalarFieldContainer[int]
+    failed_sources: _containers.RepeatedScalarFieldContainer[int]
+    failure: str
+    def __init__(self, epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ..., is_final: bool = ..., merge: _Optional[str] = ..., merged_shards: _Optional[_Iterable[int]] = ..., merged_sources: _Optional[_Iterable[int]] = ..., failed_shards: _Optional[_Iterable[int]] = ..., failed_sources: _Optional[_Iterable[int]] = ..., failure: _Optional[str] = ...) -> None: ...
+
 class User(_message.Message):
     __slots__ = ("id", "name", "admin")
     ID_FIELD_NUMBER: _ClassVar[int]

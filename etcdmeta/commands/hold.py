@@ -1,0 +1,254 @@
+"""Commands for the time after a restore: nodes report and merge their files, and an operator releases the cluster.
+
+schemas/README.md has the rules, under "Files after a restore".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Any, ClassVar
+
+from etcdmeta.commands.base import (
+    Command,
+    CommandContext,
+    PreparedTransaction,
+    TransactionBuilder,
+    check_reason,
+    unchanged,
+)
+from etcdmeta.errors import ClusterHeld, InvalidInput, NotFound, Refused
+from etcdmeta.model.entities import ClusterRecord
+from etcdmeta.model.file_report import FileReport, MergeState
+from etcdmeta.model.kept_files import kept_files, still_kept
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+
+
+def require_not_held(snapshot: Snapshot, what: str) -> None:
+    """Raises `ClusterHeld`. This needs no compare, because every commit compares the cluster record."""
+    if snapshot.is_held:
+        raise ClusterHeld(
+            f"cannot {what}: the cluster is held after a restore",
+            rule="restored metadata can call an owner active that lacks points, so no copy is moved or removed",
+            remedy="`etcdmeta cluster files` shows what to do; `etcdmeta cluster release` ends the hold",
+        )
+
+
+class ReleaseCluster(Command):
+    """Ends the hold after a restore: plans, repair and retention continue. Kept files stay, see `ReleaseFiles`.
+
+    ``epoch``: the one that the operator has looked at.
+
+    Writes: ``cluster``.
+    Errors: `Refused` (there was another restore).
+    """
+
+    NAME: ClassVar[str] = "release cluster"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    epoch: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        cluster = _require_epoch(context.snapshot, self.epoch)
+        if not cluster.held:
+            return unchanged("the cluster is not held")
+        return _set_held(cluster, held=False).build("released the cluster: plans, repair and retention continue")
+
+
+class HoldCluster(Command):
+    """Holds the cluster again, to merge the files of a node that has returned after the release.
+
+    Writes: ``cluster``.
+    Errors: `Refused` (there was another restore).
+    """
+
+    NAME: ClassVar[str] = "hold cluster"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    epoch: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        cluster = _require_epoch(context.snapshot, self.epoch)
+        if cluster.held:
+            return unchanged("the cluster is already held")
+        return _set_held(cluster, held=True).build("held the cluster: plans, repair and retention wait")
+
+
+class ReportFiles(Command):
+    """Stores the `FileReport` of a node. Shards that an earlier report of this epoch keeps stay kept.
+
+    Compares: ``mod(files/N)``.
+    Writes: ``files/N``.
+    Errors: `NodeNotFound`, `InvalidInput`, `Refused` (there was another restore).
+    """
+
+    NAME: ClassVar[str] = "report files"
+
+    node_id: int
+    epoch: int
+    shards: tuple[int, ...] = ()
+    kept: tuple[int, ...] = ()
+    is_final: bool = False
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        snapshot = context.snapshot
+        _require_epoch(snapshot, self.epoch)
+        _check_ids((*self.shards, *self.kept))
+        node = snapshot.node(self.node_id)
+        report = snapshot.file_report(node.id) or FileReport(node_id=node.id, epoch=self.epoch)
+        kept = still_kept(snapshot, report, self.kept)
+        merge = MergeState.NONE if self.is_final else report.merge
+        builder = _update(snapshot, report, shards=self.shards, kept=kept, is_final=self.is_final, merge=merge)
+        return builder.build(f"node {node.id} keeps files of {pluralize(len(kept), 'shard')} from before the restore")
+
+
+class ReleaseFiles(Command):
+    """Allows a node to delete the kept files of these shards, after its grace period, or to copy over them.
+
+    Compares: ``mod(files/N)``.
+    Writes: ``files/N``.
+    Errors: `NodeNotFound`, `NotFound` (the node has not reported such files), `Refused` (there was another restore).
+    """
+
+    NAME: ClassVar[str] = "release files"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    node_id: int
+    epoch: int
+    shard_ids: tuple[int, ...]
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        report = _require_report(context.snapshot, self.node_id, self.epoch)
+        new = set(self.shard_ids).difference(report.released)
+        if unknown := new.difference(report.kept):
+            raise _not_kept(min(unknown))
+        if not new:
+            return unchanged(f"node {self.node_id} has no such files to release")
+        kept, released = tuple(i for i in report.kept if i not in new), (*report.released, *sorted(new))
+        builder = _update(context.snapshot, report, kept=kept, released=released)
+        return builder.build(f"released the files of {pluralize(len(new), 'shard')} on node {self.node_id}")
+
+
+def file_releases(
+    snapshot: Snapshot, node_ids: Collection[int] | None, shard_ids: Collection[int] | None
+) -> list[ReleaseFiles]:
+    """The commands that release the kept files of some nodes and shards, None for all. Raises `NotFound`."""
+    epoch, missing, commands = snapshot.position.epoch, set(shard_ids or ()), []
+    for node_id in node_ids or ():
+        _require_report(snapshot, node_id, epoch)
+    for node_id, kept in kept_files(snapshot).items():
+        chosen = tuple(i for i in kept or () if shard_ids is None or i in shard_ids)
+        if chosen and (node_ids is None or node_id in node_ids):
+            commands.append(ReleaseFiles(node_id=node_id, epoch=epoch, shard_ids=chosen))
+            missing.difference_update(chosen)
+    if missing:
+        raise _not_kept(min(missing))
+    return commands
+
+
+def _not_kept(shard_id: int) -> NotFound:
+    return NotFound(
+        f"there are no such kept files of shard {shard_id}",
+        value=shard_id,
+        rule="only files that a node has reported as kept can be released",
+        remedy="`etcdmeta cluster files` lists them",
+    )
+
+
+class RequestMerge(Command):
+    """Asks a node to merge the files of other nodes into its shards, and to repeat the steps that have failed.
+
+    Compares: ``mod(files/N)``.
+    Writes: ``files/N``.
+    Errors: `NodeNotFound`, `NotFound` (the node has not reported), `Refused` (there was another restore).
+    """
+
+    NAME: ClassVar[str] = "request merge"
+
+    node_id: int
+    epoch: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        snapshot = context.snapshot
+        report = _require_report(snapshot, self.node_id, self.epoch)
+        builder = _update(snapshot, report, merge=MergeState.REQUESTED, failed_shards=(), failed_sources=(), failure="")
+        return builder.build(f"asked node {self.node_id} to merge copies")
+
+
+class ReportMerge(Command):
+    """Reports that a node is merging, with the steps that have ended since its last report: (shard id, source node).
+
+    Compares: ``mod(files/N)``.
+    Writes: ``files/N``.
+    Errors: `InvalidInput`, and those of `RequestMerge`.
+    """
+
+    NAME: ClassVar[str] = "report merge"
+
+    node_id: int
+    epoch: int
+    merged: tuple[tuple[int, int], ...] = ()
+    failed: tuple[tuple[int, int], ...] = ()
+    failure: str = ""
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        _check_ids(i for step in (*self.merged, *self.failed) for i in step)
+        report = _require_report(context.snapshot, self.node_id, self.epoch)
+        merged = sorted(report.merged.union(self.merged))
+        failed = sorted(report.failed.union(self.failed).difference(merged))
+        builder = _update(
+            context.snapshot,
+            report,
+            merge=MergeState.RUNNING,
+            merged_shards=tuple(shard_id for shard_id, _ in merged),
+            merged_sources=tuple(source for _, source in merged),
+            failed_shards=tuple(shard_id for shard_id, _ in failed),
+            failed_sources=tuple(source for _, source in failed),
+            failure=check_reason(self.failure) or report.failure,
+        )
+        summary = f"node {self.node_id} has merged {pluralize(len(merged), 'copy', 'copies')}"
+        return builder.build(summary + (f"; {len(failed)} failed" if failed else ""))
+
+
+def _require_epoch(snapshot: Snapshot, epoch: int) -> ClusterRecord:
+    if snapshot.cluster is None or snapshot.cluster.epoch != epoch:
+        raise Refused(
+            "the cluster was restored in the meantime",
+            value=epoch,
+            rule="reports and releases apply to one restore",
+            remedy="`etcdmeta cluster files` shows the current state",
+        )
+    return snapshot.cluster
+
+
+def _require_report(snapshot: Snapshot, node_id: int, epoch: int) -> FileReport:
+    _require_epoch(snapshot, epoch)
+    report = snapshot.file_report(snapshot.node(node_id).id)
+    if report is None:
+        raise NotFound(
+            f"node {node_id} has not reported its files",
+            value=node_id,
+            rule="a node reports them after a restore, as soon as its database runs",
+            remedy="`etcdmeta cluster files` shows which nodes have",
+        )
+    return report
+
+
+def _check_ids(ids: Iterable[int]) -> None:
+    for value in ids:
+        if not 0 <= value < 2**64:
+            raise InvalidInput(f"invalid id: {value}", value=value, rule="an id is an unsigned 64-bit number")
+
+
+def _set_held(cluster: ClusterRecord, *, held: bool) -> TransactionBuilder:
+    return TransactionBuilder().put(keys.CLUSTER, encode_record(cluster.model_copy(update={"held": held})))
+
+
+def _update(snapshot: Snapshot, report: FileReport, **changes: Any) -> TransactionBuilder:
+    """Writes the report with changed fields. It may replace one of an earlier epoch."""
+    key, row = keys.file_report(report.node_id), snapshot.tables.file_reports.get(report.node_id)
+    snapshot.require_readable(f"the file report of node {report.node_id}", "file report", report.node_id)
+    builder = TransactionBuilder().put(key, encode_record(report.model_copy(update=changes)))
+    return builder.require_absent(key) if row is None else builder.require_mod_revision(key, row[1])

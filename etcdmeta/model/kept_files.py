@@ -1,0 +1,163 @@
+"""Which shard files the nodes keep after a restore, and which copies must still be merged.
+
+Restored metadata does not know the shards that were created or moved after the backup. So the fact that a node is not
+an owner says nothing about its files from before the restore. Each node lists them in a `FileReport`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.file_report import FileReport, MergeState
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
+
+
+def was_restored(snapshot: Snapshot) -> bool:
+    """Whether the snapshot shows a restore. One that an older release accepted may be only in the ledger."""
+    cluster = snapshot.cluster
+    return cluster is not None and bool(cluster.epochs or cluster.generation_base or snapshot.tables.file_reports)
+
+
+def nodes_ignoring_hold(snapshot: Snapshot) -> list[int]:
+    """While the cluster is held: the nodes with a live agent of version 0.1, whose services do not know the hold."""
+    agents = map(snapshot.liveness, sorted(snapshot.tables.liveness)) if snapshot.is_held else ()
+    return [agent.node_id for agent in agents if agent and agent.version.split(".")[:2] == ["0", "1"]]
+
+
+def kept_files(snapshot: Snapshot) -> dict[int, tuple[int, ...] | None]:
+    """By node id, the shards whose files it keeps; None if it has not reported. Empty if there was no restore."""
+    reports = {node.id: snapshot.file_report(node.id) for node in snapshot.nodes()} if was_restored(snapshot) else {}
+    return {node_id: report and still_kept(snapshot, report) for node_id, report in reports.items()}
+
+
+def still_kept(snapshot: Snapshot, report: FileReport, more: Iterable[int] = ()) -> tuple[int, ...]:
+    """The kept shards of a report and ``more``, without those that were released or that the node serves by now."""
+    shard_ids = sorted({*report.kept, *more}.difference(report.released))
+    return tuple(i for i in shard_ids if not ((owner := find_owner(snapshot, report.node_id, i)) and owner.serves))
+
+
+def find_owner(snapshot: Snapshot, node_id: int, shard_id: int) -> ShardOwner | None:
+    shard = snapshot.find_shard(shard_id)
+    return None if shard is None else shard.owner(node_id)
+
+
+def next_report(
+    snapshot: Snapshot, node_id: int, previous: FileReport | None, shard_ids: Collection[int], highest_id: int
+) -> FileReport:
+    """The report of a node in a restored cluster that has files of ``shard_ids``.
+
+    ``previous``: its last report in this epoch. ``highest_id``: the counter of shard ids.
+
+    A shard stays kept while its files are missing, because a disk may just not be mounted.
+    """
+    cluster = snapshot.cluster
+    assert cluster is not None
+    report = previous or FileReport(node_id=node_id, epoch=cluster.epoch)
+    if report.is_final and not cluster.held:
+        return report.model_copy(update={"kept": still_kept(snapshot, report)})
+    boundary = cluster.highest_shard_before_restore if cluster.epoch_start else None  # older releases store none
+    old = tuple(sorted(i for i in shard_ids if boundary is None or not boundary < i <= highest_id))
+    # A copy that the restored metadata calls unfinished or failed may have become the only good one. That does not
+    # apply to copies that began later, so it counts only directly after a restore.
+    is_first = previous is None and boundary is not None
+    kept = still_kept(snapshot, report, (i for i in old if is_first or find_owner(snapshot, node_id, i) is None))
+    return report.model_copy(update={"shards": old, "kept": kept, "is_final": not cluster.held})
+
+
+# --- Merging
+
+
+class MergeStep(NamedTuple):
+    """The owner ``target`` adds the points that the node ``source`` has of a shard to its own."""
+
+    shard_id: int
+    source: int
+    target: int
+
+
+def merge_steps(snapshot: Snapshot) -> Iterator[MergeStep]:
+    """All steps of a merge, done or not: from each node that has reported files of a shard, to each other owner.
+
+    Failed owners are no targets: they copy from a serving owner before they serve again.
+    """
+    sources = defaultdict(list)
+    for node in snapshot.nodes():
+        if report := snapshot.file_report(node.id):
+            kept = set(report.kept)
+            for shard_id in kept.union(report.shards):
+                if shard_id in kept or find_owner(snapshot, node.id, shard_id):
+                    sources[shard_id].append(node.id)
+    for shard_id, node_ids in sorted(sources.items(), reverse=True):  # the newest data first
+        group = snapshot.find_group_of_shard(shard_id)
+        for owner in () if group is None or group.is_deleted else snapshot.shard(shard_id).owners:
+            if owner.serves or owner.status == OwnerStatus.COPYING:
+                yield from (MergeStep(shard_id, n, owner.node_id) for n in node_ids if n != owner.node_id)
+
+
+@dataclass(frozen=True)
+class MergeStatus:
+    """How far the merge is.
+
+    - ``done``, ``total``: steps. Each merges the files that one node has of one shard into one owner.
+    - ``problems``: by node id, why it does not take part or why a step of it failed.
+    - ``awaited``: the nodes that are expected to answer or to do further steps.
+    """
+
+    done: int
+    total: int
+    problems: Mapping[int, str]
+    awaited: frozenset[int]
+
+    @property
+    def is_complete(self) -> bool:
+        return self.done == self.total and not self.problems and not self.awaited
+
+
+def merge_status(snapshot: Snapshot, silent: Collection[int] = ()) -> MergeStatus:
+    """``silent``: nodes that have not answered in time."""
+    problems: dict[int, str] = {}
+    awaited: set[int] = set()
+    reports = {node.id: report for node in snapshot.nodes() if (report := snapshot.file_report(node.id))}
+    for node in snapshot.nodes():
+        if snapshot.is_live(node.id) is False:
+            problems[node.id] = "is down"
+        elif node.id in silent:
+            problems[node.id] = "did not answer"
+        elif node.id in reports and not node.uses_gate:
+            problems[node.id] = "does not use the gate"
+        elif not is_merging(snapshot, node.id):
+            awaited.add(node.id)
+    absent, done, total = {*problems, *awaited}, 0, 0
+    results = {node_id: (report.merged, report.failed) for node_id, report in reports.items()}
+    for shard_id, source, target in merge_steps(snapshot):
+        merged, failed = results.get(target, ((), ()))
+        total += 1
+        if (shard_id, source) in merged:
+            done += 1
+        elif (shard_id, source) in failed:
+            problems.setdefault(target, f"could not merge {reports[target].failure}")
+        elif target in reports and absent.isdisjoint((source, target)):
+            awaited.add(target)
+    return MergeStatus(done, total, dict(sorted(problems.items())), frozenset(awaited))
+
+
+def is_merging(snapshot: Snapshot, node_id: int) -> bool:
+    report = snapshot.file_report(node_id)
+    return report is not None and report.merge == MergeState.RUNNING and snapshot.is_live(node_id) is not False
+
+
+def unmerged_files(snapshot: Snapshot) -> dict[int, set[int]]:
+    """By node id, the kept shards whose files may have points that a serving owner lacks, or that nobody serves."""
+    merged = {node.id: report.merged for node in snapshot.nodes() if (report := snapshot.file_report(node.id))}
+
+    def is_merged(shard_id: int, source: int) -> bool:
+        shard = snapshot.find_shard(shard_id)
+        owners = () if shard is None else shard.serving_owners()
+        return bool(owners) and all((shard_id, source) in merged.get(owner.node_id, ()) for owner in owners)
+
+    return {n: {i for i in kept or () if not is_merged(i, n)} for n, kept in kept_files(snapshot).items()}

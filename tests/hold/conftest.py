@@ -1,0 +1,16 @@
+"""Fixtures for clusters on a real etcd that are backed up, emptied and restored."""
+
+import pytest
+
+from tests.cli.conftest import _patient_health, cli, environ, etcd_cli, etcd_cluster
+from tests.hold.restores import Site
+from tests.store.worlds import etcd_world
+
+__all__ = ["_patient_health", "cli", "environ", "etcd_cli", "etcd_cluster", "site"]
+
+
+@pytest.fixture
+def site(etcd_cluster, etcd_prefix, etcd_cli, tmp_path):
+    world = etcd_world(etcd_cluster, etcd_prefix)
+    yield Site(world, etcd_cli, tmp_path)
+    world.close()

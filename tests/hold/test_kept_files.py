@@ -1,0 +1,157 @@
+"""Absence from the metadata is not an order to delete."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from etcdmeta.commands.hold import ReleaseCluster, ReleaseFiles, ReportFiles
+from etcdmeta.consensus.agent import AgentStrategy
+from etcdmeta.errors import NotFound, Refused, UnknownCommand
+from etcdmeta.model.entities import Liveness
+from etcdmeta.model.kept_files import kept_files
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+from etcdmeta.records.transaction import Put
+from etcdmeta.store import Fence
+from etcdmeta.testing.stores import serve_agent
+from tests.store.worlds import TIMEOUT
+
+
+def lose_changes(site):
+    """After the backup, node 2 gets a new shard, whose id is returned, and the only copy of shard 1."""
+    site.backup()
+    created = site.write(2)[2]
+    site.move(1, 1, 2)
+    site.restore()
+    return created
+
+
+@pytest.mark.parametrize("kind", ["restore", "through an agent", "accept", "older restore", "older accept"])
+def test_files_stay_until_they_are_released(site, kind):
+    created = lose_changes(site)
+    if "accept" in kind:
+        site.keep_only()  # as in a snapshot of etcd
+        site.store.accept_restore()
+    if "older" in kind:
+        site.keep_only(*["generation_base"] * (kind == "older restore"))
+    with ExitStack() as stack:
+        store = site.store
+        if kind == "through an agent":
+            store = site.world.open(AgentStrategy([stack.enter_context(serve_agent(store)).address]))
+        with site.node(2, store) as disk:
+            assert disk.settled() == {1, created}
+        assert kept_files(site.store.read_consistent()) == {1: None, 2: (1, created), 3: None}
+        site.store.release_cluster()
+        with site.node(2, store):
+            assert disk.settled() == {1, created}
+            site.store.release_files(2, [created])
+            assert disk.settled() == {1}
+
+
+@pytest.mark.parametrize("agent", ["current", "older"])
+def test_space_is_freed_as_usual(site, agent, monkeypatch):
+    site.backup()
+    lost = site.write(2)[1]
+    site.restore()
+    if agent == "older":
+
+        def refuse(*_):
+            raise UnknownCommand("unknown command 'report files'")
+
+        monkeypatch.setattr(ReportFiles, "prepare", refuse)
+    with site.node(1) as disk:
+        site.store.create_database("new")
+        new = site.write(0, "new")[1]
+        assert disk.settled() == {1, 2, lost, new}
+        site.store.drop_database("new")
+        assert disk.settled() == {1, 2, lost}, "a shard that was created since, even while the cluster is held"
+        site.store.release_cluster()
+        disk.settled()
+        site.store.drop_database("d")
+        assert disk.settled() == {lost}, "shards that the restored metadata explained"
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_what_is_removed_during_the_hold_is_kept(site, is_running):
+    """The services of an older agent do not know the hold."""
+    site.backup()
+    site.restore()
+    with ExitStack() as running:
+        disk = running.enter_context(site.node(1))
+        site.wait_kept(1)
+        if not is_running:
+            running.close()
+        site.replicate(1, 1, 2)
+        site.store.remove_owner(1, 1)
+        if is_running:
+            site.wait_kept(1, 1)
+        site.store.release_cluster()
+    with site.node(1):
+        assert disk.settled() == {1, 2}
+
+
+def test_files_stay_kept_while_their_disk_is_away(site):
+    created = lose_changes(site)
+    site.disks[2].points[10**9] = set()  # beyond the margin of ids
+    with site.node(2) as disk:
+        site.wait_kept(2, 1, created, 10**9)
+        points, disk.points = disk.points, {}
+        site.store.release_cluster()
+        disk.settled()
+        disk.points = points
+        assert disk.settled() == {1, created, 10**9}
+
+
+def test_a_release_applies_to_one_restore(site):
+    created = lose_changes(site)
+    with site.node(2, grace=None):
+        site.wait_kept(2, 1, created)
+    with pytest.raises(NotFound):
+        site.store.release_files(2, [1, 2])
+    site.store.release_files(2, [1])
+    epoch = site.store.snapshot().cluster.epoch
+    site.store.accept_restore()
+    with site.node(2) as disk:
+        assert disk.settled() == {1, created}
+    for command in (ReleaseCluster(epoch=epoch), ReleaseFiles(node_id=2, epoch=epoch, shard_ids=(1,))):
+        with pytest.raises(Refused, match="restored in the meantime"):
+            site.store.execute(command)
+
+
+def test_a_restored_copy_does_not_replace_kept_files(site):
+    site.store.begin_copy(1, 1, 2)
+    created = lose_changes(site)
+    with site.node(2) as disk:
+        site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2).status != "copying", TIMEOUT)
+        assert disk.points[1] == {"first"}
+        assert "would replace files" in site.store.snapshot().shard(1).owner(2).reason
+        site.run("shard", "set-status", "1", "1", "failed", "--force", "--reason", "has no files", "--yes")
+        site.run("shard", "set-status", "1", "2", "active", "--force", "--reason", "has the files", "--yes")
+        site.wait_kept(2, created)
+
+
+@pytest.mark.parametrize("case", ["another cluster", "removed"])
+def test_only_a_member_deletes(site, case):
+    site.disks[2].points[1] = set()
+    store = site.store
+    if case == "removed":
+        site.run("node", "remove", "2", "--yes")
+    else:
+        site.world.rename(site.world.cluster + "-other")
+        store = site.world.open()
+        store.add_node("other:1")
+    with site.node(2, store) as disk:
+        assert disk.settled() == {1}
+
+
+def test_deleting_needs_the_fence(site):
+    site.disks[2].points[1] = set()
+    key, fences = keys.liveness(2), [None]
+    revision = site.world.commit(Put(key, encode_record(Liveness(node_id=2, instance=1, since=1)))).header.revision
+    with site.node(2, fence=lambda: fences[-1]) as disk:
+        assert disk.settled() == {1}
+        fences.append(Fence(key, revision - 1, "an earlier instance"))
+        assert disk.settled() == {1}
+        fences.append(Fence(key, revision, "this instance"))
+        assert disk.settled() == set()
+    assert kept_files(site.store.snapshot()) == {}

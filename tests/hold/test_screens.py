@@ -1,0 +1,68 @@
+"""What the operator sees and types between a restore and the release of the files."""
+
+import json
+
+from etcdmeta.cli.page.documents import read_state
+from etcdmeta.model.entities import Liveness
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+from etcdmeta.records.transaction import Put
+from tests.hold.test_kept_files import lose_changes
+
+
+def test_from_the_restore_to_the_release(site):
+    assert site.run("cluster", "files", "-o", "json").items == []
+    created = lose_changes(site)
+    site.disks[1].points = {2: set()}
+    with site.node(1), site.node(2):
+        site.wait_kept(1)
+        site.wait_kept(2, 1, created)
+    assert [line.split() for line in site.run("cluster", "files").lines[:4]] == [
+        ["NODE", "HOST", "KEPT", "UNLISTED", "UNMERGED", "SHARDS"],
+        ["n1", "n1:1", "0", "0", "0", "-"],
+        ["n2", "n2:1", "2", "1", "1", "1,", str(created)],
+        ["n3", "n3:1", "?", "?", "?", "not", "reported"],
+    ]
+    assert [item["kept"] for item in site.run("cluster", "files", "-o", "json").items] == [
+        [],
+        ["1", str(created)],
+        None,
+    ]
+    for command in (["health"], ["shard", "status"]):
+        screen = site.run(*command, code=10)
+        assert "held after a restore" in screen.out
+        assert "etcdmeta cluster release" in screen.out
+        assert "2 shards on n2" in screen.messages
+        assert "n3: not reported" in screen.messages
+    page = json.loads(read_state(site.store, {})["summary"].body)
+    for document in (page, site.run("health", "-o", "json", code=10).json):
+        summary = document["summary"]
+        assert (summary["verdict"], summary["held"]) == ("degraded", True)
+        assert summary["keptFiles"] == {"1": 0, "2": 2, "3": None}
+        assert sum("2 shards on n2" in warning for warning in document["warnings"]) == 1
+    assert "held" in page["summary"]["cause"]
+    assert site.run("cluster", "info", "-o", "json").items[0]["held"]
+    assert "held" in site.run("node", "drain", "1", "--yes", code=4).err
+    assert site.store.read_consistent().plans() == ()
+
+    assert "not all copies were merged" in site.run("cluster", "release", code=2).messages
+    site.run("cluster", "release", "--yes")
+    assert "2 shards on n2" in site.run("health").messages
+    assert f"only copy of points of 2 shards: 1, {created}" in site.run("cluster", "release-files", code=2).messages
+    site.run("cluster", "release-files", "3", "--yes", code=3)
+    site.run("cluster", "release-files", "--shard", "1", "--shard", "2", "--yes", code=3)
+    site.run("cluster", "release-files", "--dry-run")
+    site.run("cluster", "release-files", "n2", "--shard", str(created), "--yes")
+    site.wait_kept(2, 1)
+    site.run("cluster", "release-files", "--yes")
+    assert "restore" not in site.run("health").messages
+    assert "nothing changed" in site.run("cluster", "release-files").messages
+
+
+def test_older_agents_are_named(site):
+    site.store.accept_restore()
+    for node_id, version in ((1, "0.1.0"), (2, "0.10.0")):
+        liveness = Liveness(node_id=node_id, instance=1, since=1, version=version)
+        site.world.commit(Put(keys.liveness(node_id), encode_record(liveness)))
+    warnings = site.run("health", "-o", "json", code=10).json["warnings"]
+    assert any(warning.endswith("upgrade or stop n1") for warning in warnings)
