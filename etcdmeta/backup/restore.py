@@ -233,7 +233,9 @@ def _make_last_records(
 ) -> list[tuple[bytes, bytes]]:
     """Creates the records of the last transaction: cluster record, id counters, generation and ledger entry."""
     header = backup.header
-    origin = marker.source if marker.recovered_generation else "a backup"
+    origin = "a backup"
+    if marker.recovered_generation:
+        origin, cluster = marker.source, cluster.model_copy(update={"ledger_lost_at": now})
     entry = pb.LedgerEntry(
         operation_id=operation_id,
         command="restore backup",

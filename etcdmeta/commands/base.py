@@ -131,6 +131,8 @@ class Command(BaseModel):
     """Whether the command works while the cluster is read-only, or after a restore of etcd that was not accepted
     yet."""
 
+    HARMLESS_IF_REPEATED: ClassVar[bool] = False
+    """Whether an operation runs even if a recovery may have lost its ledger entry."""
     INITIALISES_CLUSTER: ClassVar[bool] = False
     """Whether the command creates the cluster record if there is none. All other commands are refused then."""
 

@@ -76,6 +76,7 @@ class JoinNode(Command):
     """
 
     NAME: ClassVar[str] = "join node"
+    HARMLESS_IF_REPEATED: ClassVar[bool] = True
     INITIALISES_CLUSTER: ClassVar[bool] = True
     SECRET_FIELDS: ClassVar[frozenset[str]] = frozenset({"identity_hash"})
 

@@ -338,6 +338,7 @@ class ClusterRecord(Record):
     - ``epochs``: the restores that led to this state, oldest first. See `etcdmeta.model.epochs`.
     - ``held``: set by every restore, until an operator releases the cluster.
     - ``ids_before_restore``: for each kind, the highest id that may be from before the last restore.
+    - ``ledger_lost_at``: the time of the last recovery from agents. They have the commits, but not the ledger.
     """
 
     cluster_id: Id
@@ -351,6 +352,7 @@ class ClusterRecord(Record):
     restore_notice: RestoreNotice | None = None
     held: bool = False
     ids_before_restore: FrozenMapping[str, int] = Field(default_factory=dict, validate_default=True)
+    ledger_lost_at: int = 0
 
     def __hash__(self) -> int:
         return hash((self.cluster_id, self.epoch, self.mod_revision))  # a mapping has no hash

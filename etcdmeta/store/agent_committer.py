@@ -211,7 +211,9 @@ class AgentCommitter:
 
     def _is_older_than_ledger(self, operation_id: str) -> bool:
         """Whether an operation id is so old that no agent can find out any more what became of it."""
-        return self._clock.now() - operation_time(operation_id) > LEDGER_RETENTION_NS
+        cluster = self._cache.snapshot().cluster if self._cache.has_snapshot else None
+        lost_at = cluster.ledger_lost_at if cluster else 0
+        return operation_time(operation_id) < max(lost_at, self._clock.now() - LEDGER_RETENTION_NS)
 
     def _wait_until_visible(self, outcomes: Sequence[Outcome], command_names: str, deadline: float) -> None:
         """Wait until the local cache has the commit, so that callers can read their own writes."""

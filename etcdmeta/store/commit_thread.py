@@ -359,7 +359,7 @@ class CommitThread:
             raise ClusterDestroyed(
                 "the cluster record was deleted from etcd",
                 rule="nothing is written to a cluster without its cluster record",
-                remedy="restore etcd from a backup, or start a new cluster under another name",
+                remedy="follow `etcdmeta help recovery`",
             )
         newest = max((kv.mod_revision for kv in (*generation, *cluster)), default=0)
         last_commit = find_last_commit(snapshot, self._keyspace)
@@ -466,6 +466,8 @@ class CommitThread:
         for operation in request.operations:
             check_operation_id(operation.id)
             check_within_ledger(operation, self._clock.now())
+            if not operation.command.HARMLESS_IF_REPEATED:
+                check_ledger_not_lost(operation.id, snapshot)
         return False
 
     def _refuse(self, request: CommitRequest, refusal: EtcdMetaError, snapshot: Snapshot) -> None:
@@ -511,6 +513,18 @@ class CommitThread:
     def _answer_all(self, requests: Sequence[CommitRequest], error: BaseException) -> None:
         for request in requests:
             self._answer(request, error)
+
+
+def check_ledger_not_lost(operation_id: str, snapshot: Snapshot) -> None:
+    """Raises `OutcomeUnknown` if a recovery may have brought the operation's commit back without its ledger entry."""
+    if snapshot.cluster is not None and operation_time(operation_id) < snapshot.cluster.ledger_lost_at:
+        raise OutcomeUnknown(
+            f"operation {operation_id} is from before the cluster was recovered, and its ledger entry may be lost",
+            operation_id=operation_id,
+            value=operation_id,
+            rule="an operation is not committed twice",
+            remedy="check whether the change was made, and create a new id if it was not",
+        )
 
 
 def check_within_ledger(operation: Operation, now: int) -> None:

@@ -25,7 +25,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_secret
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.commit_requests import CommitRequest, prepare_request
-from etcdmeta.store.commit_thread import LEDGER_RETENTION_NS, CommitThread
+from etcdmeta.store.commit_thread import LEDGER_RETENTION_NS, CommitThread, check_ledger_not_lost
 from etcdmeta.store.ids import read_next_ids
 from etcdmeta.store.ledger import PruneResult, delete_entries, find_prunable
 from etcdmeta.store.listeners import seconds_until
@@ -123,6 +123,8 @@ class EtcdCommitter:
 
     def outcome(self, operation_id: str, deadline: float) -> Outcome | None:
         entry = self._thread.resolver.resolve_by_id(operation_id, deadline=deadline)
+        if (entry is None or entry.void) and self._cache.has_snapshot:
+            check_ledger_not_lost(operation_id, self._cache.snapshot())
         if entry is None:
             raise OutcomeUnknown(
                 f"the ledger has no entry of operation {operation_id}",

@@ -13,8 +13,17 @@ from etcdmeta.backup.recover import plan_recovery, recover_cluster
 from etcdmeta.backup.restore import restore_backup
 from etcdmeta.backup.sources import RecoverySource, ask_agents, read_source
 from etcdmeta.commands.cluster import SetReadOnly
+from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
-from etcdmeta.errors import InvalidInput, NodeExists, NodeIdentityRefused, NotFound, PrefixNotEmpty, Refused
+from etcdmeta.errors import (
+    InvalidInput,
+    NodeExists,
+    NodeIdentityRefused,
+    NotFound,
+    OutcomeUnknown,
+    PrefixNotEmpty,
+    Refused,
+)
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_id_counter
 from etcdmeta.records.keys import Keyspace
@@ -103,6 +112,29 @@ def test_passwords(lost, tmp_path, given, old_passwords, need_password, password
     recover(LocalStrategy(etcd), sources, tmp_path, old_passwords=old_passwords)
     with open_store(etcd) as store:
         assert store.verify_password("zoe", password or "password of zoe") is bool(password)
+
+
+def test_an_operation_whose_ledger_entry_is_lost_is_not_committed_again(meta_store, tmp_path):
+    kept, lost, joining = (new_operation_id() for _ in range(3))
+    meta_store.execute(CreateDatabase(name="kept"), operation_id=kept)
+    backup = backup_of(meta_store, tmp_path / "backup")
+    meta_store.execute(CreateDatabase(name="dropped"), operation_id=lost)
+    meta_store.drop_database("dropped")
+    recover(LocalStrategy(etcd := LocalCluster()), [backup, cache_of(meta_store, tmp_path / "cache")], tmp_path)
+    write(LocalStrategy(etcd), Put(KEYSPACE.absolute(keys.ledger(lost)), encode_void_by_id(lost)))
+    with (
+        open_store(etcd) as direct,
+        serve_agent(direct) as agent,
+        MetaStore.open(f"agent://{agent.address}", timeout=60) as delegating,
+    ):
+        for store in (direct, delegating):
+            assert store.execute(CreateDatabase(name="kept"), operation_id=kept).changed
+            with pytest.raises(OutcomeUnknown, match="recovered"):
+                store.execute(CreateDatabase(name="dropped"), operation_id=lost)
+            with pytest.raises(OutcomeUnknown, match="recovered"):
+                store.outcome(lost)
+        assert direct.execute(join_command("waited:8088", b"a" * 32, {}), operation_id=joining).changed
+        assert [database.name for database in direct.snapshot().databases()] == ["kept"]
 
 
 def test_an_agent_that_sends_only_its_generation_shows_what_is_lost(lost):

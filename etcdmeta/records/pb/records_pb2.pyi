@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Cluster(_message.Message):
-    __slots__ = ("cluster_id", "epoch", "oldest_reader", "oldest_writer", "generation_base", "ledger_floor", "read_only", "epochs", "restore_notice", "held", "ids_before_restore")
+    __slots__ = ("cluster_id", "epoch", "oldest_reader", "oldest_writer", "generation_base", "ledger_floor", "read_only", "epochs", "restore_notice", "held", "ids_before_restore", "ledger_lost_at")
     class IdsBeforeRestoreEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -26,6 +26,7 @@ class Cluster(_message.Message):
     RESTORE_NOTICE_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     IDS_BEFORE_RESTORE_FIELD_NUMBER: _ClassVar[int]
+    LEDGER_LOST_AT_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     epoch: int
     oldest_reader: int
@@ -37,7 +38,8 @@ class Cluster(_message.Message):
     restore_notice: RestoreNotice
     held: bool
     ids_before_restore: _containers.ScalarMap[str, int]
-    def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: bool = ..., epochs: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., restore_notice: _Optional[_Union[RestoreNotice, _Mapping]] = ..., held: bool = ..., ids_before_restore: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    ledger_lost_at: int
+    def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: bool = ..., epochs: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., restore_notice: _Optional[_Union[RestoreNotice, _Mapping]] = ..., held: bool = ..., ids_before_restore: _Optional[_Mapping[str, int]] = ..., ledger_lost_at: _Optional[int] = ...) -> None: ...
 
 class EpochStart(_message.Message):
     __slots__ = ("epoch", "parent", "parent_generation", "began_at", "supersedes")
