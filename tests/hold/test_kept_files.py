@@ -1,6 +1,6 @@
 """Absence from the metadata is not an order to delete."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -14,7 +14,8 @@ from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
 from etcdmeta.store import Fence
 from etcdmeta.testing.stores import serve_agent
-from tests.store.worlds import TIMEOUT
+from tests.hold.restores import Site
+from tests.store.worlds import TIMEOUT, etcd_world
 
 
 def lose_changes(site):
@@ -45,6 +46,21 @@ def test_files_stay_until_they_are_released(site, kind):
         with site.node(2, store):
             assert disk.settled() == {1, created}
             site.store.release_files(2, [created])
+            assert disk.settled() == {1}
+
+
+def test_a_snapshot_of_etcd_is_restored_under_a_running_node(etcd_cluster_factory, tmp_path):
+    etcd = etcd_cluster_factory(1)
+    with closing(etcd_world(etcd, "c")) as world:
+        site = Site(world, None, tmp_path)
+        etcd.snapshot(tmp_path / "etcd.db")
+        site.move(1, 1, 2)
+        with site.node(2) as disk:
+            etcd.restore(tmp_path / "etcd.db")
+            site.store.wait_for(lambda snapshot: snapshot.has_unaccepted_restore, TIMEOUT)
+            assert disk.settled() == {1}
+            site.store.accept_restore()
+            site.wait_kept(2, 1)
             assert disk.settled() == {1}
 
 
