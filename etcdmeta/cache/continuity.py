@@ -169,7 +169,7 @@ def cluster_destroyed() -> ClusterDestroyed:
         "the cluster record or the generation was deleted from etcd; reads continue with the last snapshot, and writes "
         "are refused",
         rule="etcdmeta never deletes these records",
-        remedy="find out what deleted them, then restore etcd from a backup",
+        remedy="find out what deleted them, then run `etcdmeta cluster recover`",
     )
 
 

@@ -96,5 +96,5 @@ def restore_error(old: Snapshot) -> ClusterRestored:
         "which was published here",
         value=old.revision,
         rule="after a restore of etcd, writes are refused until the restore is accepted",
-        remedy="check what was lost, then run `etcdmeta cluster accept-restore`",
+        remedy="`etcdmeta cluster recover` gets the lost changes back; `etcdmeta cluster accept-restore` gives them up",
     )

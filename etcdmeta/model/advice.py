@@ -37,7 +37,10 @@ class Advice(NamedTuple):
 
 
 CHECK_ETCD = Advice("etcdmeta health", "the data is not current")
-AFTER_RESTORE = (Advice("etcdmeta cluster accept-restore", "gives up the lost changes"),)
+AFTER_RESTORE = (
+    Advice("etcdmeta cluster recover --dry-run", "shows what the agents still have"),
+    Advice("etcdmeta cluster accept-restore", "gives up the lost changes"),
+)
 
 # --- For many shards
 

@@ -199,5 +199,5 @@ def unaccepted_restore(lost_generation: int = 0) -> ClusterRestored:
         f"etcd was restored from a backup{loss}",
         value=lost_generation or None,
         rule="after a restore of etcd, writes are refused until the restore is accepted",
-        remedy="check what was lost, then run `etcdmeta cluster accept-restore`",
+        remedy="`etcdmeta cluster recover` gets the lost changes back; `etcdmeta cluster accept-restore` gives them up",
     )
