@@ -24,18 +24,21 @@ from etcdmeta.backup.create import require_etcd_access
 from etcdmeta.backup.file import BACKUP_PREFIXES, Backup, find_id_counters
 from etcdmeta.backup.target import RestoreTarget, read_running_nodes
 from etcdmeta.cache.metadata import load_snapshot
+from etcdmeta.commands.node import identity_key
 from etcdmeta.consensus.base import Ambiguous, Strategy
 from etcdmeta.errors import ConflictPersists, Fenced, NotFound, PrefixNotEmpty, Refused, SchemaTooNew, Unavailable
 from etcdmeta.model.entities import ClusterRecord, Liveness, Node
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory, begin_epoch
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
 from etcdmeta.records import keys
 from etcdmeta.records.codec import (
     SCHEMA_VERSION,
     decode_record,
     encode_entity,
     encode_id_counter,
+    encode_name_ref,
     encode_record,
     parse_message,
 )
@@ -61,7 +64,7 @@ class RestoreResult:
     """A finished restore. ``resumed_from`` is the number of records that an interrupted restore had written before.
 
     ``generation`` is the cluster's new generation, the next one after all that are known. ``added_nodes``: the
-    running nodes that had joined after the backup.
+    nodes that had joined after the backup.
     """
 
     generation: int
@@ -115,10 +118,12 @@ def restore_backup(
         marker.done += len(batch)
         writer.write(batch, marker)
         report(marker.done, marker.records)
-    nodes = _find_later_nodes(snapshot, read_running_nodes(strategy, keyspace, time.monotonic() + retry_timeout))
+    running = read_running_nodes(strategy, keyspace, time.monotonic() + retry_timeout)
+    nodes = _find_later_nodes(snapshot, known, running)
     for node in nodes:
         history |= KnownHistory(highest_ids={"node": node.id})
-        writer.write(list(encode_entity(node)), marker)
+        identity = [(identity_key(node.identity_hash), encode_name_ref(node.id))] if node.identity_hash else []
+        writer.write([*encode_entity(node), *identity], marker)
     assert snapshot.cluster is not None
     cluster = begin_epoch(
         snapshot.cluster,
@@ -200,20 +205,24 @@ def _make_marker(
     return marker
 
 
-def _find_later_nodes(snapshot: Snapshot, running: Iterable[Liveness]) -> list[Node]:
-    """Records for the running nodes that the snapshot lacks. Their agents add identity and labels when they join.
+def _find_later_nodes(snapshot: Snapshot, known: Sequence[Snapshot], running: Iterable[Liveness]) -> list[Node]:
+    """Records for the nodes that joined after the snapshot, from the newest known one and from their liveness.
 
-    Agents of older releases cannot return without such a record.
+    With them, a merge waits for the files of these nodes, and agents of older releases can return. An agent adds what
+    its liveness lacks, identity and labels, when it joins again.
     """
-    nodes = {
-        live.host: Node(id=live.node_id, host=live.host, reports_liveness=True)
-        for live in running
-        if live.host
-        and live.node_id not in snapshot.tables.nodes
-        and live.host not in snapshot.tables.host_names
-        and keys.node(live.node_id) not in snapshot.unreadable
+    newest = max(known, key=lambda other: other.generation, default=snapshot)
+    candidates = {live.node_id: Node(id=live.node_id, host=live.host, reports_liveness=True) for live in running}
+    candidates |= {node.id: node.model_copy(update={"state": NodeState.JOINED}) for node in newest.nodes()}
+    by_host = {
+        node.host: node
+        for node in candidates.values()
+        if node.host
+        and node.id not in snapshot.tables.nodes
+        and node.host not in snapshot.tables.host_names
+        and keys.node(node.id) not in snapshot.unreadable
     }
-    return list(nodes.values())
+    return sorted(by_host.values(), key=lambda node: node.id)
 
 
 def check_schema(cluster: ClusterRecord) -> None:

@@ -35,6 +35,8 @@ from etcdmeta.store.operations import operation_time
 
 MAX_CONCURRENT_FETCHES: Final = 4
 """Each one has a complete snapshot in memory."""
+FOLLOW_TIMEOUT: Final = 45.0
+"""Seconds in which an agent follows a restore. While etcd is empty, it pauses up to 30 s between two lists."""
 _PAGE_TIMEOUT: Final = 30.0
 _BLOCKING_COMMANDS: Final = frozenset({AnnounceRestore.NAME, SetReadOnly.NAME})
 
@@ -243,5 +245,33 @@ def ask_agents(
             sources |= {source.name: source for source in pool.map(fetch, statuses, statuses.values())}
             running = [node for state in states.values() for node in list_running_nodes(state.snapshot)]
     found = [replace(source, node_id=source.node_id or node_ids[name]) for name, source in sources.items()]
-    answered = {source.node_id for source in found if source.state} - {0}  # perhaps at a new address
-    return sorted((s for s in found if s.state or s.node_id not in answered), key=lambda s: (s.node_id, s.name))
+    answered = {source.node_id for source in found if source.generation} - {0}  # perhaps at a new address
+    return sorted((s for s in found if s.generation or s.node_id not in answered), key=lambda s: (s.node_id, s.name))
+
+
+def wait_for_agents(
+    addresses: Iterable[str],
+    generation: int,
+    *,
+    timeout: float = FOLLOW_TIMEOUT,
+    ca: str | None = None,
+    cert: str | None = None,
+    key: str | None = None,
+) -> list[str]:
+    """Waits until agents have the generation that a restore has begun with, and their nodes are live.
+
+    Returns the addresses of those for which this is not true after ``timeout`` seconds.
+    """
+    deadline, pending = time.monotonic() + timeout, list(addresses)
+    while pending and (left := deadline - time.monotonic()) > 0:
+        statuses = read_agent_statuses(pending, timeout=min(left, 5.0), ca=ca, cert=cert, key=key)
+        pending = [
+            address
+            for address, status in statuses.items()
+            if isinstance(status, EtcdMetaError)
+            or status.problem
+            or status.generation < generation
+            or (status.node_id and not status.live_revision)
+        ]
+        time.sleep(0.2 if pending else 0)
+    return pending

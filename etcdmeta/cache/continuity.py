@@ -163,6 +163,17 @@ def find_cluster_problem(snapshot: Snapshot, *, initialised: bool) -> EtcdMetaEr
     return None
 
 
+def find_emptied_cluster(snapshot: Snapshot) -> ClusterDestroyed | None:
+    """The error for a new process that finds running agents, but not their cluster."""
+    if snapshot.cluster is not None or not snapshot.tables.liveness:
+        return None
+    return ClusterDestroyed(
+        "etcd has lost the cluster: its agents are running, but its records are gone",
+        rule="the agents still have the metadata, so keep them running",
+        remedy="follow `etcdmeta help recovery`",
+    )
+
+
 def cluster_destroyed() -> ClusterDestroyed:
     """The error for F19. An empty snapshot is never published in this case."""
     return ClusterDestroyed(

@@ -10,9 +10,10 @@ import math
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from etcdmeta.cache.continuity import find_emptied_cluster
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.cli.hold_notices import HELD, find_file_warnings, summarise_hold
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession
@@ -124,6 +125,7 @@ def collect_health(session: CliSession, *, quota: int, any_version: bool = False
     warnings = find_member_warnings(members, are_agents=are_agents, quota=quota, any_version=any_version)
     if cache.cluster_id is None and cache.problem is None and math.isfinite(cache.age):
         warnings.append(f"there is no cluster named {session.settings.cluster!r}")
+        cache = replace(cache, problem=find_emptied_cluster(store.latest()))
     try:
         snapshot = store.snapshot()
     except EtcdMetaError:  # `cache.problem` has the reason

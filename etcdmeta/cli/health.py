@@ -19,7 +19,7 @@ from etcdmeta.cli.output import Listing, SnapshotInfo
 from etcdmeta.cli.session import CliSession
 from etcdmeta.cli.table import Column, problem_column, verdict_lines
 from etcdmeta.cli.text import format_age, format_size, parse_size, to_ascii
-from etcdmeta.errors import ClusterRestored, EtcdMetaError
+from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
 from etcdmeta.model.advice import AFTER_RESTORE, Advice, advise_on_down_nodes
 from etcdmeta.model.health import Health
 from etcdmeta.model.names import pluralize
@@ -88,6 +88,8 @@ def health(session: CliSession, quota: Quota = "2GiB") -> int:
 def _advise(session: CliSession, found: ClusterHealth) -> list[Advice]:
     if isinstance(found.cache.problem, ClusterRestored):
         return list(AFTER_RESTORE)
+    if isinstance(found.cache.problem, ClusterDestroyed):
+        return [Advice("etcdmeta help recovery", "keep the agents running")]
     advice = []
     if not found.are_agents:
         steps = [f"Start etcd at {', '.join(found.problems)}, or check the network."] if found.problems else []

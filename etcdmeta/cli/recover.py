@@ -9,14 +9,13 @@ from typing import Annotated
 import typer
 
 from etcdmeta.backup.create import require_etcd_access
-from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, SourceVerdict, plan_recovery, recover_cluster
+from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery, recover_cluster
 from etcdmeta.backup.sources import read_source
 from etcdmeta.cli.app import DRY_RUN, YES, subcommand
 from etcdmeta.cli.cluster import app
 from etcdmeta.cli.items import Id, Item, OptionalId, OptionalTime
-from etcdmeta.cli.known_agents import KnownAgents
 from etcdmeta.cli.output import Listing
-from etcdmeta.cli.restore import NEXT_STEPS, IdMargin, ask_cluster_agents
+from etcdmeta.cli.restore import IdMargin, ask_cluster_agents, finish_restore
 from etcdmeta.cli.session import CliSession, confirm
 from etcdmeta.cli.table import Column, problem_column
 from etcdmeta.cli.text import format_time_to_second
@@ -85,13 +84,12 @@ def recover(
     require_etcd_access(store.strategy)
     with session.show_progress("reading the files"):
         sources = [read_source(file, store.cluster_name) for file in files or ()]
-    addresses = [*(agents or ()), *KnownAgents(session.settings, session.environ).addresses]
-    sources = ask_cluster_agents(session, addresses, sources) + sources
+    answers = ask_cluster_agents(session, agents or (), sources)
     with session.show_progress("comparing"):
         plan = plan_recovery(
             store.strategy,
             store.keyspace,
-            sources,
+            [*answers, *sources],
             choose=choose,
             old_passwords=old_passwords,
             id_margin=id_margin,
@@ -125,12 +123,12 @@ def recover(
     if result.saved is not None:
         session.output.print_message(f"backed up what etcd had to {result.saved}")
     session.output.print_result(f"recovered {what} (generation {result.generation})", _make_listing(plan, result))
-    session.note(NEXT_STEPS)
+    finish_restore(session, answers, result.generation)
 
 
 def _list_warnings(plan: RecoveryPlan) -> list[str]:
     warnings = list(plan.warnings)
-    if silent := [source.name for source, verdict in plan.sources if verdict is SourceVerdict.NO_ANSWER]:
+    if silent := [source.name for source, _ in plan.sources if source.generation is None]:
         warnings.append(f"no metadata from {pluralize(len(silent), 'source')}, which may be newer: {', '.join(silent)}")
     if plan.need_password:
         names = ", ".join(map(repr, plan.need_password))

@@ -11,13 +11,14 @@ import typer
 
 from etcdmeta.backup.create import READ_TIMEOUT, compare_with_backup, require_etcd_access
 from etcdmeta.backup.restore import abort_restore, check_restorable, read_unfinished_restore, restore_backup
-from etcdmeta.backup.sources import RecoverySource, ask_agents
+from etcdmeta.backup.sources import FOLLOW_TIMEOUT, RecoverySource, ask_agents, wait_for_agents
 from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.cli.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.backup import read_backup
 from etcdmeta.cli.exit_codes import REFUSED
 from etcdmeta.cli.items import Id, Item
 from etcdmeta.cli.keep_expired import KeepExpired, find_expired
+from etcdmeta.cli.known_agents import KnownAgents
 from etcdmeta.cli.output import Listing
 from etcdmeta.cli.session import CONNECT_SECONDS, CliSession, confirm
 from etcdmeta.errors import InvalidInput
@@ -35,7 +36,6 @@ IdMargin = Annotated[
         help="How many ids of each kind to skip above all known ones, because lost changes may have used them.",
     ),
 ]
-NEXT_STEPS = "plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`"
 
 
 class RestoreItem(Item, kind="RestoreList", plural="restores"):
@@ -104,13 +104,26 @@ def restore(
 def ask_cluster_agents(
     session: CliSession, addresses: Sequence[str] = (), files: Sequence[RecoverySource] = ()
 ) -> list[RecoverySource]:
-    """`ask_agents` with the session's settings."""
+    """`ask_agents` with the session's settings, and the agents that earlier commands have seen."""
+    addresses = [*addresses, *KnownAgents(session.settings, session.environ).addresses]
     store, (ca, cert, key) = session.store(), map(session.settings.get, ("cacert", "cert", "key"))
     timeout = min(CONNECT_SECONDS, session.remaining_seconds(CONNECT_SECONDS * 4) / 4)  # leaves time for the rest
     with session.show_progress("asking the agents"):
         return ask_agents(
             store.strategy, store.keyspace, addresses, timeout=timeout, files=files, ca=ca, cert=cert, key=key
         )
+
+
+def finish_restore(session: CliSession, agents: Sequence[RecoverySource], generation: int) -> None:
+    """Wait until the agents that have answered follow the restored cluster, and say what comes next."""
+    ca, cert, key = map(session.settings.get, ("cacert", "cert", "key"))
+    addresses = [agent.name for agent in agents if agent.generation]
+    timeout = min(FOLLOW_TIMEOUT, session.remaining_seconds(FOLLOW_TIMEOUT))
+    with session.show_progress("waiting for the agents"):
+        late = wait_for_agents(addresses, generation, timeout=timeout, ca=ca, cert=cert, key=key)
+    if late:
+        session.note(f"not following yet: {', '.join(late)}; see `etcdmeta agent status`", level="warning")
+    session.note("plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`")
 
 
 def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: int) -> None:
@@ -170,7 +183,7 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: 
     _print_restore(session, item.model_copy(update=changes), f"restored {source} (generation {done.generation})")
     if done.added_nodes:
         session.note(f"added the nodes that joined after the backup: {', '.join(f'n{i}' for i in done.added_nodes)}")
-    session.note(NEXT_STEPS)
+    finish_restore(session, agents, done.generation)
 
 
 def _verify_restored(session: CliSession, file: Path) -> int:

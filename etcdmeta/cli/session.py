@@ -325,13 +325,14 @@ class CliSession:
         The ``age`` of a past generation is infinite if the ledger no longer has its time.
         Raises NotInitialised if the cluster does not exist, and what `MetaStore.snapshot_at` raises.
         """
+        from etcdmeta.cache.continuity import find_emptied_cluster
         from etcdmeta.cli.output import SnapshotInfo
         from etcdmeta.cli.text import format_time_to_second
 
         store = self.store()
         snapshot, fresh = store.snapshot(), store.freshness()
         if snapshot.cluster is None:
-            raise NotInitialised(
+            raise find_emptied_cluster(snapshot) or NotInitialised(
                 f"there is no cluster named {self.settings.cluster!r}",
                 value=self.settings.cluster,
                 remedy="create it with `etcdmeta cluster init`; the first node that joins does that, too",

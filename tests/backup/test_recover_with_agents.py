@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from etcdmeta.backup.create import write_backup
+from etcdmeta.backup.restore import restore_backup
 from etcdmeta.model.epochs import ID_MARGIN
 from tests.backup.disaster import Site, wait_until
 from tests.backup.sample_cluster import DAY, NOW, visible_lists
@@ -28,13 +30,16 @@ def test_a_backup_is_restored_under_the_running_agents_and_later_nodes_return(si
     site.stop_agent(3)
     generation = store.read_consistent().generation
     site.lose_etcd()
+    assert "etcdmeta help recovery" in site.cli("health", code=11).out
+    assert "etcd has lost the cluster" in site.cli("db", "list", code=None).messages
     site.stop_agent(1)
     (incident,) = site.incident_files(1)
 
     restored = site.cli("restore", "night.backup", "--yes", "--id-margin", "7")
 
     assert f"the agents have generation {generation}" in restored.messages
-    assert "joined after the backup: n2" in restored.messages
+    assert "joined after the backup: n2, n3" in restored.messages
+    assert site.agents[2].store.snapshot().generation > generation, "the command waits for the agents"
     assert site.start_agent(3).node_id == 3
     store = site.start_agent(1).store
     site.wait_for_agents()
@@ -56,6 +61,17 @@ def test_a_backup_is_restored_under_the_running_agents_and_later_nodes_return(si
     assert len(site.incident_files(1)) == 2
 
 
+def test_a_running_node_joins_again_after_a_restore_by_the_library(site, tmp_path):
+    store = site.agents[1].store
+    backup = write_backup(store, tmp_path / "night.backup", now=NOW)
+    identity_hash = site.start_agent(2).store.snapshot().node(2).identity_hash
+    site.lose_etcd()
+    assert restore_backup(store.strategy, store.keyspace, backup, source="b", actor="test", now=NOW).added_nodes == (2,)
+    site.wait_for_agents()
+    node = store.read_consistent().node(2)
+    assert (node.identity_hash, node.labels["zone"]) == (identity_hash, "z2")
+
+
 def test_the_agents_bring_back_what_a_snapshot_of_etcd_lacks(site, tmp_path):
     store = site.agents[1].store
     site.start_agent(2)
@@ -69,6 +85,7 @@ def test_the_agents_bring_back_what_a_snapshot_of_etcd_lacks(site, tmp_path):
     site.lose_etcd(tmp_path / "etcd.db")
     wait_until(lambda: store.latest().cluster.announced_restore)
 
+    assert "etcd was restored" in site.cli("health", code=11).out
     planned = site.cli("cluster", "recover", "--dry-run", "-o", "json")
 
     assert [(item["nodeId"], item["verdict"]) for item in planned.items] == [
