@@ -1,0 +1,183 @@
+"""Write points to four reference nodes while shards move, and nodes, caches and etcd fail. Check all the time that
+every serving owner has every acknowledged point, and at the end that the cluster becomes OK by itself."""
+
+import argparse
+import logging
+import math
+import os
+import secrets
+import shutil
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from etcdmeta import MetaStore, errors
+from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.demo.writer import Writer
+from etcdmeta.embedded import Cluster
+from etcdmeta.model.durations import DAY
+from etcdmeta.testing.proxy import Proxy
+from tests.points_campaign import node as node_program
+from tests.points_campaign.checker import DATABASE, Checker, find_unsettled
+from tests.points_campaign.faults import LANES, Faults
+
+ROUND_SECONDS = 300
+"""Each round has a new cluster, because a check reads all points."""
+CHECK_SECONDS = 1.0
+WRITE_SECONDS = 0.7
+NODE_OPTIONS = ("--ttl", "5", "--grace", "1")
+
+
+class Round:
+    """One cluster, from its start to the last count."""
+
+    def __init__(self, folder, seed, options):
+        self.folder, self.seed, self.options = folder, seed, options
+        self.recovery_seconds = None
+
+    def note(self, text):
+        line = f"{time.strftime('%H:%M:%S')} {text}\n"
+        print(line, end="", file=sys.stderr, flush=True)
+        with (self.folder / "events.log").open("a") as log:
+            log.write(line)
+
+    def run(self, seconds):
+        with ExitStack() as resources:
+            self._start(resources)
+            with ExitStack() as writing:
+                for writer in self.writers:
+                    writing.enter_context(writer)
+                with self.faults.running(self.seed, self.options.only):
+                    for _ in self._keep_checking(seconds):
+                        time.sleep(CHECK_SECONDS)
+                self._check_progress()
+            self._wait_until_settled(list)  # the last writes may have marked an owner
+            if not self.checker.findings:
+                self.checker.check_at_rest()
+            self._collect_figures()
+
+    def _start(self, resources):
+        replicas = 2 if self.seed % 3 else 3
+        self.note(f"starting a cluster: seed {self.seed}, {replicas} replicas, in {self.folder}")
+        etcd = resources.enter_context(Cluster(3, unsafe_no_fsync=True))
+        program = ["-P", node_program.__file__, *(["--without", self.options.without] if self.options.without else [])]
+        nodes = resources.enter_context(reference_nodes(4, self.folder, program=program))
+        proxies = {}
+        for node in nodes:
+            is_direct = node is not nodes[-1]
+            targets = etcd.endpoints if is_direct else [other.agent for other in nodes[:-1]]
+            proxies[node] = [resources.enter_context(closing(Proxy(target))) for target in targets]
+            addresses = ",".join(proxy.endpoint for proxy in proxies[node])
+            node.start("--endpoints" if is_direct else "--join", addresses, *NODE_OPTIONS, wait=False)
+        for node in nodes:
+            node.wait_until_ready()
+        self.note(", ".join(f"{node.folder.name} is node {node.id}" for node in nodes) + " (through agents)")
+        self.store = resources.enter_context(MetaStore.open(etcd.endpoints, actor="campaign"))
+        self.store.create_database(DATABASE, replicas=replicas, group_duration="1d", timeout=60)
+        # Each router has writers of its own, so that a stuck one does not spare the others.
+        self.writers = [
+            Writer([node.host], DATABASE, log, ages=ages, interval=WRITE_SECONDS, seed=self.seed + node.id)
+            for node in nodes
+            for name, ages in {"hot": [0], "old": [DAY, 2 * DAY]}.items()
+            for log in [self.folder / f"{name}{node.id}.points"]
+        ]
+        self.checker = Checker(self.store, [w.log for w in self.writers], {node.id: node.shards for node in nodes})
+        self.faults = Faults(etcd, self.store, nodes, proxies, self.note)
+
+    def _keep_checking(self, seconds):
+        """Yields after each check, until the time is over or something is found."""
+        end = time.monotonic() + seconds
+        while not self.checker.findings and time.monotonic() < end:
+            self.checker.check_running()
+            self.checker.findings += self.faults.find_crashes()
+            yield
+
+    def _check_progress(self):
+        self.note("no more faults, and no operator")
+        started, sizes = time.monotonic(), {log: log.stat().st_size for log in self.checker.logs}
+        self._wait_until_settled(
+            lambda: [f"{log.stem} gets no acknowledgement" for log, size in sizes.items() if log.stat().st_size == size]
+        )
+        if not self.checker.findings:
+            self.recovery_seconds = time.monotonic() - started
+            self.note(f"OK after {self.recovery_seconds:.0f} s")
+
+    def _wait_until_settled(self, find_more):
+        reasons = []
+        for _ in self._keep_checking(self.options.patience):
+            try:
+                reasons = find_unsettled(self.store.read_consistent()) + find_more()
+            except (errors.Unavailable, errors.WaitTimedOut) as error:
+                reasons = [error.message]
+            if not reasons:
+                return
+            time.sleep(CHECK_SECONDS)
+        if not self.checker.findings:
+            self.checker.findings.append(f"not OK {self.options.patience:g} s after the faults: {'; '.join(reasons)}")
+
+    def _collect_figures(self):
+        history = self.store.history(limit=None, timeout=60)
+        (self.folder / "history.log").write_text("".join(f"{entry!r}\n" for entry in history))
+        commands = Counter(entry.command for entry in history if not entry.void)
+        self.figures = self.checker.figures + Counter(
+            acknowledged=sum(writer.acknowledged for writer in self.writers),
+            unacknowledged=sum(writer.unacknowledged for writer in self.writers),
+            marks=commands["mark missed writes"],
+            catch_ups=commands["begin catch-up"],
+            copies=commands["finish copy"],
+        )
+
+
+def print_figures(rounds, seconds):
+    total = sum((each.figures for each in rounds), Counter())
+    events = sum((each.faults.counts for each in rounds), Counter())
+    recoveries = ("not seen" if each.recovery_seconds is None else f"{each.recovery_seconds:.0f} s" for each in rounds)
+    print(
+        f"points:   {total['acknowledged']:,} acknowledged, {total['missing']:,} missing on a serving owner; "
+        f"{total['unacknowledged']:,} not acknowledged",
+        f"events:   {', '.join(f'{count} {kind}' for kind, count in sorted(events.items())) or 'none'}",
+        f"commits:  {total['marks']} marks, {total['catch_ups']} catch-ups begun, {total['copies']} copies finished",
+        f"checks:   {total['checks']:,} of {total['files']:,} files; skipped: {total['unread']} locked or moved files, "
+        f"{total['checks without etcd']} checks without etcd",
+        f"OK again: {', '.join(recoveries)} (for each round, after its last fault)",
+        f"cost:     {seconds:.0f} s, {sum(os.times()[:4]) / seconds:.2f} cores",
+        f"findings: {len(rounds[-1].checker.findings)}",
+        sep="\n",
+    )
+
+
+def positive(text):
+    if not 0 < float(text) < math.inf:
+        raise ValueError(text)
+    return float(text)
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="scripts/soak points", description=__doc__)
+    add = parser.add_argument
+    add("--minutes", type=positive, default=5.0, help="duration of the faults (default: 5)")
+    add("--seed", type=int, default=secrets.randbits(32), help="determines the faults, but not how they interleave")
+    add("--only", nargs="+", default=[], choices=LANES, help="cause only these events, with short rests")
+    add("--without", choices=node_program.REMOVALS, help="remove a rule of the protocol: the run should fail")
+    add("--patience", type=positive, default=180.0, help="seconds for the cluster to become OK (default: 180)")
+    options = parser.parse_args()
+    logging.getLogger("etcdmeta").setLevel(logging.ERROR)
+    print(f"seed {options.seed}: repeat this run with --seed={options.seed}", flush=True)
+    started, count, rounds = time.monotonic(), math.ceil(60 * options.minutes / ROUND_SECONDS), []
+    for number in range(count):
+        folder = Path(tempfile.mkdtemp(prefix="etcdmeta-points-"))
+        rounds.append(Round(folder, options.seed + number, options))
+        rounds[-1].run(60 * options.minutes / count)
+        if findings := rounds[-1].checker.findings:
+            print(*findings, f"the logs and files are in {folder}", sep="\n")
+            break
+        shutil.rmtree(folder)
+    print_figures(rounds, time.monotonic() - started)
+    return 1 if findings else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

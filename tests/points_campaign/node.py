@@ -1,0 +1,93 @@
+"""The reference node as the campaign runs it: ``python node.py [--without RULE] OPTIONS``.
+
+Its copies pause, as if shards were large, so that writes and faults fall into them. ``--without`` breaks the protocol,
+to see that the campaign notices. `patch` fails if what it replaces was renamed.
+"""
+
+import asyncio
+import random
+import runpy
+import sys
+from functools import partial
+from unittest.mock import patch
+
+from etcdmeta import agent, errors
+from etcdmeta.model.routing import Route
+from etcdmeta.reference.node import Transfer
+from etcdmeta.reference.storage import Storage
+from etcdmeta.replication import gate
+from etcdmeta.replication.write import Write
+from etcdmeta.services.catching_up import CatchingUp
+
+
+def wrap(owner, name, wrapper):
+    """The wrapper gets the original as its first argument."""
+    original = getattr(owner, name)
+    patch.object(owner, name, lambda *args, **kwargs: wrapper(original, *args, **kwargs)).start()
+
+
+async def copy_slowly(copy, transfer, job):
+    await asyncio.sleep(random.uniform(0, 0.3))
+    await copy(transfer, job)
+    await asyncio.sleep(random.choice((0, 1, 2)))
+
+
+def skip_copying_owners():
+    patch.object(Route, "write_set", property(lambda route: route.shard.serving_owners())).start()
+
+
+def acknowledge_without_mark():
+    def settle(original, write, part):
+        is_stored = any(send.is_stored for send in part.sends.values())
+        is_stale = any(isinstance(send.error, errors.StaleRoute) for send in part.sends.values())
+        return (is_stored and not is_stale) or original(write, part)
+
+    wrap(Write, "_settle", settle)
+
+
+def admit_old_tokens():
+    def check_owner(original, snapshot, use, ticket):
+        original(snapshot, use, ticket._replace(token=sys.maxsize) if use is gate._Use.WRITE else ticket)
+
+    wrap(gate, "_check_owner", check_owner)
+
+
+def replace_the_file():
+    async def copy(original, transfer, job):
+        incoming, name = Storage(transfer.storage.folder / "incoming"), f"{job.shard.id}.sqlite"
+        incoming.merge(job.shard.id, [])
+        await original(Transfer(incoming), job)
+        (incoming.folder / name).replace(transfer.storage.folder / name)
+
+    wrap(Transfer, "copy", copy)
+
+
+def return_without_copy():
+    async def copy(original, transfer, job):
+        if not any(owner.attempt == job.attempt and owner.is_catching_up for owner in job.shard.owners):
+            await original(transfer, job)
+
+    wrap(Transfer, "copy", copy)
+
+
+def never_return():
+    wrap(CatchingUp, "_find_next", lambda *_: None)
+
+
+REMOVALS = {
+    "write-to-all": skip_copying_owners,
+    "mark": acknowledge_without_mark,
+    "floor": admit_old_tokens,
+    "merge": replace_the_file,
+    "return-by-copying": return_without_copy,
+    "return": never_return,
+}
+
+if __name__ == "__main__":
+    # An agent that follows etcd's member list would find a way around its proxies.
+    patch.object(agent, "AgentConfig", partial(agent.AgentConfig, sync=False)).start()
+    wrap(Transfer, "copy", copy_slowly)
+    if sys.argv[1] == "--without":
+        REMOVALS[sys.argv[2]]()
+        del sys.argv[1:3]
+    runpy.run_module("etcdmeta.reference", run_name="__main__")
