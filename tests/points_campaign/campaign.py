@@ -11,7 +11,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 
 from etcdmeta import MetaStore, errors
@@ -27,7 +27,7 @@ from tests.points_campaign.faults import LANES, Faults
 ROUND_SECONDS = 300
 """Each round has a new cluster, because a check reads all points."""
 CHECK_SECONDS = 1.0
-WRITE_SECONDS = 0.7
+WRITE_SECONDS = 1.0
 NODE_OPTIONS = ("--ttl", "5", "--grace", "1")
 
 
@@ -65,13 +65,11 @@ class Round:
         etcd = resources.enter_context(Cluster(3, unsafe_no_fsync=True))
         program = ["-P", node_program.__file__, *(["--without", self.options.without] if self.options.without else [])]
         nodes = resources.enter_context(reference_nodes(4, self.folder, program=program))
-        proxies = {}
-        for node in nodes:
-            is_direct = node is not nodes[-1]
-            targets = etcd.endpoints if is_direct else [other.agent for other in nodes[:-1]]
-            proxies[node] = [resources.enter_context(closing(Proxy(target))) for target in targets]
-            addresses = ",".join(proxy.endpoint for proxy in proxies[node])
-            node.start("--endpoints" if is_direct else "--join", addresses, *NODE_OPTIONS, wait=False)
+        *direct, delegate = nodes
+        proxies = {node: [resources.enter_context(Proxy(member)) for member in etcd.endpoints] for node in direct}
+        for node in direct:
+            node.start("--endpoints", ",".join(proxy.address for proxy in proxies[node]), *NODE_OPTIONS, wait=False)
+        delegate.start("--join", ",".join(node.agent for node in direct), *NODE_OPTIONS, wait=False)
         for node in nodes:
             node.wait_until_ready()
         self.note(", ".join(f"{node.folder.name} is node {node.id}" for node in nodes) + " (through agents)")

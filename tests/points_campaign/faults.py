@@ -18,7 +18,7 @@ TARGETED_REST = 4
 
 
 class Faults:
-    """``proxies``: for each node, those through which it gets its metadata."""
+    """``proxies``: by node, those through which it reaches etcd. A node without any lags when its agent does."""
 
     def __init__(self, etcd, store, nodes, proxies, note):
         self.etcd, self.store, self.nodes, self.proxies, self.note = etcd, store, nodes, proxies, note
@@ -80,7 +80,7 @@ class Faults:
 
     def _lag(self, dice):
         """The nodes hear nothing from etcd, but their requests arrive, and clients and other nodes reach them."""
-        nodes = dice.sample(self.nodes, dice.choice((1, 1, 2)))
+        nodes = dice.sample(list(self.proxies), dice.choice((1, 1, 2)))
         proxies = [proxy for node in nodes for proxy in self.proxies[node]]
         for proxy in proxies:
             proxy.hold_answers()
