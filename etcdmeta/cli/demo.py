@@ -16,8 +16,7 @@ import typer
 
 from etcdmeta.cli.app import PROGRAM, single_command, subcommand
 from etcdmeta.cli.session import CliSession
-from etcdmeta.demo.processes import defer_interrupt, demo_nodes
-from etcdmeta.demo.scenario import NODE_ADDRESSES, client_environment, run_demo
+from etcdmeta.demo.processes import defer_interrupt
 from etcdmeta.embedded import Cluster
 
 app = single_command()
@@ -42,19 +41,25 @@ def demo(
     keep: Annotated[bool, typer.Option("--keep", help="Keep the cluster running afterwards, until Ctrl-C.")] = False,
 ) -> None:
     """Show a typical day on a temporary cluster: nodes join, one crashes, shards move."""
+    from etcdmeta.agent import Agent
+    from etcdmeta.cli.page import page_routes
+    from etcdmeta.demo.scenario import Demo, client_environment
+
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the members and delete the data, as on Ctrl-C
     with ExitStack() as running:
         with defer_interrupt():
             session.note("starting three members of etcd in a temporary directory …")
             cluster = running.enter_context(Cluster(3))
-            agents = running.enter_context(demo_nodes(NODE_ADDRESSES))
-        run_demo(cluster, agents, sys.stdout)  # unlike session.stdout, it ends the demo if the reader leaves
+            # Unlike session.stdout, sys.stdout ends the demo if the reader leaves.
+            scenario = Demo(cluster, running, sys.stdout, lambda config: Agent(config, routes=page_routes))
+        scenario.run()
         if not keep:
             _print_next_commands(session, _NEXT_COMMANDS)
             return
         for name, value in client_environment(cluster).items():
             session.output.print_lines([f"export {name}={shlex.quote(value)}"])
-        session.output.print_lines(["", f"Status page: {agents[0].page_url}"])
+        session.output.print_lines(["", f"Status page: {scenario.page_url}"])
+        session.stdout.writelines(line + "\n" for line in scenario.offer_own_points())
         _print_next_commands(session, _NEXT_COMMANDS_WITH_CLUSTER)
         session.stdout.flush()
         session.note(

@@ -1,5 +1,5 @@
 """``etcdmeta demo``: shows a typical day of a cluster, on a real etcd with three members.
 
-`scenario` has the steps. `processes` runs the agents, databases and commands. `files` writes and checks the files of
-the shards. `database` is the program of one database node.
+`scenario` has the steps, and `processes` runs their commands. Tests use the other modules, too: `nodes` runs reference
+nodes, `writer` writes points to them, and `census` counts the points in their files.
 """

@@ -1,31 +1,35 @@
 """The steps of the demo.
 
-Three nodes join and store data. A fourth node joins and takes over a part of the shards, but crashes in the middle of
-copying them. Then etcd loses its leader while a client writes.
+A client writes points to three nodes of the reference database. Meanwhile a fourth node joins and takes over shards, it
+is killed and returns, and etcd loses its leader. At the end, the points are counted in the nodes' files.
 """
 
 from __future__ import annotations
 
-import itertools
-import threading
+import os
+import shlex
 import time
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import IO
 
-from etcdmeta.demo.files import FILE_SIZES, check_files, write_files
-from etcdmeta.demo.processes import BackgroundProcess, DemoNode, Transcript
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.demo.census import count_points
+from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
+from etcdmeta.demo.processes import BackgroundProcess, Transcript, defer_interrupt
+from etcdmeta.demo.writer import Writer
 from etcdmeta.embedded import Cluster
+from etcdmeta.embedded.ports import PortLease
 from etcdmeta.errors import Defect
 from etcdmeta.model.durations import DAY
-from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store import MetaStore
 
 DAYS_WITH_DATA = 6
-"""The number of shard groups: one for today, and one for each day before."""
-NODE_ADDRESSES = ("db-1:8088", "db-2:8088", "db-3:8088", "db-4:8088")
-WAIT_TIMEOUT_SECONDS = 60.0
-VICTIM_TTL = "4s"
+WAIT_TIMEOUT_SECONDS = 180.0
+VICTIM_TTL = "4"
 """The ``--ttl`` of the node that crashes. It is short, so that the demo does not wait long until the node is down."""
+_DEGRADED, _UNAVAILABLE = 10, 11
 
 
 def client_environment(cluster: Cluster) -> dict[str, str]:
@@ -33,152 +37,183 @@ def client_environment(cluster: Cluster) -> dict[str, str]:
     return {"ETCDMETA_ENDPOINTS": ",".join(cluster.endpoints), "ETCDMETA_CLUSTER": "demo"}
 
 
-def run_demo(cluster: Cluster, nodes: list[DemoNode], out: IO[str]) -> None:
-    """Run all steps, in less than two minutes. Raises `Defect` if a result is not as expected."""
-    started_at = time.monotonic()
-    # The commands remember the agents, which must not outlive the demo's temporary folder.
-    transcript = Transcript(client_environment(cluster) | {"XDG_CACHE_HOME": str(nodes[0].folder / "cache")}, out)
-    transcript.show(f"etcd {cluster.binaries.version_text} with three members: {', '.join(cluster.endpoints)}")
-    _join_three_nodes(cluster, nodes, transcript)
+class Demo:
+    """What the demo starts keeps running until ``running`` is closed.
 
-    with transcript.start_watching() as watcher:
-        watcher.read_until("watching")  # from then on, it prints every change
-        transcript.explain(
-            "Create a database and a shard group. [watch] marks the output of `etcdmeta watch`, which runs in parallel."
+    ``page_agent`` makes an agent that serves the status page, which is a part of the command line.
+    """
+
+    page_url: str
+    _store: MetaStore
+
+    def __init__(
+        self, etcd: Cluster, running: ExitStack, out: IO[str], page_agent: Callable[[AgentConfig], Agent]
+    ) -> None:
+        self._page_agent = page_agent
+        self._etcd = etcd
+        self._running = running
+        self._nodes = running.enter_context(reference_nodes(4))
+        self._folder = self._nodes[0].folder.parent
+        # The commands must neither read the user's configuration, nor remember the demo's agents afterwards.
+        private = {"ETCDMETA_CONFIG": os.devnull, "ETCDMETA_CONTEXT": "", "XDG_CACHE_HOME": str(self._folder / "cache")}
+        self._transcript = Transcript(client_environment(etcd) | private, out)
+        ages = [0] * DAYS_WITH_DATA + [days * DAY for days in range(1, DAYS_WITH_DATA)]
+        hosts = [node.host for node in self._nodes[:3]]
+        self._writer = Writer(hosts, "metrics", self._folder / "cpu.points", ages=ages, batch=25)
+
+    def run(self) -> None:
+        """Run all steps. Raises `Defect` if a result is not as expected."""
+        started_at, etcd = time.monotonic(), self._etcd
+        self._transcript.show(f"etcd {etcd.binaries.version_text} with three members: {', '.join(etcd.endpoints)}")
+        self._start_three_nodes()
+        watcher = self._start_observers()
+        self._create_database(watcher)
+        self._transcript.explain("From now on, a client writes all the time, and logs each acknowledged point.")
+        with self._writer:
+            self._show_more_writes()
+            self._add_fourth_node(watcher)
+            watcher.stop()
+            self._crash_node()
+            self._crash_etcd_leader()
+        self._count_points()
+        self._transcript.show("")
+        self._transcript.show(f"done in {time.monotonic() - started_at:.0f} s")
+
+    def offer_own_points(self) -> list[str]:
+        """Create an empty database. Returns lines that tell the user how to write to it."""
+        self._store.create_database("mine", replicas=2)
+        sample = self._folder / "sample.txt"
+        sample.write_text("weather,city=Oslo celsius=3.5\nweather,city=Lima celsius=21\n")
+        return [
+            "",
+            "Write a file in InfluxDB's line protocol, and read it back from another node:",
+            f"  FILE={shlex.quote(str(sample))}  # or your own",
+            f"  curl --data-binary @\"$FILE\" 'http://{self._nodes[0].host}/write?db=mine'",
+            f"  curl 'http://{self._nodes[1].host}/read?db=mine'",
+        ]
+
+    # --- The steps
+
+    def _start_three_nodes(self) -> None:
+        self._transcript.explain("Three nodes of a small database start. Each has an agent, and SQLite files.")
+        for node in self._nodes[:3]:
+            self._start_node(node, "--endpoints", ",".join(self._etcd.endpoints))
+        store = MetaStore.open(self._etcd.endpoints, cluster="demo", actor="demo", timeout=WAIT_TIMEOUT_SECONDS)
+        self._store = self._running.enter_context(store)
+
+    def _start_observers(self) -> BackgroundProcess:
+        transcript = self._transcript
+        lease = PortLease("127.0.0.1", 1)
+        self._running.callback(lease.release)
+        address = f"127.0.0.1:{lease.ports[0]}"
+        self.page_url = f"http://{address}/"
+        config = AgentConfig(
+            endpoints=self._etcd.endpoints, cluster="demo", listen="127.0.0.1:0", metrics_listen=address
         )
-        transcript.run("etcdmeta db create metrics --duration 30d --replicas 2")
-        transcript.run("etcdmeta rp create metrics.raw --duration 7d --replicas 2 --shard-duration 1d")
-        transcript.run("etcdmeta group create metrics.autogen --at now")
-        _show_watch_output(transcript, watcher, "shard group 1 created")
-        _add_fourth_node(cluster, nodes, transcript, watcher)
-        _crash_etcd_leader(cluster, transcript, watcher)
+        with defer_interrupt():
+            watcher = self._running.enter_context(transcript.start("etcdmeta watch"))
+            self._running.enter_context(self._page_agent(config))
+        transcript.run("etcdmeta node list")
+        watcher.read_until("watching")  # from then on, it prints every change
+        transcript.explain(f"You can follow the demo in a browser: {self.page_url}")
+        return watcher
 
-    transcript.explain("A process that cannot reach etcd connects to an agent instead.")
-    transcript.run(f"etcdmeta --endpoints agent://{nodes[1].address} shard status")
-    transcript.run("etcdmeta agent status")
+    def _create_database(self, watcher: BackgroundProcess) -> None:
+        self._transcript.explain(f"Create a database. Points for the last {DAYS_WITH_DATA} days create its shards.")
+        self._transcript.run("etcdmeta db create metrics --duration 30d --replicas 2")
+        for days in range(DAYS_WITH_DATA):
+            if not any(self._writer.write(days * DAY) for _ in range(5)):
+                raise Defect(f"the first points were not acknowledged: {self._writer.last_error}")
+        for line in watcher.read_until("shard group 1 created"):
+            self._transcript.show(f"[watch] {line}")
 
-    transcript.explain("The history shows who changed what: here, everything about shard 1 and the plan.")
-    transcript.run("etcdmeta history --shard 1 --plan 1 --limit 20")
-    transcript.show("")
-    transcript.show(f"done in {time.monotonic() - started_at:.0f} s")
+    def _add_fourth_node(self, watcher: BackgroundProcess) -> None:
+        transcript = self._transcript
+        transcript.explain("A fourth node joins. It reaches etcd only through the other agents.")
+        self._start_node(self._nodes[3], "--join", self._nodes[0].agent, "--ttl", VICTIM_TTL)
+        self._wait_until_all_serve()
+        old = self._show_hot_shard()[-1]
+        transcript.explain(f"Move all shards off n{old}, the hot one too, while they take writes.")
+        transcript.run(f"etcdmeta node drain n{old} --wait --yes")
+        transcript.show(f"[watch] {watcher.read_until('copying → active')[-1]}")
+        self._show_hot_shard()
+        self._show_more_writes()
 
+    def _crash_node(self) -> None:
+        transcript, store, victim = self._transcript, self._store, self._nodes[3]
+        self._wait_until_all_serve()
+        transcript.explain(f"kill -9 for node {victim.id}. Writes continue, and etcd records that it misses them.")
+        victim.kill()
+        killed_at = time.monotonic()
+        store.wait_for(lambda snapshot: snapshot.is_live(victim.id) is False, WAIT_TIMEOUT_SECONDS)
+        transcript.show(f"after {time.monotonic() - killed_at:.1f} s, all processes see that node {victim.id} is down")
+        store.wait_for(lambda now: any(o.is_catching_up for *_, o in now.shards_of(victim.id)), WAIT_TIMEOUT_SECONDS)
+        transcript.run("etcdmeta shard status", expect=(_DEGRADED, _UNAVAILABLE))
+        self._show_more_writes()
+        transcript.explain("The node starts again. It serves a shard only after it has caught up.")
+        self._start_node(victim, "--join", self._nodes[0].agent)
+        self._wait_until_all_serve()
+        transcript.show(f"node {victim.id} has caught up by itself")
+        self._writer.hosts = [node.host for node in self._nodes]
+        self._show_more_writes()
 
-def _join_three_nodes(cluster: Cluster, nodes: list[DemoNode], transcript: Transcript) -> None:
-    first, *others = nodes[:3]
-    transcript.explain("Each database node runs an agent. The first one gets etcd's endpoints and creates the cluster.")
-    first.start(transcript, f"--label zone=a --endpoints {','.join(cluster.endpoints)}")
-    transcript.explain(f"You can follow the demo in a browser: {first.page_url}")
-    transcript.explain("The other two get only the address of the first agent. They get everything else from it.")
-    for zone, node in zip("bc", others, strict=True):
-        node.start(transcript, f"--label zone={zone} --join {first.address}")
-    transcript.run("etcdmeta node list")
+    def _crash_etcd_leader(self) -> None:
+        transcript, etcd = self._transcript, self._etcd
+        leader = etcd.leader(WAIT_TIMEOUT_SECONDS)
+        transcript.explain(f"etcd loses its leader: kill -9 for the member at {etcd.endpoints[leader]}.")
+        etcd.kill(leader)
+        self._show_more_writes()
+        etcd.wait_until_serving(*(index for index in range(len(etcd.members)) if index != leader))
+        transcript.run("etcdmeta health", expect=(_DEGRADED,))
+        transcript.explain("The etcd member starts again and catches up.")
+        etcd.restart(leader)
+        transcript.run("etcdmeta health")
 
+    def _count_points(self) -> None:
+        transcript = self._transcript
+        transcript.explain("The client stops. A command that cannot reach etcd asks an agent instead.")
+        self._show_writes()
+        self._wait_until_all_serve()
+        transcript.run(f"etcdmeta --endpoints agent://{self._nodes[1].agent} shard status")
+        transcript.run("etcdmeta agent status")
+        transcript.explain("The history shows who changed what: here, the hot shard.")
+        transcript.run("etcdmeta history --shard 1 --limit 20")
+        census = count_points(self._store, "metrics", [self._writer.log], {n.id: n.shards for n in self._nodes})
+        transcript.explain(f"Compare the client's log with the {census.copies} files of the serving owners.")
+        if not census.is_complete:
+            raise Defect(str(census))
+        transcript.show(str(census))
 
-def _add_fourth_node(
-    cluster: Cluster, nodes: list[DemoNode], transcript: Transcript, watcher: BackgroundProcess
-) -> None:
-    first, *_, fourth = nodes
-    with MetaStore.open(cluster.endpoints, cluster="demo", actor="demo") as store:
-        today = store.snapshot().group(1).start
-        for days in range(1, DAYS_WITH_DATA):
-            store.create_shard_group("metrics", "autogen", today - days * DAY)
-        checksums = write_files(first.folder, store.snapshot())
-        files = f"{len(checksums)} shards of {sum(FILE_SIZES.values()) // 1024} KiB, each on 2 nodes"
-        transcript.explain(f"Add shard groups for five more days with the library, and write files: {files}.")
-        transcript.run("etcdmeta shard status")
+    # --- What the steps share
 
-        transcript.explain("A fourth node joins. A plan lists the shards that it takes over. An agent applies it.")
-        fourth.start(transcript, f"--label zone=d --join {first.address} --ttl {VICTIM_TTL}", stall_copies=True)
-        transcript.run("etcdmeta plan rebalance --reason 'a fourth node'")
-        transcript.run("etcdmeta plan apply 1 --detach --yes")
-        node_id = store.read_consistent().node(fourth.host).id
-        store.wait_for(lambda snapshot: _has_received_bytes(snapshot, node_id), timeout=WAIT_TIMEOUT_SECONDS)
-        _crash_node(nodes, transcript, store, node_id)
+    def _start_node(self, node: ReferenceNode, *options: str) -> None:
+        with defer_interrupt():
+            node.start("--cluster", "demo", "--grace", "1", *options, wait=False)
+        self._transcript.show_command(f"python -m etcdmeta.reference {shlex.join(node.arguments)} &")
+        node.wait_until_ready()
+        self._transcript.show(f"[{node.folder.name}] node {node.id} is ready at http://{node.host}")
 
-        transcript.run("etcdmeta plan apply 1")
-        _show_database_output(transcript, nodes[-1])
-        _show_watch_output(transcript, watcher, "copying → active")
-        transcript.run("etcdmeta plan show 1 --moves")
-        transcript.run("etcdmeta shard status")
-        snapshot = store.read_consistent()
-        if snapshot.plan(1).state != PlanState.DONE:
-            raise Defect(f"plan 1 is {snapshot.plan(1).state}")
-        transcript.explain("Check that the files are exactly on the nodes that own them according to the metadata.")
-        transcript.show(check_files(first.folder, snapshot, checksums, WAIT_TIMEOUT_SECONDS))
+    def _wait_until_all_serve(self) -> None:
+        """On a busy machine, any node can answer too late, and must catch up."""
 
+        def do_all_serve(snapshot: Snapshot) -> bool:
+            are_live = all(snapshot.is_live(node.id) for node in snapshot.nodes())
+            return are_live and all(owner.serves for *_, owner in snapshot.shards_of(None))
 
-def _has_received_bytes(snapshot: Snapshot, node_id: int) -> bool:
-    """Whether the node has reported that it copied something. Nodes report every 5 s."""
-    reports = (snapshot.progress(*key) for key in list(snapshot.tables.progress) if key[1] == node_id)
-    return any(progress is not None and progress.bytes_done for progress in reports)
+        self._store.read_consistent()
+        self._store.wait_for(do_all_serve, WAIT_TIMEOUT_SECONDS)
 
+    def _show_hot_shard(self) -> list[int]:
+        """Returns its owners."""
+        owners = sorted(owner.node_id for owner in self._store.read_consistent().shard(1).owners)
+        self._transcript.show(f"the hot shard 1 is on {' and '.join(f'n{node_id}' for node_id in owners)}")
+        return owners
 
-def _crash_node(nodes: list[DemoNode], transcript: Transcript, store: MetaStore, node_id: int) -> None:
-    """Kill the fourth node while it copies shards, and start it again."""
-    victim = nodes[-1]
-    transcript.explain(f"{victim.host} loses power while it copies shards: kill -9 for all of its processes.")
-    victim.kill()
-    killed_at = time.monotonic()
-    _show_database_output(transcript, victim)
-    store.wait_for(lambda snapshot: snapshot.is_live(node_id) is False, timeout=WAIT_TIMEOUT_SECONDS)
-    seconds = time.monotonic() - killed_at
-    transcript.show(f"after {seconds:.1f} s, all processes see that node {node_id} is down (--ttl {VICTIM_TTL})")
-    transcript.run("etcdmeta shard status --copying", expect=(0, 10))
-    transcript.explain("The node starts again. Its data directory identifies it, and it restarts its copies.")
-    victim.start(transcript, f"--join {nodes[0].address}")
+    def _show_more_writes(self) -> None:
+        self._writer.wait_for_more(100, WAIT_TIMEOUT_SECONDS)
+        self._show_writes()
 
-
-def _show_database_output(transcript: Transcript, node: DemoNode) -> None:
-    assert node.database is not None  # it was started
-    for line in node.database.read_available():
-        transcript.show(f"[{node.name}] {line}")
-
-
-def _crash_etcd_leader(cluster: Cluster, transcript: Transcript, watcher: BackgroundProcess) -> None:
-    """Kill the leader of etcd while a client writes."""
-    written: list[float] = []
-    stop = threading.Event()
-    writer = threading.Thread(target=_write_until_stopped, args=(cluster, stop, written), name="demo-writer")
-    writer.start()
-    try:
-        _wait_for_writes(written, 20)
-        leader = cluster.leader()
-        endpoint = cluster.endpoints[leader]
-        transcript.explain(f"etcd loses its leader while a client writes: kill -9 for the member at {endpoint}.")
-        before = len(written)
-        cluster.kill(leader)
-        _wait_for_writes(written, before + 20)
-    finally:
-        stop.set()
-        writer.join()
-    pause = max(b - a for a, b in itertools.pairwise(written))
-    transcript.show(f"{len(written)} commands, none lost; the longest pause, for the election, was {pause:.2f} s")
-    lines = watcher.read_until(f"tick{len(written) - 1}")
-    transcript.show(f"[watch] … {len(lines)} lines, the last one: {lines[-1]}")
-    transcript.run("etcdmeta shard status")
-    transcript.run("etcdmeta health", expect=(10,))
-    transcript.explain("The etcd member starts again and catches up.")
-    cluster.restart(leader)
-    transcript.run("etcdmeta health")
-
-
-def _write_until_stopped(cluster: Cluster, stop: threading.Event, written: list[float]) -> None:
-    """Create continuous queries, and add the time of each commit to ``written``."""
-    with MetaStore.open(cluster.endpoints, cluster="demo", actor="writer", timeout=20.0) as store:
-        while not stop.is_set():
-            store.create_continuous_query("metrics", f"tick{len(written)}", "SELECT mean(v) INTO m FROM c")
-            written.append(time.monotonic())
-            stop.wait(0.05)
-
-
-def _wait_for_writes(written: list[float], count: int) -> None:
-    """Wait for this number of commits, for at most 60 s."""
-    deadline = time.monotonic() + 60.0
-    while len(written) < count and time.monotonic() < deadline:
-        time.sleep(0.02)
-
-
-def _show_watch_output(transcript: Transcript, watcher: BackgroundProcess, text: str) -> None:
-    """Show what `etcdmeta watch` has printed, up to the line that contains ``text``."""
-    for line in watcher.read_until(text):
-        transcript.show(f"[watch] {line}")
+    def _show_writes(self) -> None:
+        writer = self._writer
+        counts = f"{writer.acknowledged:,} points acknowledged, {writer.unacknowledged:,} not"
+        self._transcript.show(f"[writer] {counts}; longest pause {writer.longest_pause:.1f} s")

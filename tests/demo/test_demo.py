@@ -146,24 +146,34 @@ def check_nothing_remains(run: Demo) -> None:
 
 
 def check_output(run: Demo) -> None:
-    verdicts = re.findall(r"^\$ etcdmeta shard status\n(\w+)", run.text, re.MULTILINE)
-    assert verdicts == ["OK", "OK", "OK"], "before the plan, after it, and while a member of etcd is down"
+    verdicts = re.findall(r"^\$ etcdmeta .*shard status\n(\w+)", run.text, re.MULTILINE)
+    assert [verdict == "OK" for verdict in verdicts] == [False, True], "while a node is dead, and at the end"
     assert re.findall(r"^(\w+) .* of 3 endpoints answer", run.text, re.MULTILINE) == ["DEGRADED", "OK"]
-    assert re.search(r"n4:copying:\d+%:down", run.text), "killed while it copies shards"
-    assert "[db-4] copying shard" in run.text
-    # ", 3 done" is missing if the agents finish before `plan apply` starts to watch, which happens on a busy machine.
-    assert re.search(r"^plan 1 \(rebalance\) is done; 3 moves(, 3 done)? \(generation \d+\)$", run.text, re.MULTILINE)
-    assert "12 copies of 6 shards on 4 nodes: all checksums are correct" in run.text
+    assert re.search(r"^plan 1 \(decommission\) is done", run.text, re.MULTILINE)
+    before, after = re.findall(r"^the hot shard 1 is on (.*)", run.text, re.MULTILINE)
+    assert before != after
     watched = "\n".join(line for line in run.text.splitlines() if line.startswith("[watch]"))
     for change in ("database metrics created", "shard group 1 created", "copying → active"):
         assert change in watched, watched
-    assert "none lost" in run.text
-    assert "kill -9" in run.text
-    assert run.text.count(" joined the cluster as db-") == 4
+    assert re.findall(r"node (\d) is ready", run.text) == ["1", "2", "3", "4", "4"]
     assert "all processes see that node 4 is down" in run.text
-    assert "node 4 rejoined the cluster as db-4" in run.text
+    assert "node 4 has caught up" in run.text
     assert re.search(r"^ +n2 +127\.0\.0\.1:\d+ +live ", run.text, re.MULTILINE), "agent status"
     assert "$ etcdmeta --endpoints agent://" in run.text
+    counts = re.findall(r"^\[writer\] ([\d,]+) points", run.text, re.MULTILINE)
+    assert len(set(counts)) >= 5, "points are written during each step"
+    assert f"\n{counts[-1]} points acknowledged, 0 missing on any serving owner\n" in run.text
+    assert re.search("with the 1[24] files", run.text), "two for each shard; midnight adds a shard"
+
+
+def check_own_points(run: Demo) -> None:
+    """The printed commands, as they are and with another file, whose point is years old."""
+    choose, *commands = re.findall(r"^  ((?:FILE=|curl ).*)", run.text, re.MULTILINE)
+    point, file = "mine,room=a\\ b t=1.5 1000000000000000000\n", run.temporary.parent / "my points"
+    file.write_text(point)
+    for first, expected in ((choose, "weather,city="), (f"FILE='{file}'", point)):
+        script, environment = "\n".join([first, *commands]), {"PATH": os.environ["PATH"]}
+        assert expected in subprocess.check_output(["sh", "-ec", script], env=environment, text=True, timeout=TIMEOUT)
 
 
 @pytest.mark.parametrize(
@@ -187,7 +197,7 @@ def test_ctrl_c(demo: Callable[..., Demo], text: str, receiver: str) -> None:
 
 def test_sigterm(demo: Callable[..., Demo]) -> None:
     run = demo()
-    run.wait_for_text("joined the cluster as db-1")
+    run.wait_for_text("node 1 is ready")
     run.process.send_signal(signal.SIGTERM)
     assert run.wait() == 130, run.text
     check_nothing_remains(run)
@@ -216,7 +226,7 @@ def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
         timeout=TIMEOUT,
     )
     assert (done.returncode, done.stdout[:2]) == (0, "OK"), done.stdout + done.stderr
-    run.wait_for_text("node drain")
+    run.wait_for_text("node drain n4")
     with urllib.request.urlopen(re.findall(r"Status page: (\S+)", run.text)[0], timeout=TIMEOUT) as page:
         assert page.headers.get_content_type() == "text/html"
     suggested = re.findall(r"^  (.* etcdmeta .*)  # ", run.text.partition("Try next:")[2], re.MULTILINE)
@@ -224,6 +234,7 @@ def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
     for command in suggested:
         words = shlex.split(command.replace("drain", "drain --dry-run"))
         subprocess.run(words, env={"HOME": str(run.temporary.parent), **exports}, check=True, timeout=TIMEOUT)
+    check_own_points(run)
     assert run.process.poll() is None
     run.process.send_signal(signal.SIGINT)
     assert run.wait() == 130, run.text
