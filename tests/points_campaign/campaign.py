@@ -54,7 +54,7 @@ class Round:
                     for _ in self._keep_checking(seconds):
                         time.sleep(CHECK_SECONDS)
                 self._check_progress()
-            self._wait_until_settled(list)  # the last writes may have marked an owner
+            self._wait_until_settled()  # the last writes may have marked an owner
             if not self.checker.findings:
                 self.checker.check_at_rest()
             self._collect_figures()
@@ -103,7 +103,7 @@ class Round:
             self.recovery_seconds = time.monotonic() - started
             self.note(f"OK after {self.recovery_seconds:.0f} s")
 
-    def _wait_until_settled(self, find_more):
+    def _wait_until_settled(self, find_more=list):
         reasons = []
         for _ in self._keep_checking(self.options.patience):
             try:
@@ -144,6 +144,7 @@ def print_figures(rounds, seconds):
         f"cost:     {seconds:.0f} s, {sum(os.times()[:4]) / seconds:.2f} cores",
         f"findings: {len(rounds[-1].checker.findings)}",
         sep="\n",
+        flush=True,
     )
 
 
@@ -169,12 +170,13 @@ def main():
         folder = Path(tempfile.mkdtemp(prefix="etcdmeta-points-"))
         rounds.append(Round(folder, options.seed + number, options))
         rounds[-1].run(60 * options.minutes / count)
+        print(f"--- totals after round {number + 1} of {count}")
+        print_figures(rounds, time.monotonic() - started)
         if findings := rounds[-1].checker.findings:
             print(*findings, f"the logs and files are in {folder}", sep="\n")
-            break
+            return 1
         shutil.rmtree(folder)
-    print_figures(rounds, time.monotonic() - started)
-    return 1 if findings else 0
+    return 0
 
 
 if __name__ == "__main__":
