@@ -38,6 +38,8 @@ class RestoreTracker:
         """The last snapshot from before the first restore that is not accepted yet. None if there is no such one."""
         self._lost: dict[int | None, KnownHistory] = {}
         """By cluster id, because another cluster may be created under the prefix of an emptied one."""
+        self._counts: dict[int, int] = {}
+        """The last `Snapshot.restores` of each epoch. Another restore into it must not repeat earlier positions."""
 
     def on_continued(self, old: Snapshot, new: Snapshot, *, listed: bool) -> None:
         """``new`` follows ``old`` in etcd's history."""
@@ -66,7 +68,8 @@ class RestoreTracker:
             self.last_good = None  # the restore was accepted before this process noticed it
         else:
             self.last_good = last_good
-            new.restores = old.restores + 1
+            epoch = new.cluster.epoch
+            new.restores = self._counts[epoch] = max(old.restores, self._counts.get(epoch, 0)) + 1
 
     def problem(self, snapshot: Snapshot | None) -> ClusterRestored | None:
         """The error to report while this snapshot is published."""

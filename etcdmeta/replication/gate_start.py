@@ -69,7 +69,7 @@ def announce_gate(store: MetaStore, node_id: int) -> None:
 
 
 def read_current(store: MetaStore, timeout: float | None) -> Snapshot:
-    """A consistent snapshot. Unlike `MetaStore.read_consistent`, never the last one of a cluster that was deleted."""
+    """A consistent snapshot of a cache that follows etcd."""
     snapshot, freshness = store.read_consistent(timeout), store.freshness()
     require_trusted(snapshot)
     if freshness.state is not FollowerState.LIVE:

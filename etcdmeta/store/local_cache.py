@@ -25,7 +25,7 @@ from pathlib import Path
 
 from etcdmeta.cache import messages
 from etcdmeta.cache.config import FollowerConfig
-from etcdmeta.cache.continuity import find_probe_anomaly, generation_record_of
+from etcdmeta.cache.continuity import cluster_destroyed, find_probe_anomaly, generation_record_of
 from etcdmeta.cache.follower import Follower
 from etcdmeta.cache.restores import RestoreEvidence
 from etcdmeta.cache.state import FollowerState
@@ -195,8 +195,9 @@ class LocalCache:
         key = self._keyspace.absolute(keys.GENERATION)
         current = generation_record_of(self._strategy.read(key, deadline=deadline).kvs)
         if current is None:
-            # Either nothing was ever committed, or the generation was deleted, which the follower notices.
-            return self.snapshot()
+            if before.generation_record is not None:
+                raise cluster_destroyed()
+            return self.snapshot()  # nothing was ever committed
         self._check_same_history(before.generation_record, current)
         revision = current.mod_revision
         if not self.waiters.wait(revision, deadline):

@@ -247,3 +247,21 @@ def test_read_only_cluster_refuses_all_writers(cluster: LocalCluster, store: Met
         store.set_read_only(False)
         other.wait_for(lambda snapshot: snapshot.cluster is not None and not snapshot.cluster.read_only, timeout=10)
         other.create_database("more")
+
+
+def test_consistent_read_of_an_emptied_etcd_is_refused(cluster: LocalCluster, store: MetaStore) -> None:
+    cluster.restore(LocalCluster().save())
+    with pytest.raises(errors.ClusterDestroyed):
+        store.read_consistent()
+    assert store.snapshot().find_database("kept") is not None
+
+
+def test_each_restore_of_one_backup_has_positions_of_its_own(cluster: LocalCluster, store: MetaStore) -> None:
+    backup, epochs = cluster.save(), set()
+    for _ in range(2):
+        store.create_database("lost")
+        cluster.restore(backup)
+        store.wait_for(lambda snapshot: snapshot.find_database("lost") is None, timeout=10)
+        epochs.add(store.snapshot().position.epoch)
+        store.accept_restore()
+    assert len(epochs) == 2
