@@ -32,7 +32,7 @@ def nodes_ignoring_hold(snapshot: Snapshot) -> list[int]:
 def kept_files(snapshot: Snapshot) -> dict[int, tuple[int, ...] | None]:
     """By node id, the shards whose files it keeps; None if it has not reported. Empty if there was no restore."""
     reports = {node.id: snapshot.file_report(node.id) for node in snapshot.nodes()} if was_restored(snapshot) else {}
-    return {node_id: report and still_kept(snapshot, report) for node_id, report in reports.items()}
+    return {node_id: still_kept(snapshot, report) if report else None for node_id, report in reports.items()}
 
 
 def still_kept(snapshot: Snapshot, report: FileReport, more: Iterable[int] = ()) -> tuple[int, ...]:

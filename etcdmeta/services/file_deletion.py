@@ -68,7 +68,7 @@ class FileDeletion:
         for shard_id in droppable if unowned.epoch == findings.epoch else ():
             with files.reserve(shard_id) as is_reserved:
                 # Check again for each shard, because deleting the previous ones may have taken a long time.
-                if is_reserved and await asyncio.to_thread(unowned.check_unowned, [shard_id]):
+                if is_reserved and shard_id in await asyncio.to_thread(unowned.check_unowned, [shard_id]):
                     log.info("deleting the files of shard %d, which node %d no longer owns", shard_id, files.node_id)
                     await files.drop(shard_id)
 
