@@ -103,13 +103,13 @@ MEMBERS: dict[str, dict[str, Successor]] = {
         "watched": "next_watch_response",
     },
     "embedded.cluster:Cluster": {
-        "detach": ("members:detach", "`etcdmeta etcd run`"),
+        "detach": ("members:detach", "a process of its own for the cluster"),
         "restart_all": ("members:restart_all", "kill and restart"),
     },
     "embedded.member:MemberProcess": {
         "last_words": "last_log_messages",
         "place": "address",
-        "release": ("members:release", "`etcdmeta etcd run`"),
+        "release": ("members:release", "a process of its own for the cluster"),
     },
     "influxdb.sources:InfluxSource": {"decode": ("importing:decode_source", "etcdmeta.influxdb.decode(source.data)")},
     "model.entities:Import": {
