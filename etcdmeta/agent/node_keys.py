@@ -39,7 +39,8 @@ MAX_LEASES = 10
 """Leases of one node at a time. It needs one, and gets others if answers are lost."""
 MAX_VALUE_BYTES = 4096
 """Size of an ephemeral record. Every cache of the cluster receives it. 500 bytes are usual."""
-_UPGRADE_ORDER = "upgrade delegating agents first"
+_UPGRADE_ORDER = "(if the caller is an older agent: upgrade delegating agents first)"
+"""Part of messages, because those agents do not log the remedy of an error."""
 
 
 class NodeKeys:
@@ -72,11 +73,10 @@ class NodeKeys:
         if node.secret or certificate is None or (self._certificates and self._certificates.is_own(certificate)):
             return
         raise PermissionDenied(
-            f"{call.client} is not allowed to act for the node of this agent",
+            f"{call.client} is not allowed to act for the node of this agent {_UPGRADE_ORDER}",
             value=call.client,
             rule="a process beside an agent reports the progress of copies with the agent's certificate",
-            remedy="connect to the agent of your own node, with the files of its --tls-cert and --tls-key; "
-            f"if the caller is an older agent, {_UPGRADE_ORDER}",
+            remedy="connect to the agent of your own node, with the files of its --tls-cert and --tls-key",
         )
 
     def _identify(self, node: pb.NodeIdentity, deadline: float) -> int:
@@ -84,9 +84,9 @@ class NodeKeys:
         node_id = node.node_id if node.secret else self._info.node_id
         if not node_id:
             raise NodeIdentityRefused(
-                "the caller and this agent have no node",
+                f"the caller and this agent have no node {_UPGRADE_ORDER}",
                 rule="leases and ephemeral keys belong to a node that has joined",
-                remedy=f"connect to the agent of your own node; if the caller is an older agent, {_UPGRADE_ORDER}",
+                remedy="connect to the agent of your own node",
             )
         snapshot = self._store.latest()
         if snapshot.find_node(node_id) is None:  # it may have joined through another agent
@@ -181,10 +181,10 @@ class NodeKeys:
         kind, ids = keys.parse_key(self._store.keyspace.relative(record.key))
         if kind is RecordKind.LIVENESS and ids != (node_id,):
             raise PermissionDenied(
-                f"the caller does not prove that it is node {ids[0]}, so this node cannot become live",
+                f"the caller does not prove that it is node {ids[0]} {_UPGRADE_ORDER}",
                 value=record.key,
                 rule="a node proves its identity with its secret, which agents of the first release do not send",
-                remedy=_UPGRADE_ORDER,
+                remedy="upgrade the agent of that node",
             )
 
     def _check_record(self, record: pb.Record, node_id: int, deadline: float) -> Sequence[Compare]:

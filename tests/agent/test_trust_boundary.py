@@ -188,7 +188,7 @@ def test_a_delegating_agent_that_sends_no_secret_is_told_to_upgrade(
         old.stub = agents.add().stub
         agents.served[-1].info.node_id = other.id if kind == "agent of a node" else 0
     error, _ = expect_error(lambda: old.put(keys.liveness(old.id), liveness(old.id), **NO_IDENTITY))
-    assert "upgrade delegating agents first" in error.remedy
+    assert "upgrade delegating agents first" in error.message
 
 
 def test_leases_are_limited(nodes: tuple[Node, Node]) -> None:
