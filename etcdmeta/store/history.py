@@ -6,6 +6,7 @@ The functions here implement the history methods of `MetaStore`. They read the l
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -51,6 +52,12 @@ class HistoryFilter(NamedTuple):
             and (not self.touching or any(key.matches(entry.touched) for key in self.touching))
         )
 
+    def encoded_pattern(self) -> bytes:
+        """A regular expression that every matching entry contains, so that most others need not be decoded."""
+        segments = [key.last_segment.encode() for key in self.touching]
+        # In protobuf, a text is followed by the tag of a field, and "/" is none.
+        return b"|".join(re.escape(segment) + b"(?!/)" for segment in segments) if all(segments) else b""
+
 
 # --- Reading the ledger.
 
@@ -66,7 +73,8 @@ def read_history(
 ) -> list[HistoryEntry]:
     """The newest ``limit`` entries that match the filter, in the order of their commits."""
     selected: list[HistoryEntry] = []
-    for entry in _read_newest_first(strategy, keyspace, operation_id, 0, deadline):
+    containing = b"" if history_filter is None else history_filter.encoded_pattern()
+    for entry in _read_newest_first(strategy, keyspace, operation_id, 0, deadline, containing):
         if limit is not None and len(selected) >= limit:
             break
         if history_filter is None or history_filter.matches(entry):
@@ -92,18 +100,25 @@ def read_operation_entries(
 
 
 def _read_newest_first(
-    strategy: Strategy, keyspace: Keyspace, operation_id: str | None, after: int, deadline: float
+    strategy: Strategy,
+    keyspace: Keyspace,
+    operation_id: str | None,
+    after: int,
+    deadline: float,
+    containing: bytes = b"",
 ) -> Iterator[HistoryEntry]:
     """Ledger entries, newest first. They are decoded one by one, because callers often need only the first few.
 
     ``operation_id``: only the entries of this operation. ``after``: only entries with a higher revision.
+    ``containing``: only entries in whose bytes this regular expression is found.
     """
     if operation_id is None:
         start, end = (keyspace.absolute(key) for key in keys.LEDGER_RANGE)
     else:
         start = keyspace.absolute(keys.ledger(operation_id))
         end = start + b"0"
-    kvs = [kv for page in strategy.list(start, end, deadline=deadline) for kv in page.kvs if kv.mod_revision > after]
+    pages, search = strategy.list(start, end, deadline=deadline), re.compile(containing).search
+    kvs = [kv for page in pages for kv in page.kvs if search(kv.value) and kv.mod_revision > after]
     kvs.sort(key=lambda kv: (kv.mod_revision, kv.key), reverse=True)
     return (_decode_or_describe(kv, keyspace) for kv in kvs)
 
