@@ -7,17 +7,26 @@ started, not replaced. The table of troubles in docs/operating.md has the result
 from __future__ import annotations
 
 import shlex
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import Node, Shard, ShardOwner
-from etcdmeta.model.health import CATCHING_UP, Health, NodeAvailability, OwnerDetails, ShardStatus, format_seconds
+from etcdmeta.model.entities import Node
+from etcdmeta.model.health import (
+    CATCHING_UP,
+    Health,
+    NodeAvailability,
+    OwnerDetails,
+    ShardStatus,
+    count_alike,
+    format_seconds,
+)
 from etcdmeta.model.moves import PlannedMove, find_active_moves, find_silent_targets, needs_new_target
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import PlanState
+from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import format_time
@@ -55,30 +64,35 @@ def advise_on_shards(
     """
     if not statuses:
         return [] if filtered else [_create_first_shard(snapshot)]
-    if statuses[0].health is Health.UNKNOWN:
+    counted = count_alike(statuses)
+    samples = [status for status, _ in counted]
+    if samples[0].health is Health.UNKNOWN:
         return [CHECK_ETCD]
-    unhealthy = [status for status in statuses if status.health is not Health.OK]
-    down = Counter(node for status in unhealthy for node in _down_nodes(status))
-    needed = Counter(node for status in unhealthy if not status.ready for node in _down_nodes(status))
+    unhealthy = [(status, number) for status, number in counted if status.health is not Health.OK]
+    down, needed = Counter[int](), Counter[int]()
+    for status, number in unhealthy:
+        for node in _down_nodes(status):
+            down[node] += number
+            needed[node] += 0 if status.ready else number
     advice = advise_on_down_nodes(snapshot, sorted(down, key=lambda n: (-needed[n], -down[n], n)), now, max_nodes)
     if not down and not filtered:
         advice += islice(_show_stuck_plans(snapshot), 1)
     for status, owner in islice(
-        ((s, o) for s in statuses if s.ready and not s.is_deleted for o in s.owners if o.stalled), 1
+        ((s, o) for s in samples if s.ready and not s.is_deleted for o in s.owners if o.stalled), 1
     ):
         advice.append(_cancel_copy(status, owner, find_active_moves(snapshot, status.shard_id)))
-    for status in islice((status for status in unhealthy if status.ready and status.missing_nodes), 1):
+    for status in islice((status for status, _ in unhealthy if status.ready and status.missing_nodes), 1):
         advice += _add_node_or_lower_replicas(status)
     advice += _advise_on_catching_up(snapshot, unhealthy, max_nodes)
     if unhealthy:
-        advice.append(Advice(f"etcdmeta shard explain {unhealthy[0].shard_id}"))
-    elif any(owner.status == OwnerStatus.COPYING for s in statuses if not s.is_deleted for owner in s.owners):
+        advice.append(Advice(f"etcdmeta shard explain {unhealthy[0][0].shard_id}"))
+    elif any(owner.status == OwnerStatus.COPYING for s in samples if not s.is_deleted for owner in s.owners):
         advice.append(Advice("etcdmeta shard status --copying --watch"))
-    elif any(status.shared_zone for status in statuses):
+    elif any(status.shared_zone for status in samples):
         advice.append(Advice("etcdmeta plan rebalance"))
     targets = _target_nodes(snapshot)
     # A repair of everything would also replace the nodes that only need to be started.
-    if not down and sum(_is_repairable(status, targets) for status in unhealthy) > 1:
+    if not down and sum(number for status, number in unhealthy if _is_repairable(status, targets)) > 1:
         advice.append(Advice("etcdmeta shard repair", "all at once"))
     paused = [plan.id for plan in snapshot.plans() if plan.state == PlanState.PAUSED]
     if advice and paused and not filtered:
@@ -124,7 +138,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     sources = [owner.node_id for owner in status.owners if owner.serves]
     # An owner that catches up chooses another source by itself.
     blocked = [o for o in copies if o.stalled or not (sources if o.catching_up else o.record.source in sources)]
-    advice += _advise_on_catching_up(snapshot, [status], len(status.owners))
+    advice += _advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
     active = {planned.plan.id: planned.plan.state for planned in plans if not planned.is_settled}
     for owner in blocked if sources else ():
         advice.append(_cancel_copy(status, owner, plans))
@@ -165,13 +179,18 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     )
 
 
-def _advise_on_catching_up(snapshot: Snapshot, statuses: Iterable[ShardStatus], max_nodes: int) -> list[Advice]:
+def _advise_on_catching_up(
+    snapshot: Snapshot, counted: Iterable[tuple[ShardStatus, int]], max_nodes: int
+) -> list[Advice]:
     """Say for each node that is up and has a source whether it needs help to catch up. Those that do come first."""
     by_node: dict[int, list[tuple[ShardStatus, OwnerDetails]]] = {}
-    for status in statuses:
+    failures_by_node: defaultdict[int, Counter[str]] = defaultdict(Counter)
+    for status, number in counted:
         for owner in status.owners:
             if status.ready and owner.condition == CATCHING_UP:
                 by_node.setdefault(owner.node_id, []).append((status, owner))
+                if owner.catch_up_failure:
+                    failures_by_node[owner.node_id][owner.catch_up_failure] += number
     advice, unaided = [], []
     for node_id, owned in sorted(by_node.items()):
         node = snapshot.node(node_id)
@@ -180,7 +199,7 @@ def _advise_on_catching_up(snapshot: Snapshot, statuses: Iterable[ShardStatus], 
             source = next(owner.node_id for owner in waiting[0].owners if owner.serves)
             command = f"etcdmeta shard copy {waiting[0].shard_id} --from {source} --to {node_id}"
             advice.append(Advice(command, f"n{node_id} has no gate, so it does not catch up by itself"))
-        elif failures := Counter(owner.catch_up_failure for _, owner in owned if owner.catch_up_failure):
+        elif failures := failures_by_node[node_id]:
             text = (
                 f"n{node_id} ({node.host}) could not catch up at {pluralize(failures.total(), 'shard')}: "
                 f"{failures.most_common(1)[0][0]}. It tries again by itself; if this stays, remove the cause."
@@ -288,13 +307,14 @@ def advise_on_down_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, 
 def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
     """Yield all ways out for a node that is down: start it, replace it, or give its data up."""
     yield _start_node(snapshot, node, now)
-    targets, counts = _target_nodes(snapshot), snapshot.owner_counts()
-    shards = [shard for _, shard, _ in snapshot.shards_of(node.id)]
+    targets, counts = _target_nodes(snapshot), snapshot.shard_index().count_owners()
+    counted = evaluate_node_shards(snapshot, node.id, now).counted()
+    shards = [shard for shard, _ in counted]
     if not shards:
         yield Advice(f"etcdmeta node remove {node.id}", "only if it was rebuilt, or is gone for good")
         return
-    last_copies = sum([owner.node_id for owner in shard.serving_owners()] == [node.id] for shard in shards)
-    if all(shard.serving_owners(snapshot) for shard in shards):
+    last_copies = sum(n for shard, n in counted if [o.node_id for o in shard.owners if o.record.serves] == [node.id])
+    if all(shard.ready for shard in shards):
         if spare := [target for target in sorted(targets) if not counts.get(target)]:
             yield Advice(f"etcdmeta node replace {node.id} {spare[-1]}", "only if it is gone for good")
         elif all(targets - {owner.node_id for owner in shard.owners} for shard in shards):
@@ -304,8 +324,8 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     yield Advice(remark="If its data is lost, for example because it was rebuilt with an empty disk:")
     for shard in shards:
         has_part = any(owner.status == OwnerStatus.FAILED and owner.node_id != node.id for owner in shard.owners)
-        if has_part and not shard.serving_owners(snapshot):
-            yield Advice(f"etcdmeta shard explain {shard.id}", "another node may have a part of it")
+        if has_part and not shard.ready:
+            yield Advice(f"etcdmeta shard explain {shard.shard_id}", "another node may have a part of it")
             break
     remove = f"etcdmeta node remove {node.id} --force --reason 'data lost'"
     if last_copies:
@@ -320,8 +340,9 @@ def part_to_start(snapshot: Snapshot, node_id: int) -> str:
     return "database" if snapshot.database_problem(node_id) else "agent"
 
 
-def _serves_on_return(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
-    return owner.serves or (owner.is_catching_up and bool(shard.serving_owners(snapshot)))
+def _serves_on_return(status: ShardStatus, node_id: int) -> bool:
+    owner = next(owner.record for owner in status.owners if owner.node_id == node_id)
+    return owner.serves or (owner.is_catching_up and status.ready > 0)
 
 
 def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
@@ -333,10 +354,8 @@ def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
         text = f"The database of n{node.id} ({node.host}) {state}: {problem}. Its agent runs; start the database there."
     else:
         text = f"n{node.id} ({node.host}) {state}: start its agent there."
-    if shards := [
-        shard for _, shard, owner in snapshot.shards_of(node.id) if _serves_on_return(snapshot, shard, owner)
-    ]:
-        unavailable = sum(not shard.serving_owners(snapshot) for shard in shards)
+    if shards := evaluate_node_shards(snapshot, node.id, now).where(lambda status: _serves_on_return(status, node.id)):
+        unavailable = len(shards.where(lambda status: not status.ready))
         text += f" That brings back {pluralize(len(shards), 'shard')}"
         text += f" ({unavailable:,} unavailable now)." if unavailable else "."
     return Advice(remark=text)

@@ -15,6 +15,7 @@ A shard may have no owners: in metadata from a single InfluxDB server, none has 
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
@@ -31,6 +32,7 @@ from etcdmeta.model.entities import (
     ShardGroup,
     ShardOwner,
 )
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import MAX_TIME
 
@@ -197,6 +199,23 @@ class ShardStatus(NamedTuple):
         return self.deleted_at is not None
 
 
+class CountedStatuses(Sequence[ShardStatus]):
+    """A sequence that knows which of its shards are alike. `etcdmeta.model.shard_statuses` implements it."""
+
+    @abstractmethod
+    def counted(self) -> list[tuple[ShardStatus, int]]:
+        """See `count_alike`."""
+
+
+def count_alike(statuses: Iterable[ShardStatus]) -> list[tuple[ShardStatus, int]]:
+    """The first of each set of shards that are known to be alike, with the size of the set; in the given order.
+
+    Such shards differ only in their id, group and policy, and in the past of their owners; see `OwnerPattern`. Whatever
+    summarises a cluster uses this, instead of a loop over its shards.
+    """
+    return statuses.counted() if isinstance(statuses, CountedStatuses) else [(status, 1) for status in statuses]
+
+
 class ShardStatusBuilder:
     """Builds the status of many shards from one snapshot.
 
@@ -226,10 +245,15 @@ class ShardStatusBuilder:
         self._target_zones = {node.zone() for node in nodes.values() if node.takes_shards}
         self.availability = {node_id: self._find_availability(node) for node_id, node in nodes.items()}
 
+    @classmethod
+    def of(cls, snapshot: Snapshot, now: int, *, stale: bool = False) -> ShardStatusBuilder:
+        """The builder for the shards of a snapshot."""
+        nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
+        return cls(snapshot, nodes, now, stale=stale, down_databases=snapshot.down_databases())
+
     def build(self, database: str, policy: RetentionPolicy, group: ShardGroup) -> Iterator[ShardStatus]:
         """The status of each shard of a group. ``database`` is the database's name."""
-        expires = min(group.end + int(policy.duration), MAX_TIME) if policy.duration else None
-        heat = heat_of(group, policy, self._now)
+        place = self._describe_group(database, policy, group)
         wanted = 0 if group.is_deleted else policy.replicas
         for shard in group.shards:
             owners = tuple([self._build_owner(shard, owner) for owner in shard.owners])
@@ -238,27 +262,55 @@ class ShardStatusBuilder:
             shared_zone = "" if group.is_deleted else self._find_shared_zone(owners)
             if shared_zone and not reason:
                 reason = f"several owners are in zone {shared_zone}"
+            missing = self._count_missing_nodes(owners, wanted)
             yield ShardStatus(
-                shard_id=shard.id,
-                database=database,
-                policy=policy.name,
-                group_id=group.id,
-                start=group.start,
-                end=group.end,
-                expires=expires,
-                truncated_at=group.truncated_at,
-                deleted_at=group.deleted_at,
-                heat=heat,
-                ready=ready,
-                wanted=wanted,
-                missing_nodes=self._count_missing_nodes(owners, wanted),
-                owners=owners,
-                health=health,
-                shared_zone=shared_zone,
-                reason=reason,
-                last_attempt=shard.last_attempt,
-                revision=group.mod_revision,
+                shard.id,
+                *place,
+                ready,
+                wanted,
+                missing,
+                owners,
+                health,
+                shared_zone,
+                reason,
+                shard.last_attempt,
+                group.mod_revision,
             )
+
+    def build_like(
+        self, database: str, policy: RetentionPolicy, group: ShardGroup, alike: Mapping[int, ShardStatus]
+    ) -> Iterator[ShardStatus]:
+        """Like `build`, without evaluating anything: ``alike`` has for each shard id the status of one that is alike.
+
+        Shards that are missing in ``group`` also take the past of their owners from there.
+        """
+        place, shards = self._describe_group(database, policy, group), {shard.id: shard for shard in group.shards}
+        for shard_id, like in alike.items():
+            owners, last_attempt = like.owners, like.last_attempt
+            if (shard := shards.get(shard_id)) is not None:
+                owners = tuple([OwnerDetails(own, *other[1:]) for own, other in zip(shard.owners, owners, strict=True)])
+                last_attempt = shard.last_attempt
+            yield ShardStatus(
+                shard_id,
+                *place,
+                like.ready,
+                like.wanted,
+                like.missing_nodes,
+                owners,
+                like.health,
+                like.shared_zone,
+                like.reason,
+                last_attempt,
+                group.mod_revision,
+            )
+
+    def _describe_group(
+        self, database: str, policy: RetentionPolicy, group: ShardGroup
+    ) -> tuple[str, str, int, int, int, int | None, int | None, int | None, Heat]:
+        """The fields of `ShardStatus` from ``database`` to ``heat``."""
+        expires = min(group.end + int(policy.duration), MAX_TIME) if policy.duration else None
+        times = group.start, group.end, expires, group.truncated_at, group.deleted_at
+        return database, policy.name, group.id, *times, heat_of(group, policy, self._now)
 
     def _find_availability(self, node: Node) -> NodeAvailability:
         if node.state == NodeState.REMOVED:
@@ -472,11 +524,11 @@ def summarise_health(
     counts = dict.fromkeys(Health, 0)
     deleted = 0
     copies: list[OwnerDetails] = []
-    for status in statuses:
+    for status, number in count_alike(statuses):
         if status.is_deleted:
-            deleted += 1
+            deleted += number
             continue
-        counts[status.health] += 1
+        counts[status.health] += number
         copies += [owner for owner in status.owners if owner.status == OwnerStatus.COPYING]
     best = Health.UNKNOWN if stale else Health.OK
     verdict = next((health for health in Health if counts[health]), best)
@@ -498,9 +550,13 @@ def _nodes_with(wanted: NodeAvailability, availability: Mapping[int, NodeAvailab
     return tuple(sorted(node_id for node_id, state in availability.items() if state is wanted))
 
 
+def rank_by_health(status: ShardStatus) -> tuple[bool, int, int, int, int]:
+    """Sorts by health, worst first, then by time, newest first. Deleted shards are last."""
+    return status.is_deleted, status.health.severity, -status.start, status.group_id, status.shard_id
+
+
 def worst_first(statuses: Iterable[ShardStatus]) -> Sequence[ShardStatus]:
-    """Sort by health, worst first, then by time, newest first. Deleted shards are last."""
-    return sorted(statuses, key=lambda s: (s.is_deleted, s.health.severity, -s.start, s.group_id, s.shard_id))
+    return sorted(statuses, key=rank_by_health)
 
 
 # --- The condition of a node

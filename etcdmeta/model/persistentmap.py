@@ -82,6 +82,15 @@ class PersistentMap(Mapping[K, V]):
     def __repr__(self) -> str:
         return f"<PersistentMap of {self._length}: base {len(self._base)}, overlay {len(self._overlay)}>"
 
+    def keys_that_differ(self, other: PersistentMap[K, V]) -> list[K]:
+        """The keys that only one map has, or with different values. Fast for a map and its changed copy."""
+        if self._base is other._base:
+            ours, theirs = dict(self._overlay.items()), dict(other._overlay.items())
+            touched = (key for key in ours | theirs if ours.get(key, _ABSENT) is not theirs.get(key, _ABSENT))
+            return [key for key in touched if self.get(key, _ABSENT) != other.get(key, _ABSENT)]
+        ours, theirs = dict(self.items()), dict(other.items())
+        return [key for key in ours | theirs if ours.get(key, _ABSENT) != theirs.get(key, _ABSENT)]
+
     # --- Changed copies
 
     def set(self, key: K, value: V) -> PersistentMap[K, V]:

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeVar
 
 from etcdmeta.errors import (
@@ -60,6 +60,7 @@ from etcdmeta.model.names import format_policy, quote_name
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
 from etcdmeta.model.routing import MissingGroup, Point, Route
+from etcdmeta.model.shard_index import ShardIndex
 from etcdmeta.model.states import NodeState, Privilege
 from etcdmeta.model.tables import (
     DatabaseTable,
@@ -322,6 +323,15 @@ class Snapshot:
                 if self.tables.policy(row[3], row[4]) is not None:
                     for shard in group.shards:
                         yield from ((group, shard, o) for o in shard.owners if matches(o.node_id, o.status))
+
+    def shard_index(self) -> ShardIndex:
+        """All shards by the pattern of their owners.
+
+        The first call scans all shard groups. Other snapshots of the same store then decode only those that differ.
+        """
+        index = self._cache.shard_index.updated(self.tables.groups, self.decoder.group_patterns)
+        self._cache.shard_index = index
+        return index
 
     def owner_counts(self) -> Mapping[int, int]:
         """How many shards each node owns, except in deleted groups. New shards are placed by these numbers.
@@ -587,6 +597,10 @@ class Snapshot:
         # The value identifies the group, because it contains the id.
         group: ShardGroup = self._cache.get(row[0], row, self.decoder.record, ShardGroup, row, row[3:])
         return group
+
+    def part_of_group(self, group_id: int, shard_ids: Collection[int] = ()) -> ShardGroup:
+        """An existing group with only these of its shards, for reading many groups once. It must not be stored."""
+        return self.decoder.part_of_group(self.tables.groups[group_id], shard_ids)
 
     def find_named(
         self,

@@ -11,14 +11,15 @@ not change: the large tables are `PersistentMap`s, and unchanged databases and p
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
-from etcdmeta.model.entities import Record
+from etcdmeta.model.entities import Record, ShardGroup
 from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.plans import Move
 from etcdmeta.model.routing import SeriesHashes
+from etcdmeta.model.shard_index import GroupPatterns, ShardIndex
 from etcdmeta.model.states import StoredOwnerStatus
 from etcdmeta.model.timeindex import TimeIndex
 
@@ -52,6 +53,12 @@ class Decoder(Protocol):
 
     def group_placements(self, value: bytes) -> tuple[ShardOwners, ...]:
         """The owners of each shard, from an encoded shard group, without decoding all of it. Empty if it is deleted."""
+
+    def group_patterns(self, value: bytes) -> GroupPatterns:
+        """The pattern of each shard's owners, from an encoded shard group."""
+
+    def part_of_group(self, row: PolicyChildRow, shard_ids: Collection[int]) -> ShardGroup:
+        """A shard group with only these of its shards."""
 
 
 _EMPTY: Mapping[Any, Any] = MappingProxyType({})
@@ -178,11 +185,13 @@ class DecodedRecordCache:
     Any thread may use the cache. Each step is one dict operation, and at worst a record is decoded twice.
     """
 
-    __slots__ = ("_current", "_limit", "_previous", "series_hashes")
+    __slots__ = ("_current", "_limit", "_previous", "series_hashes", "shard_index")
 
     def __init__(self, limit: int = 4096) -> None:
         self.series_hashes = SeriesHashes()
         """For routing points. They are here because they outlive a snapshot, too."""
+        self.shard_index = ShardIndex()
+        """That of the snapshot that needed one last."""
         self._limit = limit
         self._current: dict[Hashable, tuple[Any, Any]] = {}
         self._previous: dict[Hashable, tuple[Any, Any]] = {}

@@ -9,7 +9,7 @@ instead of the models.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple, TypeVar
 
@@ -39,6 +39,7 @@ from etcdmeta.model.entities import (
 from etcdmeta.model.file_report import FileReport
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanLimits
+from etcdmeta.model.shard_index import GroupPatterns
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
@@ -186,7 +187,7 @@ def decode_record(model: type[R], row: Row | PolicyChildRow, ids: Iterable[int |
     """
     format_ = _FORMATS[model]
     message: Any = format_.message.FromString(row[0])
-    fields = _read_group(message) if model is ShardGroup else _read_fields(message, model)
+    fields = _read_group(message, message.shards) if model is ShardGroup else _read_fields(message, model)
     fields.update(zip(format_.ids, ids, strict=False))
     return model(stored=row[0], mod_revision=row[1], create_revision=row[2], **fields)
 
@@ -219,7 +220,7 @@ def _read_fields(message: Message, model: type[FrozenModel]) -> dict[str, Any]:
     return found
 
 
-def _read_group(m: pb.ShardGroup) -> dict[str, Any]:
+def _read_group(m: pb.ShardGroup, shards: Iterable[pb.Shard]) -> dict[str, Any]:
     """The same as `_read_fields` for a group and its parts, but much faster."""
     return {
         "id": m.id,
@@ -227,12 +228,12 @@ def _read_group(m: pb.ShardGroup) -> dict[str, Any]:
         "end": m.end,
         "deleted_at": m.deleted_at if m.HasField("deleted_at") else None,
         "truncated_at": m.truncated_at if m.HasField("truncated_at") else None,
-        "shards": tuple([_read_shard(s) for s in m.shards]),
+        "shards": tuple([_read_shard(s) for s in shards]),
     }
 
 
 def _read_shard(s: pb.Shard) -> dict[str, Any]:
-    fields = {"id": s.id, "last_attempt": s.last_attempt, "owners": tuple([_read_owner(o) for o in s.owners])}
+    fields = {"id": s.id, "last_attempt": s.last_attempt, "owners": tuple([_read_owner(o) for o in s.owners[:]])}
     if s.data_losses:
         fields["data_losses"] = [{"time": d.time, "node_id": d.node_id, "cause": d.cause} for d in s.data_losses]
     return fields
@@ -404,6 +405,28 @@ class RecordDecoder:
         if m.HasField("deleted_at"):
             return ()
         return tuple([(s.id, {o.node_id: o.status or OwnerStatus.ACTIVE for o in s.owners}) for s in m.shards])
+
+    def group_patterns(self, value: bytes) -> GroupPatterns:
+        m = parse_group(value)
+        # Slices are faster: a loop over a repeated field itself ends with an exception.
+        shards = [
+            (s.id, tuple([_special_owner(s, o) if o.status or o.reason else o.node_id for o in s.owners[:]]))
+            for s in m.shards[:]
+        ]
+        return GroupPatterns(m.id, m.start, m.HasField("deleted_at"), shards)
+
+    def part_of_group(self, row: PolicyChildRow, shard_ids: Collection[int]) -> ShardGroup:
+        m = parse_group(row[0])
+        fields = _read_group(m, [s for s in m.shards[:] if s.id in shard_ids] if shard_ids else ())
+        return ShardGroup(mod_revision=row[1], create_revision=row[2], database_id=row[3], policy_id=row[4], **fields)
+
+
+def _special_owner(shard: pb.Shard, o: pb.ShardOwner) -> tuple[int, Hashable]:
+    """An entry of an `OwnerPattern`. It must have every field on which `etcdmeta.model.health` depends."""
+    if o.status == OwnerStatus.COPYING:
+        return o.node_id, shard.id
+    missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
+    return o.node_id, (o.status, o.reason, o.source, missed_writes, o.has_served)
 
 
 def group_messages(snapshot: Snapshot, database_id: int, policy_id: int) -> Iterator[pb.ShardGroup]:

@@ -1,0 +1,135 @@
+"""The evaluation by patterns of owners gives what evaluating every single shard gives, also after commits."""
+
+from collections import Counter
+
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import strategies as st
+
+from etcdmeta.cache.builder import apply_revision
+from etcdmeta.model.advice import advise_on_shards
+from etcdmeta.model.health import ShardStatusBuilder, summarise_health, worst_first
+from etcdmeta.model.shard_statuses import evaluate_statuses
+from etcdmeta.records import codec, keys
+from etcdmeta.records.transaction import DELETE_EVENT, PUT_EVENT, Event, KeyValue
+from tests.cli.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner
+
+POLICIES = [("a", "one"), ("a", "two"), ("b", "one")]
+VARIANTS = {
+    "status": ["active", "failed", "failed", "copying", "leaving", "newer"],
+    "reason": ["", "disk full"],
+    "source": [None, 1, 2],
+    "attempt": [0, 1],
+    "catch_up_attempt": [None, 0, 1],
+    "has_served": [False, True],
+    "since": [None, NOW, NOW - DAY],
+}
+
+
+def random_cluster(random):
+    """Many shards have the same owners, or owners that differ in one field."""
+    cluster = ClusterBuilder()
+    for node in range(1, 5):
+        state = random.choice(["joined"] * 4 + ["draining", "removed"])
+        cluster.node(node, live=random.choice([True, True, False, None]), state=state)
+    for path in POLICIES:
+        cluster.policy(*path, replicas=random.choice([1, 2, 2, 5]), duration=random.choice(["INF", "14d"]))
+
+    def some_fields(count):
+        return {name: random.choice(VARIANTS[name]) for name in random.sample(list(VARIANTS), count)}
+
+    patterns = [
+        {node: some_fields(random.choice([0, 7])) for node in random.sample(range(1, 6), size)}
+        for size in (2, 3, random.randrange(3))
+    ]
+    for group in random.sample(range(1, 13), random.randrange(13)):
+        path, start = POLICIES[group % 3], NOW + (1 - group // 3) * WEEK
+        shards = {
+            shard: [
+                owner(n, **fields | some_fields(random.randrange(2))) for n, fields in random.choice(patterns).items()
+            ]
+            for shard in random.sample(range(10 * group, 10 * group + 5), 4)
+        }
+        ending = random.choice([{}, {}, {}, {"deleted_at": NOW}, {"truncated_at": start + DAY}])
+        cluster.group(group, path, start, shards, **ending)
+        cluster.progress(path, 10 * group, random.randint(1, 4), attempt=1, done=group, total=16, rate=1, updated=NOW)
+    return cluster.snapshot()
+
+
+def commit_groups(snapshot, source, group_ids):
+    """Makes these groups what they are in ``source``."""
+    events, revision = [], snapshot.revision + 1
+    for group_id in group_ids:
+        new = source.find_group(group_id)
+        if group := new or snapshot.find_group(group_id):
+            key = keys.group(group.database_id, group.policy_id, group.start, group.id)
+            events.append(Event(PUT_EVENT if new else DELETE_EVENT, KeyValue(key, group.stored, 1, revision)))
+    return apply_revision(snapshot, events, revision, 0)[0]
+
+
+def evaluate_each(snapshot, builder, deleted):
+    return worst_first(
+        status
+        for database in snapshot.databases()
+        for policy in database.policies()
+        for group in policy.groups(include_deleted=deleted)
+        for status in builder.build(database.name, policy.record, group)
+    )
+
+
+def without_past(status):
+    owners = [(o.node_id, o.condition, o.record.reason, *o[1:]) for o in status.owners]
+    return status._replace(owners=owners, last_attempt=0)
+
+
+@settings(
+    max_examples=40, phases=[Phase.generate], derandomize=True, deadline=None, suppress_health_check=list(HealthCheck)
+)
+@given(st.randoms(use_true_random=True), st.booleans(), st.slices(50))
+def test_patterns_give_the_plain_result(random, deleted, part):
+    first = random_cluster(random)
+    second = commit_groups(first, random_cluster(random), random.sample(range(1, 13), 4))
+    third = commit_groups(second, first, random.sample(range(1, 13), 6))
+    dropped, _ = apply_revision(third, [Event(DELETE_EVENT, KeyValue(keys.policy_info(1, 2), b"", 0, 9000))], 9000, 0)
+    for snapshot in (first, second, dropped, first):
+        builder = ShardStatusBuilder.of(snapshot, NOW, stale=random.random() < 0.1)
+        plain = evaluate_each(snapshot, builder, deleted)
+        fast = evaluate_statuses(snapshot, builder, include_deleted=deleted)
+        assert (len(fast), list(fast), fast[part]) == (len(plain), plain, plain[part])
+        assert list(map(without_past, fast.outlines())) == list(map(without_past, plain))
+        assert list(fast.count_by_policy().items()) == list(Counter((s.database, s.policy) for s in plain).items())
+        assert summarise_health(fast, builder.availability) == summarise_health(plain, builder.availability)
+        assert advise_on_shards(snapshot, fast, NOW) == advise_on_shards(snapshot, plain, NOW)
+        assert snapshot.shard_index().count_owners() == {n: k for n, k in snapshot.owner_counts().items() if k}
+
+
+def test_after_a_commit_the_work_does_not_depend_on_the_number_of_groups(monkeypatch):
+    def count_parsed(groups):
+        cluster = ClusterBuilder()
+        cluster.node(1)
+        cluster.policy(*POLICIES[0], replicas=1)
+        for group in range(1, groups + 1):
+            cluster.group(group, POLICIES[0], group * WEEK, {group: [owner(1, since=group)]})
+        before = cluster.snapshot()
+        before.shard_index()
+        cluster.group(7, POLICIES[0], 7 * WEEK, {7: [owner(1, "failed")]})
+        after, parsed, parse = commit_groups(before, cluster.snapshot(), [7]), [], codec.parse_group
+        with monkeypatch.context() as patch:
+            patch.setattr(codec, "parse_group", lambda value: parsed.append(value) or parse(value))
+            worst = evaluate_statuses(after, ShardStatusBuilder.of(after, NOW))[:2]
+        assert [(status.shard_id, status.health) for status in worst] == [(7, "unavailable"), (groups, "ok")]
+        return len(parsed)
+
+    assert count_parsed(300) == count_parsed(10) > 0
+
+
+def test_index_follows_a_commit_that_changes_most_groups():
+    def on_node(node):
+        cluster = ClusterBuilder()
+        cluster.policy(*POLICIES[0])
+        for group in range(1, 1201):
+            cluster.group(group, POLICIES[0], group * WEEK, {group: [owner(node)]})
+        return cluster.snapshot()
+
+    before = on_node(1)
+    assert before.shard_index().count_owners() == {1: 1200}
+    assert commit_groups(before, on_node(2), range(1, 1101)).shard_index().count_owners() == {1: 100, 2: 1100}
