@@ -3,7 +3,8 @@
 Each round has an etcd cluster of its own, 8 writers and 6 readers, half of them over agents, and one fault after the
 other. Afterwards `tests.campaign.checker` compares the logs of the clients with the history of etcd.
 
-``scripts/soak`` runs this module. The seed determines the commands and faults, but not their timing.
+``scripts/soak`` runs this module. The seed determines the commands and faults, but not their timing. In rounds
+with an odd seed, etcd requires a password.
 """
 
 from __future__ import annotations
@@ -25,19 +26,25 @@ from typing import IO, TYPE_CHECKING
 
 import grpc
 
+from etcdmeta.backup.recover import plan_recovery, recover_cluster
+from etcdmeta.backup.sources import ask_agents
+from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.embedded import Cluster
+from etcdmeta.errors import EtcdMetaError
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store import new_operation_id
 from etcdmeta.testing import Proxy
 from tests.campaign.checker import MAX_FINDINGS_SHOWN, Checker, Result
+from tests.campaign.client import TIMEOUT
 from tests.campaign.history import Recorder
 from tests.campaign.intruder import intrude
 from tests.campaign.journal import Journal
 from tests.campaign.member_data import find_difference
+from tests.campaign.root import PASSWORD, USER, root_channel
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
 ROUND_SECONDS = 300.0
 QUOTA_BYTES = 40 << 20
@@ -52,6 +59,10 @@ SLOW_TO_RECONNECT = "direct-2"
 """Its follower waits for seconds after a failure, so that commands reach a restored etcd before the follower does."""
 
 
+def has_authentication(seed: int) -> bool:
+    return seed % 2 == 1
+
+
 class Process:
     """A client or an agent. Its standard error is kept in a file."""
 
@@ -64,6 +75,7 @@ class Process:
             "journal": str(directory / f"{name}.log"),
             "writers": writers,
             "readers": readers,
+            "signs_in": has_authentication(seed) and not endpoints.startswith("agent://"),
             "slow": name == SLOW_TO_RECONNECT,
         }
         self.name = name
@@ -111,27 +123,30 @@ class Round:
         self._seed = seed
         self._journal = Journal(directory / "campaign.log")
         self._recorder = Recorder(directory / "history", CLUSTER)
-        self._cluster = Cluster(3, unsafe_no_fsync=True, quota_bytes=QUOTA_BYTES)
+        self._cluster = Cluster(3, unsafe_no_fsync=True, quota_bytes=QUOTA_BYTES, extra_args=["--bcrypt-cost=4"])
         self._links: dict[str, list[Proxy]] = {}
         """The connections of each process that uses etcd directly, one for each member, and those to the agents."""
         self._processes: dict[str, Process] = {}
         self._only = only
+        self._stack = ExitStack()
+        self._newcomers = 0
         self.faults: Counter[str] = Counter()
 
     def run(self, seconds: float | None = None) -> Result | None:
-        """Cause faults for some seconds, or by default each fault once.
+        """Cause faults for some seconds, or by default each of `SHORT_ROUND` once, without checking deadlines.
 
         Returns None if the members of etcd have different data afterwards: then the round proves nothing.
         """
-        with ExitStack() as stack:
+        with self._stack as stack:
             stack.enter_context(self._cluster)
+            self._require_password()
             self._start(stack)
             end = float("inf") if seconds is None else time.monotonic() + seconds
-            names = [self._only] if self._only else list(FAULTS)
+            names = [self._only] if self._only else list(SHORT_ROUND if seconds is None else FAULTS)
             while time.monotonic() < end:
                 self._rng.shuffle(names)
                 for name in names:
-                    self._pause(0.5, 1.5)
+                    self._pause(0.5, 1 if seconds is None else 1.5)
                     if time.monotonic() >= end:
                         break
                     self.faults[name] += 1
@@ -141,10 +156,12 @@ class Round:
                     break
             unfinished = self._end_clients()
             self._recorder.fetch(self._cluster.endpoints)
+            if has_authentication(self._seed):
+                self._cluster.etcdctl("auth", "disable")  # each sign-in would move the raft index
             if difference := find_difference(self._cluster.endpoints, ANSWER_SECONDS):
                 print(f"void: {difference}", flush=True)
                 return None
-        result = Checker(self._directory).check()
+        result = Checker(self._directory, deadlines=seconds is not None).check()
         result.findings += [f"{name} did not end" for name in unfinished]
         return result
 
@@ -168,6 +185,22 @@ class Round:
         for name in CLIENTS:
             self._processes[name].read_line()
         self._instruct(OPERATOR, "init")
+
+    def _require_password(self) -> None:
+        if has_authentication(self._seed):
+            self._cluster.enable_auth(PASSWORD, USER)
+
+    def _start_newcomer(self, link: str = OPERATOR) -> Process:
+        """A process that connects when it is told what to expect: "refused", or "" for anything."""
+        self._newcomers += 1
+        endpoints = "agent://" * (link == "agents") + ",".join(proxy.address for proxy in self._links[link])
+        newcomer = Process(self._directory, f"newcomer-{self._newcomers}", endpoints, self._seed, 0, 0)
+        self._stack.callback(newcomer.close)
+        return newcomer
+
+    def _await_end(self, newcomer: Process) -> None:
+        if not newcomer.end():
+            self._journal.write("failed", problem=f"{newcomer.name} did not end normally")
 
     def _instruct(self, name: str, instruction: str) -> None:
         """Give an instruction, and wait until it is done."""
@@ -221,6 +254,24 @@ class Round:
         self._pause(0.2, 4)
         heal(proxies)
 
+    def _outlast_deadlines(self) -> None:
+        """An outage that ends just after the deadlines of the commands that are on their way."""
+        proxies = [proxy for name, links in self._links.items() if name != "agents" for proxy in links]
+        fault = self._rng.choice([Proxy.drop_requests, Proxy.drop_requests, Proxy.drop_answers, Proxy.pause])
+        for proxy in proxies:
+            fault(proxy)
+        self._pause(TIMEOUT, TIMEOUT + 1.5)
+        heal(proxies)
+
+    def _visit(self) -> None:
+        """New processes start, commit and end during another fault."""
+        newcomers = [self._start_newcomer(link) for link in (OPERATOR, "agents")]
+        for newcomer in newcomers:
+            newcomer.tell("")
+        self._rng.choice([self._kill, self._freeze, self._cut, self._lose_answers])()
+        for newcomer in newcomers:
+            self._await_end(newcomer)
+
     def _lose_answers(self) -> None:
         proxies = self._choose_proxies()
         for proxy in proxies:
@@ -243,7 +294,7 @@ class Round:
         proxies = [proxy for name, links in self._links.items() if name != "agents" for proxy in links]
         leader = self._cluster.leader()
         followers = [member for member in range(3) if member != leader]
-        with grpc.insecure_channel(self._cluster.endpoints[leader]) as channel:
+        with root_channel(self._cluster.endpoints[leader]) as channel:
             store, maintenance = rpc.KVStub(channel), rpc.MaintenanceStub(channel)
             put = rpc.PutRequest(key=b"/filler", value=b"." * (1 << 20))
             with contextlib.suppress(grpc.RpcError):  # another member may already be full
@@ -271,13 +322,47 @@ class Round:
         self._cluster.etcdctl("alarm", "disarm")
         self._cluster.wait_until_serving()
 
-    def _restore(self) -> None:
-        """Restore a backup. One of the processes may learn of it only when the new history is longer than the old."""
+    def _restore(self, times: int = 1) -> None:
+        """Restore a snapshot of etcd, and accept that. A new process must not write once an agent has announced it."""
         backup = self._directory / "backup"
         backup.unlink(missing_ok=True)
         self._cluster.snapshot(backup)
+        for _ in range(times):
+            with self._lose_data(lambda: self._cluster.restore(backup)) as newcomer:
+                self._instruct(OPERATOR, "await-announcement")
+                newcomer.tell("refused")
+                self._await_end(newcomer)
+                self._instruct(OPERATOR, "accept")
+
+    def _empty(self) -> None:
+        """Delete all data of etcd, and recover the cluster from the agents."""
+
+        def wipe() -> None:
+            self._cluster.wipe()
+            self._require_password()
+
+        keyspace, agents = Keyspace(CLUSTER), [proxy.address for proxy in self._links["agents"]]
+        strategy = EtcdStrategy(self._cluster.endpoints, user=USER, password=PASSWORD)
+        with contextlib.closing(strategy), self._lose_data(wipe) as newcomer:
+            newcomer.tell("refused")
+            self._await_end(newcomer)
+            self._pause(0, 3)
+            try:
+                plan = plan_recovery(strategy, keyspace, ask_agents(strategy, keyspace, agents, timeout=ANSWER_SECONDS))
+                recover_cluster(strategy, keyspace, plan, save_to=self._directory, actor="campaign", now=time.time_ns())
+            except EtcdMetaError as error:
+                self._journal.write("failed", problem=f"the cluster was not recovered: {error!r}")
+
+    @contextlib.contextmanager
+    def _lose_data(self, lose: Callable[[], None]) -> Iterator[Process]:
+        """Replace etcd's data. The block repairs the cluster, and gets a newcomer.
+
+        One of the processes may learn of it only when the new history is longer than the old.
+        """
+        newcomer = self._start_newcomer()
         # A store that has seen nothing after the backup cannot notice the restore ("Limits" in schemas/README.md).
         self._instruct(OPERATOR, "commit")
+        seen_by_all = self._recorder.fetch(self._cluster.endpoints)
         for name in self._processes:
             self._instruct(name, "catch-up")
         self._pause(1, 3)
@@ -292,14 +377,13 @@ class Round:
             self._cluster.restart(member, wait=False)
         self._cluster.wait_until_serving()
         self._recorder.fetch(self._cluster.endpoints)
-        self._cluster.restore(backup)
+        lose()
         self._recorder.begin_world(self._cluster.endpoints)
-        self._journal.write("restored", stopped=stopped)
+        self._journal.write("restored", stopped=stopped, seen_by_all=seen_by_all)
         for name, proxies in self._links.items():
             if name != late:
                 heal(proxies)
-        self._pause(1, 3)
-        self._instruct(OPERATOR, "accept")
+        yield newcomer
         self._pause(1, 4)
         heal(self._links.get(late, []))
 
@@ -331,7 +415,7 @@ class Round:
             self._journal.write("no intrusion", error=error.details())
 
 
-FAULTS: dict[str, Callable[[Round], None]] = {
+SHORT_ROUND: dict[str, Callable[[Round], None]] = {
     "kill": Round._kill,
     "freeze": Round._freeze,
     "majority": Round._stop_majority,
@@ -344,6 +428,12 @@ FAULTS: dict[str, Callable[[Round], None]] = {
     "interrupt": Round._interrupt,
     "race": Round._race,
     "misuse": Round._misuse,
+}
+FAULTS = SHORT_ROUND | {
+    "outage": Round._outlast_deadlines,
+    "newcomers": Round._visit,
+    "restore-twice": lambda round_: round_._restore(times=2),
+    "empty": Round._empty,
 }
 
 
@@ -391,7 +481,7 @@ def main() -> int:
     duration = parser.add_mutually_exclusive_group()
     duration.add_argument("--minutes", type=float, default=5.0, help="duration (default: 5)")
     duration.add_argument("--seconds", type=float, help="duration in seconds")
-    parser.add_argument("--seed", type=int, help="determines the commands and faults (default: random)")
+    parser.add_argument("--seed", type=int, help="determines the commands and faults; odd: etcd requires a password")
     parser.add_argument("--only", choices=FAULTS, help="cause only this fault")
     arguments = parser.parse_args()
     seed = secrets.randbits(32) if arguments.seed is None else arguments.seed

@@ -4,7 +4,8 @@ It reads nothing but the files of the round: the logs of the clients and the cam
 round again: ``python -m tests.campaign.checker DIRECTORY``.
 
 A restore of etcd ends one world and begins the next. The new world has the revisions of the old one up to the cut, the
-revision of the backup. Later revisions of the old world are lost, and with them what was acknowledged.
+revision of the backup. Later revisions of the old world are lost, and with them what was acknowledged. If etcd was
+emptied, the new world begins without anything, and a recovery writes the records of the old one again.
 """
 
 from __future__ import annotations
@@ -31,6 +32,10 @@ if TYPE_CHECKING:
 
 MAX_FINDINGS_SHOWN = 20
 GENERATION = "state/generation"
+CLUSTER = "state/cluster"
+MAX_SECONDS_LATE = 3.0
+"""A call may take 2 s beyond its timeout to settle an outcome. The rest is for a busy machine."""
+UNLOGGED_COMMANDS = {"init cluster", "announce restore", "complete restore", "restore backup"}
 
 
 @dataclass
@@ -75,9 +80,10 @@ def digest_row(key: str, mod: int, create: int, checksum: int) -> int:
 
 
 class Checker:
-    """Checks one round. Call `check` once."""
+    """Checks one round. Call `check` once. ``deadlines``: also how long calls took."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, deadlines: bool = False) -> None:
+        self._checks_deadlines = deadlines
         self._worlds = read_history(directory / "history")
         self._events: dict[str, list[dict[str, Any]]] = {
             path.stem: read_journal(path) for path in sorted(directory.glob("*.log"))
@@ -95,6 +101,8 @@ class Checker:
         calls = self._collect_calls()
         self._check_operations(calls)
         self._check_reads(calls)
+        if self._checks_deadlines:
+            self._check_deadlines(calls)
         return self._result
 
     def _find(self, finding: str) -> None:
@@ -109,8 +117,10 @@ class Checker:
         ends = [*[event["stopped"] for event in restores], float("inf")]
         for number, world in enumerate(self._worlds):
             replay = Replay(world.cut, begins[number], ends[number], dict(world.copied))
-            if number:
+            if world.copied:
                 self._check_cut(replays[-1], self._worlds[number - 1], world)
+            elif number:
+                self._check_recovery(number, restores[number - 1]["seen_by_all"])
             self._replay(number, world, replay)
             replays.append(replay)
         return replays
@@ -124,6 +134,24 @@ class Checker:
         if rows != new_world.copied:
             self._find(f"the backup does not have the data of revision {new_world.cut}")
 
+    def _check_recovery(self, number: int, seen_by_all: int) -> None:
+        """The recovered records must be those of one revision of the old world, with all that the agents had seen."""
+        recovered: dict[str, Row] = {}
+        for revision in self._worlds[number].revisions:
+            apply(revision, recovered)
+            if CLUSTER in recovered:
+                for kind, ids in used_ids(Records(record_values(recovered))).items():
+                    self._born.update({(kind, each): (number, revision.number) for each in ids})
+                break
+        old, expected = self._worlds[number - 1], record_values(recovered)
+        rows = dict(old.copied)
+        for revision in old.revisions:
+            if revision.number > seen_by_all and record_values(rows) == expected:
+                return
+            apply(revision, rows)
+        if record_values(rows) != expected:
+            self._find(f"world {number} was not recovered with the records of revision {seen_by_all} or a later one")
+
     def _replay(self, number: int, world: World, replay: Replay) -> None:
         rows, records = replay.rows, Records({key: row.value for key, row in replay.rows.items()})
         digest = sum(digest_stored(key, row) for key, row in rows.items() if key.startswith("state/"))
@@ -132,7 +160,8 @@ class Checker:
         for revision in world.revisions:
             where = f"world {number}, revision {revision.number}"
             before = {key: rows[key] for key in (*revision.puts, *revision.deletes) if key in rows}
-            entries = self._check_transaction(where, revision, before)
+            is_visible = not number or CLUSTER in rows or CLUSTER in revision.puts  # a recovery writes it last
+            entries = self._check_transaction(where, revision, before) if is_visible else {}
             is_forced = any(entry.lasting for entry in entries.values())
             for key, row in revision.puts.items():
                 if key.startswith("state/") and keys.parse_key(key.encode("latin-1"))[0] is RecordKind.GROUP:
@@ -152,7 +181,7 @@ class Checker:
                 digest += sum(digest_stored(key, row) for key, row in revision.puts.items() if key.startswith("state/"))
                 replay.revisions.append(revision.number)
                 replay.digests.append(digest)
-                for violation in find_violations(records):
+                for violation in find_violations(records) if is_visible else ():
                     self._find(f"{where}: {violation}")
                 self._check_new_ids(number, revision.number, records)
             if entries:
@@ -219,6 +248,8 @@ class Checker:
             for event in events:
                 if event["event"] == "not noticed":
                     self._find(f"{event['who']} did not notice that etcd was restored; it had {event['position']}")
+                if event["event"] == "failed":
+                    self._find(event["problem"])
                 if event["event"] != "call":
                     continue
                 answer = answers.get(event["call"], {"at": float("inf"), "answer": "unknown", "error": "no answer"})
@@ -246,7 +277,7 @@ class Checker:
             for outcome in call.get("outcomes", ()):
                 self._check_done(call, what, *outcome)
         for operation_id, commits in self._commits.items():
-            if operation_id not in known and commits[0].entry.command != "init cluster":
+            if operation_id not in known and commits[0].entry.command not in UNLOGGED_COMMANDS:
                 self._find(f"revision {commits[0].revision}: nobody has called {commits[0].entry.command!r}")
             for one in commits:
                 if sum(other.world == one.world for other in commits) > 1:
@@ -254,6 +285,14 @@ class Checker:
                     break
                 if any(self._survives(one, other.world) for other in commits if other.world > one.world):
                     self._find(f"operation {operation_id} was committed again after a restore that had kept it")
+
+    def _check_deadlines(self, calls: Iterable[dict[str, Any]]) -> None:
+        reads = [event for events in self._events.values() for event in events if "started" in event]
+        for call in (*calls, *reads):
+            seconds = call.get("ended", call["at"]) - call.get("called", call.get("started"))
+            if "timeout" in call and seconds > call["timeout"] + MAX_SECONDS_LATE:
+                what = f"{call['who']} at {call['at']:.3f}: {call.get('what', 'a read')}"
+                self._find(f"{what} took {seconds:.1f} s with a timeout of {call['timeout']:g} s")
 
     def _survives(self, commit: Commit, world: int) -> bool:
         """Whether a commit of an earlier world is also part of this one."""
@@ -410,7 +449,16 @@ class Checker:
 
 
 def is_acceptance(commit: Commit, world: int) -> bool:
-    return commit.world == world and commit.entry.command == "accept restore"
+    return commit.world == world and commit.entry.command in {"accept restore", "restore backup"}
+
+
+def record_values(rows: Mapping[str, Row]) -> dict[str, bytes]:
+    """What a recovery must keep as it is."""
+    return {
+        key: row.value
+        for key, row in rows.items()
+        if key.startswith("state/") and key not in {CLUSTER, GENERATION} and not keys.is_ephemeral(key.encode())
+    }
 
 
 def digest_stored(key: str, row: Row) -> int:
@@ -424,7 +472,7 @@ def apply(revision: Revision, rows: dict[str, Row]) -> None:
 
 
 def main() -> None:
-    result = Checker(Path(sys.argv[1])).check()
+    result = Checker(Path(sys.argv[1]), deadlines=True).check()
     print(*result.findings, dict(result.figures), sep="\n")
 
 

@@ -1,11 +1,12 @@
 """A client or an agent of the campaign: a process of its own, which logs what it calls and what it is told.
 
 The campaign starts it with its settings as JSON, and sends instructions to its standard input: see `Client.obey`. The
-process ends when that is closed.
+process ends when that is closed. A newcomer opens its store only when it is told to, and ends after a few commands.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import json
@@ -22,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta import errors
+from etcdmeta.agent.restores import report_restores
 from etcdmeta.cache.diff import list_records
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
@@ -34,6 +36,7 @@ from etcdmeta.store.operations import Operation
 from etcdmeta.testing.stores import serve_agent
 from tests.campaign.commands import HASH, random_command
 from tests.campaign.journal import Journal
+from tests.campaign.root import PASSWORD, USER
 from tests.store.worlds import DAY, QUICK, wait_until
 
 if TYPE_CHECKING:
@@ -98,6 +101,11 @@ class Client:
         for thread in threads:
             thread.join()
 
+    def visit(self, expected: str) -> None:
+        """What a newcomer does. Its commands need new ids."""
+        for command in (CreateDatabase(name=self._name), CreateUser(name=self._name, password_hash=HASH)):
+            self._submit(self._name, self._new_operations([command]), TIMEOUT, expected=expected)
+
     def obey(self) -> None:
         for line in sys.stdin:
             match line.split():
@@ -111,6 +119,8 @@ class Client:
                     self._interrupting = False
                 case ["clock", seconds]:
                     set_clock(float(seconds))
+                case ["await-announcement"]:
+                    self._await_announcement()
                 case ["accept"]:
                     self._accept_restore()
                 case ["commit"]:
@@ -169,6 +179,7 @@ class Client:
             [operation.id for operation in operations],
             lambda: self._store.internal.submit(operations, timeout=timeout),
             expected=expected,
+            timeout=timeout,
         )
 
     def _ask(self, who: str, operation_id: str) -> None:
@@ -176,7 +187,7 @@ class Client:
             outcome = self._store.outcome(operation_id, timeout=TIMEOUT)
             return () if outcome is None else (outcome,)
 
-        self._call(who, "outcome", [operation_id], ask)
+        self._call(who, "outcome", [operation_id], ask, timeout=TIMEOUT)
 
     def _call(self, who: str, what: Any, ids: Sequence[str], work: Callable[[], Sequence[Any]], **more: Any) -> bool:
         call = next(self._calls)
@@ -254,6 +265,12 @@ class Client:
 
         self._call(who, ["verify password"], [], verify, expected="refused")
 
+    def _await_announcement(self) -> None:
+        try:
+            self._store.wait_for(lambda snapshot: snapshot.cluster.announced_restore, RECOVERY_TIMEOUT)
+        except errors.WaitTimedOut:
+            self._journal.write("failed", problem="no agent has announced the restore")
+
     def _accept_restore(self) -> None:
         """Waits until the store has noticed that etcd was restored, and does what an operator would do."""
         who = f"{self._name}/operator"
@@ -266,8 +283,7 @@ class Client:
         time.sleep(0.5)  # commands that are refused only now
         while isinstance(self._store.freshness().problem, errors.ClusterRestored) and time.monotonic() < deadline:
             with contextlib.suppress(errors.Unavailable, errors.WaitTimedOut, errors.ClusterRestored):  # not ready yet
-                generation = self._store.latest().generation + 1000
-                self._execute(self._store.internal.acceptance(id_margin=1000, generation=generation, timeout=TIMEOUT))
+                self._execute(self._store.internal.acceptance())
             time.sleep(0.1)
 
     # --- Reads.
@@ -282,7 +298,7 @@ class Client:
             try:
                 snapshot = self._store.read_consistent(TIMEOUT) if consistent else self._store.snapshot()
             except errors.EtcdMetaError as error:
-                self._journal.write("no read", who=who, error=repr(error))
+                self._journal.write("no read", who=who, error=repr(error), started=started, timeout=TIMEOUT)
                 continue
             ended = time.monotonic()
             before, rows = rows, rows if snapshot is last else summarise(snapshot)
@@ -292,6 +308,7 @@ class Client:
                 who=who,
                 started=started,
                 ended=ended,
+                timeout=TIMEOUT,
                 consistent=consistent,
                 position=snapshot.position,
                 generation=snapshot.generation,
@@ -328,6 +345,7 @@ def set_clock(seconds: float) -> None:
 
 def serve(store: MetaStore) -> None:
     """Run an agent until standard input is closed."""
+    threading.Thread(target=asyncio.run, args=(report_restores(store),), daemon=True).start()
     with serve_agent(store) as agent:
         print(agent.address, flush=True)
         for line in sys.stdin:
@@ -343,12 +361,18 @@ def serve(store: MetaStore) -> None:
 
 def main() -> None:
     settings = json.loads(sys.argv[1])
-    strategy = open_strategy(settings["endpoints"], sync=False)  # nothing may bypass the proxies
+    is_newcomer = settings["name"].startswith("newcomer")
+    expected = input() if is_newcomer else ""
+    login = {"user": USER, "password": PASSWORD} if settings["signs_in"] else {}
+    strategy = open_strategy(settings["endpoints"], **login, sync=False)  # nothing may bypass the proxies
     slow = replace(QUICK, max_switch_delay=8.0, backoff_base=8.0, reconnect_delay=8.0, backoff_max=8.0)
     follower = slow if settings["slow"] else QUICK
     with MetaStore(strategy, cluster=settings["cluster"], timeout=TIMEOUT, follower=follower) as store:
-        store.wait_live(RECOVERY_TIMEOUT)
-        if settings["writers"]:
+        with contextlib.suppress(errors.ClusterProblem):  # its commands must then be refused
+            store.wait_live(RECOVERY_TIMEOUT)
+        if is_newcomer:
+            Client(settings, store, Journal(Path(settings["journal"]))).visit(expected)
+        elif settings["writers"]:
             print("ready", flush=True)
             client = Client(settings, store, Journal(Path(settings["journal"])))
             client.run(settings["writers"], settings["readers"])

@@ -13,6 +13,7 @@ import grpc
 
 from etcdmeta.consensus.etcd.messages import kv as mvcc
 from etcdmeta.consensus.etcd.messages import rpc
+from tests.campaign.root import root_channel
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -49,7 +50,7 @@ class World:
     cut: int = 0
     """The revision of the backup. Later ones belong to this world alone."""
     copied: dict[str, Row] = field(default_factory=dict)
-    """All keys right after the restore."""
+    """All keys right after the restore. None at all if etcd was emptied."""
     revisions: list[Revision] = field(default_factory=list)
 
 
@@ -128,7 +129,7 @@ class Recorder:
         while True:
             for endpoint in endpoints:
                 try:
-                    with grpc.insecure_channel(endpoint, [("grpc.max_receive_message_length", -1)]) as channel:
+                    with root_channel(endpoint) as channel:
                         return work(channel)
                 except grpc.RpcError:
                     if time.monotonic() > deadline:

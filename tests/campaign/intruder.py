@@ -19,6 +19,7 @@ from etcdmeta.records.codec import encode_record
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.pb.agent_pb2_grpc import MetadataStub
+from tests.campaign.root import root_channel
 
 OTHER_APPLICATION_KEY = "other-application"
 """Below the cluster's prefix, so that the recorded history contains it."""
@@ -27,7 +28,7 @@ _SECONDS = 10.0
 
 def intrude(member: str, agent: str, keyspace: Keyspace, operation_id: str) -> None:
     """``member``, ``agent``: addresses. ``operation_id``: for joining. Raises `grpc.RpcError` if it cannot join."""
-    with grpc.insecure_channel(member) as channel:
+    with root_channel(member) as channel:
         lease = rpc.LeaseStub(channel).LeaseGrant(rpc.LeaseGrantRequest(TTL=86_400), timeout=_SECONDS).ID
         put = rpc.PutRequest(key=keyspace.absolute(OTHER_APPLICATION_KEY.encode()), lease=lease)
         rpc.KVStub(channel).Put(put, timeout=_SECONDS)

@@ -28,9 +28,9 @@ pytestmark = [pytest.mark.xdist_group("campaign"), pytest.mark.timeout(600)]
 
 @pytest.fixture(scope="module")
 def finished_round(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> tuple[Path, Result]:
-    """The directory of a round with all faults, and its result."""
+    """The directory of a short round with authentication, and its result."""
     seed = pytestconfig.getoption("--seed")
-    seed = secrets.randbits(32) if seed is None else seed
+    seed = secrets.randbits(32) | 1 if seed is None else seed
     print(f"seed {seed}: repeat with --seed={seed}")
     directory = tmp_path_factory.mktemp("campaign")
     result = Round(directory, seed).run()
@@ -91,6 +91,11 @@ def report_another_result(_: Lines, log: Lines) -> None:
     find(log, is_done)["outcomes"][0][4]["id"] = "changed"
 
 
+def answer_late(_: Lines, log: Lines) -> None:
+    answer = find(log, is_done)
+    answer["at"] = find(log, lambda line: line["event"] == "call" and line["call"] == answer["call"])["at"] + 1000
+
+
 def forget_a_call(_: Lines, log: Lines) -> None:
     call = find(log, is_done)["call"]
     log[:] = [line for line in log if line.get("call") != call]
@@ -126,6 +131,7 @@ def store_a_foreign_name(history: Lines, _: Lines) -> None:
         (refuse_what_was_done, "was refused"),
         (report_another_revision, "was reported as done at revision"),
         (report_another_result, "but the ledger has"),
+        (answer_late, "took 1000.0 s"),
         (forget_a_call, "nobody has called"),
         (read_what_nobody_wrote, "what was never committed"),
         (read_backwards, "went back"),
@@ -143,4 +149,4 @@ def test_checker_finds_a_change(
     change(history, log)
     for file, lines in zip(files, (history, log), strict=True):
         file.write_text("".join(json.dumps(line) + "\n" for line in lines))
-    assert any(finding in each for each in Checker(directory).check().findings)
+    assert any(finding in each for each in Checker(directory, deadlines=True).check().findings)
