@@ -1,10 +1,10 @@
 """Safe writes. The sends do nothing, so that the router's own cost is as visible as it can be."""
 
 import logging
+import multiprocessing
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack
 from unittest.mock import patch
 
 from etcdmeta import MetaStore
@@ -14,7 +14,6 @@ from tests.benchmarks.measure import Result, Spread, alternate, ratio, seconds
 from tests.benchmarks.routing import Point
 
 ROW = 30
-ROUTERS = 8
 SEND_TIMEOUT = 0.5
 WEEK = 7 * 86400 * 10**9
 
@@ -22,11 +21,10 @@ WEEK = 7 * 86400 * 10**9
 def run(scale):
     with Cluster(1, unsafe_no_fsync=True) as etcd:
         yield from cost(etcd, scale)
-        shards = min(200, scale.groups // 10)
-        with patch.object(logging.getLogger("etcdmeta.replication"), "disabled", True):
-            rounds = [failover(etcd, f"failover-{number}", shards) for number in range(scale.rounds)]
+        shards, routers = (200, 8) if scale.groups > 200 else (10, 1)
+        rounds = [failover(etcd, f"failover-{number}", shards, routers) for number in range(scale.rounds)]
     pauses, commits = zip(*rounds, strict=True)
-    setting = f"{shards} shards, {ROUTERS} routers"
+    setting = f"{shards} shards, {routers} routers"
     yield Result(ROW, "longest write when an owner dies, minus the send timeout", setting, Spread.of(pauses), "s", 1)
     yield Result(ROW, "commits for each shard of that owner", setting, Spread.of(commits), "", 1)
 
@@ -72,24 +70,43 @@ def cost(etcd, scale):
     yield Result(ROW, "requests to etcd during one safe write", setting, Spread.of(requests), "", 0)
 
 
-def failover(etcd, name, shards):
-    """Each router has its own store and writes to all shards. Each shard is in another group, the worst case."""
+def failover(etcd, name, shards, routers):
+    """Each router has its own process and writes to all shards. Each shard is in another group, the worst case."""
+    points = [Point(time.time_ns() + n * WEEK, "cpu", {}) for n in range(shards)]
+    context = multiprocessing.get_context("spawn")
+    together, results = context.Barrier(routers), context.Queue()
+    with create(etcd, name, 2) as store:
+        for point in points:
+            store.create_shard_group("metrics", "", point.time)
+        before = store.snapshot().generation
+        arguments = etcd.endpoints, name, points, together, results
+        processes = [
+            context.Process(target=write_while_an_owner_dies, args=arguments, daemon=True) for _ in range(routers)
+        ]
+        for process in processes:
+            process.start()
+        longest = max(results.get(timeout=180) for _ in processes)
+        for process in processes:
+            process.join()
+        return longest - SEND_TIMEOUT, (store.read_consistent().generation - before) / shards
+
+
+def write_while_an_owner_dies(endpoints, name, points, together, results):
+    logging.disable(logging.WARNING)
     is_alive = threading.Event()
 
     def send(to, points):
         if to.node_id == 2:
             is_alive.wait(60)
 
-    def write(router):
-        return seconds(lambda: router.write("metrics", "", points, timeout=60))
-
-    points = [Point(time.time_ns() + n * WEEK, "cpu", {}) for n in range(shards)]
-    with create(etcd, name, 2) as store, ExitStack() as stack, ThreadPoolExecutor(ROUTERS) as pool:
-        for point in points:
-            store.create_shard_group("metrics", "", point.time)
-        stores = [stack.enter_context(MetaStore.open(etcd.endpoints, cluster=name, timeout=60)) for _ in range(ROUTERS)]
-        routers = [stack.enter_context(Router(own, send, send_timeout=SEND_TIMEOUT)) for own in stores]
-        stack.callback(is_alive.set)
-        before = store.snapshot().generation
-        longest = max(pool.map(write, routers))
-        return longest - SEND_TIMEOUT, (store.read_consistent().generation - before) / shards
+    with (
+        MetaStore.open(endpoints, cluster=name, timeout=60) as store,
+        Router(store, send, send_timeout=SEND_TIMEOUT) as router,
+    ):
+        is_alive.set()
+        router.write("metrics", "", points, min_copies=2, timeout=60)
+        is_alive.clear()
+        together.wait(120)
+        results.put(seconds(lambda: router.write("metrics", "", points, timeout=60)))
+        together.wait(120)
+        is_alive.set()
