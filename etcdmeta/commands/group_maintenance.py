@@ -8,6 +8,7 @@ client changed one of the groups meanwhile, the step fails and is prepared again
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, ClassVar
 
 from etcdmeta.commands.base import (
@@ -31,7 +32,8 @@ from etcdmeta.commands.hold import require_not_held
 from etcdmeta.errors import InvalidInput, InvalidTime, RecordUnreadable, Refused
 from etcdmeta.model.durations import DAY
 from etcdmeta.model.entities import ShardGroup
-from etcdmeta.model.retention import FOREVER, group_window, is_expired
+from etcdmeta.model.expiry import expired_groups
+from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, check_time, format_time
 from etcdmeta.records import keys
@@ -290,6 +292,7 @@ class ExpireShardGroups(Command):
       it is a field, and not the clock of the process that commits.
     - ``most``: the maximum number of groups, over all steps.
     - ``database``, ``policy``: only groups of these.
+    - ``group_ids``: if not empty, only these groups, as far as they are still live and expired.
 
     Compares: ``mod(group)`` and ``mod(rp/P/info)`` of each group, because the policy may have been changed to keep data
     longer.
@@ -305,6 +308,7 @@ class ExpireShardGroups(Command):
     most: int
     database: str | None = None
     policy: str | None = None
+    group_ids: tuple[int, ...] = ()
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_time(self.now)
@@ -330,25 +334,21 @@ class ExpireShardGroups(Command):
 
     def find_expired(self, snapshot: Snapshot) -> list[tuple[PolicyView, ShardGroup]]:
         """Returns all expired groups with their policies, oldest first. Raises `DatabaseNotFound`, `PolicyNotFound`."""
-        found = expired_groups(snapshot, self.now)
+        found = self._find_named(snapshot) if self.group_ids else expired_groups(snapshot, self.now)
         if self.database is not None:
             ids = {policy.id for policy in _select_policies(snapshot, self.database, self.policy or None)}
             found = (pair for pair in found if pair[0].id in ids)
         return sorted(found, key=lambda pair: (pair[1].end, pair[1].id))
 
+    def _find_named(self, snapshot: Snapshot) -> Iterator[tuple[PolicyView, ShardGroup]]:
+        for group in map(snapshot.find_group, set(self.group_ids)):
+            if group is not None and not group.is_deleted:
+                policy = snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id)
+                if is_expired(group.end, policy.duration, self.now):
+                    yield policy, group
+
     def next_step(self, result: Mapping[str, Any]) -> ExpireShardGroups:
         return self.model_copy(update={"most": self.most - len(result["group_ids"])})
-
-
-def expired_groups(snapshot: Snapshot, now: int) -> Iterator[tuple[PolicyView, ShardGroup]]:
-    """Yields the live groups whose data is older than their policy keeps it, each with its policy."""
-    for database in snapshot.databases():
-        for policy in database.policies():
-            if policy.duration == FOREVER:
-                continue
-            for group in policy.groups_between(MIN_TIME, max(MIN_TIME, now - policy.duration)):
-                if is_expired(group.end, policy.duration, now):
-                    yield policy, group
 
 
 class PruneShardGroups(Command):
@@ -374,14 +374,15 @@ class PruneShardGroups(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_time(self.deleted_before)
-        due = [
+        found = (
             group
             for policy in _select_policies(context.snapshot, None)
             for group in policy.deleted_groups()
             if group.deleted_at is not None
             and group.deleted_at < self.deleted_before
             and (self.as_of is None or group.mod_revision <= self.as_of)
-        ]
+        )
+        due = list(islice(found, MAX_GROUPS_PER_STEP + 1))
         step = _groups_of_next_step(due)
         result = {"group_ids": [group.id for group in step]}
         if not step:

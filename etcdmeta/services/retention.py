@@ -7,9 +7,10 @@
 Two precautions limit the damage of a mistake:
 
 - The time comes from several clocks (`etcdmeta.services.clock`).
-- One pass marks at most 10 groups or 5 % of them, whichever is more. So if a retention policy was shortened by mistake,
-  the first half hour costs some groups, not all. If more groups have expired, `health`, `agent status`, the metrics and
-  the log say so, and an operator can confirm the deletion with ``etcdmeta group delete --expired``.
+- Beyond the routine (`etcdmeta.model.expiry`), one pass marks at most 10 groups or 5 % of them, whichever is more. So
+  if a policy was shortened by mistake, or all clocks are wrong, the first half hour costs some groups, not all. If more
+  are left, `health`, `agent status`, the metrics and the log say so, and an operator can confirm the deletion with
+  ``etcdmeta group delete --expired``.
 
 As in InfluxDB, there is a pass every 30 minutes.
 """
@@ -18,11 +19,13 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from etcdmeta.commands.group_maintenance import ExpireShardGroups, PruneShardGroups, expired_groups
+from etcdmeta.commands.group_maintenance import MAX_EXPIRED_PER_STEP, ExpireShardGroups, PruneShardGroups
 from etcdmeta.consensus.base import Ambiguous
 from etcdmeta.errors import Unavailable
+from etcdmeta.model.expiry import classify_expired, expired_groups
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME
@@ -39,16 +42,23 @@ _CALL_TIMEOUT_SECONDS = 3.0
 
 
 class RetentionService(ClusterService):
-    """``interval`` and ``grace_seconds`` are in seconds."""
+    """``interval`` and ``grace_seconds`` are in seconds. ``monotonic`` is for tests."""
 
     name = "retention"
 
-    def __init__(self, *, interval: float = 1800.0, grace_seconds: int = GRACE_SECONDS) -> None:
+    def __init__(
+        self,
+        *,
+        interval: float = 1800.0,
+        grace_seconds: int = GRACE_SECONDS,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._monotonic = monotonic
         self.interval = interval
         self._grace_seconds = grace_seconds
         self._marked_in_interval = 0
         self._interval_end = 0.0
-        """In seconds of ``time.monotonic()``. Passes that are repeated before, after a failure, share one cap."""
+        """In seconds of ``monotonic``. Passes that are repeated before, after a failure, share one cap."""
 
     def run(self, context: PassContext) -> str:
         if context.waits_for_release():
@@ -60,25 +70,24 @@ class RetentionService(ClusterService):
         return "; ".join(done)
 
     def _mark_expired(self, context: PassContext) -> int:
-        """Mark expired groups as deleted, up to the cap. Returns their number."""
-        if time.monotonic() >= self._interval_end:
-            self._marked_in_interval, self._interval_end = 0, time.monotonic() + self.interval
-        now, marked_before = context.now(), self._marked_in_interval
-        cap = max_groups_per_pass(context.store.latest())
-        while self._marked_in_interval < cap and not context.stopping.is_set():
-            command = ExpireShardGroups(now=now, most=cap - self._marked_in_interval)
-            outcome = context.store.execute(command, fence=context.require_fence())
-            self._marked_in_interval += len(outcome.result["group_ids"])
-            if not outcome.result["left"]:
-                break
-        left = sum(1 for _ in expired_groups(context.store.latest(), now)) if self._marked_in_interval >= cap else 0
+        """Mark expired groups as deleted, the unusual ones up to the cap. Returns their number."""
+        if self._monotonic() >= self._interval_end:
+            self._marked_in_interval, self._interval_end = 0, self._monotonic() + self.interval
+        now, snapshot = context.now(), context.store.latest()
+        (routine, unusual), cap = classify_expired(snapshot, now), max_groups_per_pass(snapshot)
+        allowed = unusual[: max(0, cap - self._marked_in_interval)]
+        marked = sum(_mark_groups(context, routine, now))
+        for count in _mark_groups(context, allowed, now):
+            self._marked_in_interval += count
+            marked += count
+        left = len(unusual) - len(allowed)
         if left and not context.stopping.is_set():
             note = ServiceNote(
                 cap_reached_message(left, cap), left, lambda: not any(expired_groups(context.store.latest(), now))
             )
             context.notes.append(note)
             log.warning("%s", note.text)
-        return self._marked_in_interval - marked_before
+        return marked
 
     def _remove_deleted(self, context: PassContext) -> int:
         """Remove the groups whose grace period is over. Returns their number."""
@@ -97,6 +106,18 @@ class RetentionService(ClusterService):
         return removed
 
 
+def _mark_groups(context: PassContext, group_ids: Sequence[int], now: int) -> Iterator[int]:
+    """Yields the number of groups that each commit has marked."""
+    for first in range(0, len(group_ids), MAX_EXPIRED_PER_STEP):
+        ids = tuple(group_ids[first : first + MAX_EXPIRED_PER_STEP])
+        command = ExpireShardGroups(now=now, most=len(ids), group_ids=ids)
+        while not context.stopping.is_set():
+            outcome = context.store.execute(command, fence=context.require_fence())
+            yield len(outcome.result["group_ids"])
+            if not outcome.more:
+                break
+
+
 def cap_reached_message(left: int, cap: int) -> str:
     """The message for the operator if ``left`` expired groups exceed the cap."""
     return (
@@ -106,7 +127,7 @@ def cap_reached_message(left: int, cap: int) -> str:
 
 
 def max_groups_per_pass(snapshot: Snapshot) -> int:
-    """The cap: how many groups one pass may mark as deleted."""
+    """The cap: how many groups one pass may mark as deleted beyond the routine."""
     groups = sum(policy.group_count() for database in snapshot.databases() for policy in database.policies())
     return max(MIN_CAP, groups * CAP_PER_CENT // 100)
 
