@@ -23,7 +23,7 @@ from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import MIN_TIME, check_time, format_time
-from etcdmeta.placement.new_groups import choose_group_owners, shards_per_group, usable_nodes
+from etcdmeta.placement.new_groups import choose_group_owners, shards_per_group, usable_nodes, without_failing_nodes
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
@@ -183,7 +183,9 @@ def add_group(
         earliest = max(free.compare_from - policy.group_duration, MIN_TIME)
         span = keys.groups_starting_between(database_id, policy.id, earliest, free.end)
         require_readable_range(snapshot, *span, _cannot_create(policy))
-    zones = {node.id: node.zone() for node in snapshot.nodes() if node.takes_shards}
+    nodes = snapshot.nodes()
+    zones = {node.id: node.zone() for node in nodes if node.takes_shards}
+    failing = {node.id for node in nodes if node.copies_failed_at}
     if not zones:
         raise NodesRequired(
             _cannot_create(policy),
@@ -193,6 +195,7 @@ def add_group(
         )
     # Liveness is only a preference, so it is not compared (I3).
     zones = usable_nodes(zones, {node for node in zones if snapshot.is_live(node) is False}, policy.replicas, load)
+    zones = without_failing_nodes(zones, failing, policy.replicas)
     ids = context.ids.take(group=1, shard=shards_per_group(len(zones), policy.replicas))
     owners = choose_group_owners(zones, policy.replicas, snapshot.generation, load)
     fields: dict[str, Any] = {

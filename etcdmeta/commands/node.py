@@ -24,6 +24,7 @@ from etcdmeta.commands.base import (
 )
 from etcdmeta.commands.cluster import init_cluster
 from etcdmeta.errors import InvalidInput, NodeExists, NodeNotFound, NodeOwnsShards, PlanConflict, TransitionRefused
+from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.names import check_node_address
@@ -164,11 +165,15 @@ class UpdateNode(Command):
 
 # --- Downtime
 
+AVOIDED_FOR = HOUR
+"""How long new shards avoid a node whose copies kept failing. Only another try shows whether it has recovered."""
+
 
 class RecordDowntime(Command):
     """Stores the current time in a node that has gone down, or resets it in one that is live again.
 
-    The time is only shown to people, so the node's liveness is not compared (invariant I3).
+    It also resets `Node.copies_failed_at` after an hour. The safety of no step depends on these times, so the node's
+    liveness is not compared (invariant I3).
 
     Compares: ``mod(node/N)``.
     Writes: ``node/N``.
@@ -185,6 +190,9 @@ class RecordDowntime(Command):
         result = {"node_id": node.id}
         if not is_downtime_outdated(context.snapshot, node, context.now):
             return unchanged(f"the downtime of node {node.id} is up to date", result)
+        if _is_avoidance_over(node, context.now):
+            builder = TransactionBuilder().update(keys.node(node.id), node, copies_failed_at=0)
+            return builder.build(f"new shards no longer avoid node {node.id} ({node.host})", result)
         since = 0 if node.down_since else context.now
         builder = TransactionBuilder().update(keys.node(node.id), node, down_since=since)
         return builder.build(f"node {node.id} ({node.host}) is {'down' if since else 'live again'}", result)
@@ -192,8 +200,21 @@ class RecordDowntime(Command):
 
 def is_downtime_outdated(snapshot: Snapshot, node: Node, now: int) -> bool:
     """Whether `RecordDowntime` would change the node at the time ``now`` (nanoseconds)."""
+    if _is_avoidance_over(node, now):
+        return True
     live = snapshot.is_live(node.id)
     return bool(live) if node.down_since else condition_of(node, live, now) is NodeCondition.DOWN
+
+
+def _is_avoidance_over(node: Node, now: int) -> bool:
+    return bool(node.copies_failed_at) and abs(now - node.copies_failed_at) >= AVOIDED_FOR
+
+
+def record_failed_copies(builder: TransactionBuilder, context: CommandContext, node_id: int) -> None:
+    """Lets new shards avoid a node from which this transaction takes a copy that kept failing."""
+    node = context.snapshot.find_node(node_id)
+    if node is not None and node.takes_shards and not node.copies_failed_at:
+        builder.update(keys.node(node_id), node, copies_failed_at=context.now)
 
 
 # --- Labels

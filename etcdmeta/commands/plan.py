@@ -26,7 +26,7 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.hold import require_not_held
-from etcdmeta.commands.node import finish_node_removal, set_node_state
+from etcdmeta.commands.node import finish_node_removal, record_failed_copies, set_node_state
 from etcdmeta.commands.shard import ShardEdit, begin_copy, change_status, remove_owner
 from etcdmeta.errors import InvalidInput, MoveBlocked, NodeUnavailable, PlanConflict
 from etcdmeta.model.entities import Node
@@ -586,7 +586,7 @@ class AdvanceMove(Command):
 
     Compares: ``mod(plan/I)``, ``mod(group)``; to begin a copy also ``mod(node/N)`` of both nodes and
     ``create(progress/…)=0``; to set an owner to leaving or to remove it also ``mod(rp/P/info)``.
-    Writes: ``group``; writes or deletes ``progress/…``.
+    Writes: ``group``; writes or deletes ``progress/…``; ``node/N`` of a removed owner that kept failing.
     Result: ``plan_id``, ``number``, ``state`` (of the move, before the step), ``step``; if there was a step also
     ``shard_id``, ``node_id``, ``attempt``.
     Errors: `PlanNotFound`, `InvalidInput` (there is no such move), `PlanConflict` (the plan is not running),
@@ -648,6 +648,8 @@ class AdvanceMove(Command):
             case MoveStep.CANCEL_COPY:
                 return remove_owner(edit, edit.owner(move.to_node))
             case MoveStep.REMOVE_INCOMPLETE | MoveStep.REMOVE_LEAVING:
+                if edit.owner(move.from_node).keeps_failing:
+                    record_failed_copies(edit.builder, edit.context, move.from_node)
                 # `assess_move` has checked on this snapshot that enough other owners serve.
                 return remove_owner(edit, edit.owner(move.from_node))
             case MoveStep.BEGIN_LEAVING:

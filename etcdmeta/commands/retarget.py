@@ -1,4 +1,4 @@
-"""`RetargetMoves`: lets a plan continue after nodes that it moves shards to have stopped taking shards."""
+"""`RetargetMoves`: lets a plan continue whose moves cannot reach their targets."""
 
 from __future__ import annotations
 
@@ -8,28 +8,37 @@ from typing import ClassVar
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.group import require_nodes_unchanged
+from etcdmeta.commands.hold import require_not_held
+from etcdmeta.commands.node import record_failed_copies
+from etcdmeta.commands.shard import ShardEdit
 from etcdmeta.errors import InvalidInput, MoveBlocked, PlanConflict
-from etcdmeta.model.moves import needs_new_target, nodes_in_active_moves
+from etcdmeta.model.moves import nodes_in_active_moves
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, PlanState
+from etcdmeta.model.retargeting import RetargetCause, find_retargeting
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records import keys
 from etcdmeta.records.codec import replace_moves
 
 
 class RetargetMoves(Command):
-    """Gives other targets to moves whose target is draining, being removed or removed.
+    """Gives other targets to moves whose target leaves, is down or keeps failing: see `etcdmeta.model.retargeting`.
 
     ``targets``: pairs of a move's number and its new target; `etcdmeta.placement.choose_new_targets` chooses them. The
-    target 0 makes the move void. Moves that do not need a new target stay as they are.
+    target 0 makes the move void. Moves that do not need a new target stay as they are. The caller decides how long
+    to wait for a node that is down.
 
-    The groups are not compared. The old target cannot become an owner while its node is unchanged. If the new one
-    becomes an owner meanwhile, the move continues from there, as after any change by hand.
+    If the old target is an owner, either it or the old owner is removed. Another owner serves then.
 
-    Compares: ``mod(plan/I)``, that no plan changed, ``mod(node/N)`` of the old and new targets.
-    Writes: ``plan/I``, so that no step is committed that was prepared for an old target; ``plan/I/moves/…``.
+    If the old target leaves, the group is not compared: it cannot become an owner while its node is unchanged. If the
+    new one becomes an owner meanwhile, the move continues from there, as after any change by hand.
+
+    Compares: ``mod(plan/I)``, that no plan changed, ``mod(node/N)`` of the old and new targets, ``mod(group)``.
+    Writes: ``plan/I``, so that no step is committed that was prepared for an old target; ``plan/I/moves/…``; ``group``;
+    ``node/N`` of a target that keeps failing; deletes ``progress/…``.
     Result: ``plan_id``, ``moves`` (the number changed).
     Errors: `PlanNotFound`, `NodeNotFound`, `PlanConflict` (the plan is not running), `InvalidInput` (there is no such
-    move), `MoveBlocked` (a new target is not free).
+    move), `MoveBlocked` (a new target is not free), `ClusterHeld`.
     """
 
     NAME: ClassVar[str] = "retarget moves"
@@ -49,12 +58,25 @@ class RetargetMoves(Command):
         in_moves, after = nodes_in_active_moves(snapshot), Counter(plan.after)
         pages: defaultdict[int, dict[int, Move]] = defaultdict(dict)
         nodes: set[int] = set()
+        failing: set[int] = set()
+        down = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is False}
+        builder = TransactionBuilder().require_unchanged_range(*keys.PLANS_RANGE, snapshot.revision)
+        edits: dict[int, ShardEdit] = {}
         for number, target in dict(self.targets).items():
             move = snapshot.find_move(plan.id, number)
             if move is None:
                 raise InvalidInput(f"plan {plan.id} has no move {number}", value=number)
-            if not needs_new_target(snapshot, move):
+            change = find_retargeting(snapshot, plan, move, down)
+            if change is None:
                 continue
+            if change.cause is not RetargetCause.TARGET_LEAVES:
+                require_not_held(snapshot, f"change the moves of plan {plan.id}")
+                group_id = snapshot.tables.shards[move.shard_id]
+                if group_id not in edits:
+                    edits[group_id] = ShardEdit(context, move.shard_id, builder)
+                _change_owners(edits[group_id], move.shard_id, change.dropped, change.from_node)
+            if change.cause is RetargetCause.TARGET_FAILS:
+                failing.add(move.to_node)
             if target:
                 _check_free(snapshot, move.shard_id, target, in_moves[move.shard_id])
             in_moves[move.shard_id].add(target)
@@ -62,19 +84,33 @@ class RetargetMoves(Command):
             after[move.to_node] -= 1
             after[target or move.from_node] += 1
             page, index = divmod(number, MOVES_PER_PAGE)
-            pages[page][index] = move._replace(to_node=target) if target else Move(move.shard_id)
+            pages[page][index] = Move(move.shard_id, change.from_node, target) if target else Move(move.shard_id)
         count = sum(map(len, pages.values()))
         result = {"plan_id": plan.id, "moves": count}
         if not count:
             return unchanged(f"these moves of plan {plan.id} need no new targets", result)
-        builder = TransactionBuilder().require_unchanged_range(*keys.PLANS_RANGE, snapshot.revision)
+        for edit in edits.values():
+            edit.require_group_unchanged()
+            edit.write_group()
+        for node_id in sorted(failing):
+            record_failed_copies(builder, context, node_id)
         require_nodes_unchanged(builder, snapshot, nodes - {0})
         builder.update(keys.plan(plan.id), plan, after={node: max(0, owners) for node, owners in after.items() if node})
         for page, moves in pages.items():
             stored = snapshot.tables.plan_moves[plan.id, page][0]
             builder.put(keys.plan_moves(plan.id, page), replace_moves(stored, moves))
-        summary = f"plan {plan.id}: changed {count} move{'s' * (count != 1)} whose target takes no shards any more"
+        summary = f"plan {plan.id}: changed {count} move{'s' * (count != 1)} that could not continue as planned"
         return builder.build(summary, result)
+
+
+def _change_owners(edit: ShardEdit, shard_id: int, dropped: int, staying: int) -> None:
+    """Sets the shard back to the beginning of the move."""
+    edit.select(shard_id)
+    if (owner := edit.find_owner(dropped)) is not None:
+        edit.delete_progress(owner)
+        edit.remove_owner(dropped)
+    if (owner := edit.find_owner(staying)) is not None and owner.status == OwnerStatus.LEAVING:
+        edit.set_status(owner, OwnerStatus.ACTIVE)
 
 
 def _check_free(snapshot: Snapshot, shard_id: int, node_id: int, in_moves: Collection[int]) -> None:

@@ -175,6 +175,8 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
     shard.last_attempt += 1
     attempt, now = shard.last_attempt, edit.context.now
     edit.put_owner(target, status=OwnerStatus.COPYING, source=source, attempt=attempt, since=now, reason="")
+    if existing is not None:
+        edit.put_owner(target, retries=_count_retries(edit, existing))
     if is_catching_up:
         edit.put_owner(target, catch_up_attempt=attempt)
     progress = CopyProgress(
@@ -189,6 +191,13 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
     return edit.build(
         f"node {target} copies shard {shard.id} from node {source}, attempt {attempt}", edit.owner(target)
     )
+
+
+def _count_retries(edit: ShardEdit, owner: ShardOwner) -> int:
+    """The failures of the owner so far. If their source is gone, they say nothing about the next one."""
+    source = edit.find_owner(owner.source or 0)
+    is_available = source is not None and source.serves and edit.context.snapshot.is_live(source.node_id) is not False
+    return owner.failed_copies if is_available else 0
 
 
 def _require_takes_shards(edit: ShardEdit, node_id: int, rule: str) -> None:
@@ -569,6 +578,8 @@ class ShardEdit:
         """Changes the status of an owner. Only a failed owner keeps its source, and keeps catching up."""
         source = owner.source if status == OwnerStatus.FAILED else None
         self.put_owner(owner.node_id, status=status, source=source, since=self.context.now, reason=reason)
+        if owner.retries and source is None:
+            self.put_owner(owner.node_id, retries=0)
         if owner.catch_up_attempt is not None and not (owner.is_catching_up and status == OwnerStatus.FAILED):
             self.put_owner(owner.node_id, catch_up_attempt=None, has_served=False)
 

@@ -149,12 +149,16 @@ class LivenessLookup(Protocol):
         """Whether the node is live. None if it never reported its liveness."""
 
 
+MAX_FAILED_COPIES = 5
+"""After so many in a row, plans and repair look for another node."""
+
+
 class ShardOwner(FrozenModel):
     """A node that has a copy of a shard, or is making one.
 
     ``attempt`` is the number of the copy that made the node an owner. ``source`` is the node it copies from. ``since``
     is when the status changed last, and ``reason`` why it failed. ``has_served``: an owner that `is_catching_up` had a
-    complete copy before it missed writes.
+    complete copy before it missed writes. ``retries``: how many copies in a row had failed before this attempt.
     """
 
     node_id: Id
@@ -165,6 +169,17 @@ class ShardOwner(FrozenModel):
     reason: str = ""
     catch_up_attempt: int | None = None
     has_served: bool = False
+    retries: int = 0
+
+    @property
+    def failed_copies(self) -> int:
+        """How many copies to this owner have failed in a row. 0 again when one has succeeded."""
+        return self.retries + (self.status == OwnerStatus.FAILED) if self.source and not self.serves else 0
+
+    @property
+    def keeps_failing(self) -> bool:
+        """Whether so many copies have failed that the next one will probably fail, too."""
+        return self.failed_copies >= MAX_FAILED_COPIES
 
     @property
     def is_catching_up(self) -> bool:
@@ -391,6 +406,8 @@ class Node(Record):
     ``reports_liveness``: the node has an agent that reports its liveness, so a missing report means that it is down.
     ``joined_at`` is 0 if unknown. ``down_since``: when an agent first saw the node down, 0 if none has. It is reset a
     few seconds after the node is back, so ask `Snapshot.is_live` first. ``uses_gate``: its database has a `Gate`.
+    ``agent_labels``: those in its agent's settings. ``copies_failed_at``: when a copy was taken from it because it kept
+    failing. New shards avoid the node until this is reset to 0, an hour later.
     """
 
     id: Id
@@ -402,6 +419,8 @@ class Node(Record):
     joined_at: int = 0
     down_since: int = 0
     uses_gate: bool = False
+    agent_labels: FrozenMapping[str, str] = Field(default_factory=lambda: MappingProxyType({}))
+    copies_failed_at: int = 0
 
     @property
     def takes_shards(self) -> bool:

@@ -8,7 +8,7 @@ continue a plan. A move has an old owner (`Move.from_node`) and a new owner (`Mo
 A move without an old owner is done after the copy. A move without a new owner starts with leaving. A failed copy is
 retried. A move is ``void`` if nothing is left to do because the shard, both owners or the new node were removed. If the
 new node stops taking shards, its copy is cancelled, and the move gets another target if a node is free
-(`needs_new_target`).
+(`needs_new_target`). `etcdmeta.model.retargeting` has the other reasons for that.
 
 An owner that had a complete copy and missed writes catches up by itself. That does not set a move back: if it is the
 new owner, the move stays copied or done, and the old owner stays until the new one serves again. If it is the old
@@ -277,8 +277,9 @@ def _assess_running(
     assert old_owner is not None  # otherwise the move would be done
     new_owner = shard.owner(move.to_node)
     if new_owner is not None and new_owner.is_catching_up:
-        what = "down" if snapshot.is_live(move.to_node) is False else "catching up"
-        return MoveAssessment(state, None, f"the new owner, node {move.to_node}, is {what}")
+        if snapshot.is_live(move.to_node) is False:
+            return MoveAssessment(state, None, describe_down(snapshot, move.to_node, "the new owner"))
+        return MoveAssessment(state, None, f"the new owner, node {move.to_node}, is catching up")
     if old_owner.status in {OwnerStatus.COPYING, OwnerStatus.FAILED}:
         will_serve = _will_serve_again(snapshot, old_owner)
         reason = _removal_blocked_reason(snapshot, group, shard, old_owner, move) if will_serve else ""
@@ -325,12 +326,14 @@ def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
     if node is None or not node.takes_shards:
         return f"node {move.to_node} is {'unknown' if node is None else node.state} and takes no shards"
     if snapshot.is_live(move.to_node) is False:
-        return f"node {move.to_node} is down"
+        return describe_down(snapshot, move.to_node)
     if _source_owners(snapshot, shard, move.to_node):
         return ""
     serving = [owner.node_id for owner in shard.owners if owner.serves and owner.node_id != move.to_node]
     if not serving:
         return f"no node serves shard {shard.id}, so there is nothing to copy from"
+    if any(map(snapshot.database_problem, serving)):
+        return f"shard {shard.id} cannot be copied now: {', '.join(describe_down(snapshot, n) for n in serving)}"
     are = "is" if len(serving) == 1 else "are"
     return f"shard {shard.id} cannot be copied now: {_format_nodes(serving)}, which could be the source, {are} down"
 
@@ -343,7 +346,7 @@ def _removal_blocked_reason(
     - If the move has a new owner, as many active owners must remain as the policy requires. If the shard had fewer
       before the move, that is enough: such a shard can be moved, too. Owners that failed in the meantime count as
       missing, and so do those that are catching up. The move does not wait for an owner that missed writes and is
-      down, because a repair would in turn wait for the move.
+      down or keeps failing, because a repair would in turn wait for the move.
     - If the move has no new owner, as many active owners must remain as the policy requires.
     - If another node copies the shard from the old owner, the old owner stays until that copy is done. Copies that
       failed, or whose node is down, do not count.
@@ -352,7 +355,7 @@ def _removal_blocked_reason(
     active = [owner.node_id for owner in others if owner.is_replica]
     wanted = snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas
     is_up = snapshot.is_live(old_owner.node_id) is not False
-    behind = [owner.node_id for owner in others if _will_serve_again(snapshot, owner)]
+    behind = [owner.node_id for owner in others if _will_serve_again(snapshot, owner) and not owner.keeps_failing]
     if is_up and behind and len(active) < wanted:
         return f"{_format_nodes(behind)} must catch up with shard {shard.id} first"
     if move.to_node:
@@ -360,7 +363,7 @@ def _removal_blocked_reason(
         if new_owner is None or not new_owner.is_replica:
             return f"the new owner, node {move.to_node}, is leaving the shard itself"
         if snapshot.is_live(move.to_node) is False:
-            return f"the new owner, node {move.to_node}, is down"
+            return describe_down(snapshot, move.to_node, "the new owner")
         # Another move removes or adds the owners that are leaving or copying.
         moving = {OwnerStatus.LEAVING, OwnerStatus.COPYING}
         failed = [o.node_id for o in others if not (o.is_replica or o.status in moving or o.is_catching_up)]
@@ -383,7 +386,8 @@ def _removal_blocked_reason(
         copy = "copies" if len(copying) == 1 else "copy"
         return f"{_format_nodes(copying)} {copy} shard {shard.id} from node {old_owner.node_id}"
     if is_up and all(snapshot.is_live(node_id) is False for node_id in active):
-        return f"no other owner of shard {shard.id} is on a node that is up"
+        where = "has a database" if any(map(snapshot.database_problem, active)) else "is on a node"
+        return f"no other owner of shard {shard.id} {where} that is up"
     return ""
 
 
@@ -419,6 +423,12 @@ def find_live_shard(snapshot: Snapshot, shard_id: int) -> tuple[ShardGroup, Shar
     return None if group is None or shard is None else (group, shard)
 
 
+def describe_down(snapshot: Snapshot, node_id: int, role: str = "") -> str:
+    """Says that a node is down, or only its database."""
+    name = f"{role}, node {node_id}," if role else f"node {node_id}"
+    return f"the database of {name} is down" if snapshot.database_problem(node_id) else f"{name} is down"
+
+
 def _unknown_status(owner: ShardOwner) -> str:
     return f"node {owner.node_id} has status {owner.status!r}, which only a newer version of etcdmeta knows"
 
@@ -438,7 +448,7 @@ class CopyLoad:
     """The number of running copies: in total, to each node and from each node.
 
     The limits of a plan apply to all of them, also to the copies of other plans and to those started manually.
-    An owner that catches up counts unless its node is down: it would occupy the source that its own repair needs.
+    A copy to a node that is down does not count: it would occupy the source that its own replacement needs.
     """
 
     __slots__ = ("per_source", "per_target", "total")
@@ -457,7 +467,7 @@ class CopyLoad:
             owner = None if shard is None else shard.owner(node_id)
             if owner is None or owner.status != OwnerStatus.COPYING:
                 continue
-            if not owner.is_catching_up or snapshot.is_live(node_id) is not False:
+            if snapshot.is_live(node_id) is not False:
                 load.add(owner.source or 0, node_id)
         return load
 

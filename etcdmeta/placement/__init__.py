@@ -6,12 +6,13 @@ Each function ``plan_…`` takes a snapshot and returns a `PlanDraft` with the m
 - `plan_rebalance` is in `etcdmeta.placement.rebalance`, the other planners in `etcdmeta.placement.planners`.
 - `etcdmeta.placement.layout` has what they share, such as the choice of a node for a new copy.
 - `etcdmeta.placement.new_groups` chooses the owners of a new shard group.
+- `etcdmeta.placement.new_targets` corrects running plans, and `etcdmeta.placement.obstacles` says why one is blocked.
 """
 
 from etcdmeta.placement.layout import Balance, LeftOutShard, PlanDraft, measure_balance
+from etcdmeta.placement.new_targets import choose_new_targets
 from etcdmeta.placement.planners import (
     choose_first_owners,
-    choose_new_targets,
     plan_decommission,
     plan_repair,
     plan_replacement,

@@ -7,7 +7,7 @@ The layout assumes that all active plans have been carried out. Other rules:
 - A node without a zone label is a zone of its own, since nothing says that it could fail together with another node.
 - A node whose liveness is unknown counts as live.
 - An owner that catches up on a live node needs no plan. It counts as active, or as copying if this is its first copy,
-  but it is not a source.
+  but it is not a source. If it keeps failing, it counts as failed.
 """
 
 from __future__ import annotations
@@ -101,6 +101,7 @@ class ClusterLayout:
 
     - ``live_nodes``: ids of the nodes that are not known to be down.
     - ``target_nodes``: ids of the nodes that moves can go to: live, accepting new shards, and not in ``without``.
+    - ``failing_nodes``: ids of the nodes whose copies keep failing, or did so recently.
     - ``load``: owners per node; ``initial_load``: the same before the first move.
     """
 
@@ -111,6 +112,7 @@ class ClusterLayout:
         self.target_nodes = {
             node.id for node in nodes if node.takes_shards and node.id in self.live_nodes and node.id not in without
         }
+        self.failing_nodes = {node.id for node in nodes if node.copies_failed_at}
         self.zones: dict[int, Zone] = {node.id: node.zone(zone_label) for node in nodes}
         self.load: Counter[int] = Counter()
         self.placements: dict[int, ShardPlacement] = {}
@@ -152,7 +154,10 @@ class ClusterLayout:
 
     def _read_catching_up(self, placement: ShardPlacement) -> None:
         for owner in self.snapshot.shard(placement.shard_id).owners:
-            if owner.is_catching_up and owner.node_id in self.live_nodes:
+            if owner.keeps_failing:
+                self.failing_nodes.add(owner.node_id)
+                placement.owners[owner.node_id] = OwnerStatus.FAILED
+            elif owner.is_catching_up and owner.node_id in self.live_nodes:
                 placement.catching_up |= {owner.node_id}
                 placement.owners[owner.node_id] = OwnerStatus.ACTIVE if owner.has_served else OwnerStatus.COPYING
 
@@ -201,6 +206,15 @@ class ClusterLayout:
                 if not rank[1]:
                     break  # the following nodes of the zone have a higher load
         return None if best is None else best[-1]
+
+    def choose_working_target(
+        self, placement: ShardPlacement, removed: int = 0, excluded: Collection[int] = ()
+    ) -> int | None:
+        """Like `choose_target`, but takes one of the ``failing_nodes`` only if no other node is free."""
+        target = self.choose_target(placement, removed, excluded)
+        if target not in self.failing_nodes:
+            return target
+        return self.choose_target(placement, removed, {*excluded, *self.failing_nodes}) or target
 
     def can_get_copy(self, placement: ShardPlacement, node: int) -> bool:
         """Whether the node is free: not an owner, or one that this draft has removed, and whose copy is complete."""

@@ -29,6 +29,15 @@ def usable_nodes(
     return dict(sorted(usable.items()))
 
 
+def without_failing_nodes(zones: Mapping[int, Zone], failing: Collection[int], replicas: int) -> dict[int, Zone]:
+    """Leaves out the nodes whose copies kept failing, if enough others remain.
+
+    If they are more than a third, the cause is probably not their disks, and the others must not get all the load.
+    """
+    working = {node: zone for node, zone in zones.items() if node not in failing}
+    return working if len(working) >= replicas and 3 * len(working) >= 2 * len(zones) else dict(zones)
+
+
 def choose_group_owners(
     zones: Mapping[int, Zone], replicas: int, position: int, load: Mapping[int, int]
 ) -> tuple[tuple[int, ...], ...]:

@@ -6,12 +6,12 @@ Each of them leaves out shards that it cannot help, and says why in `PlanDraft.l
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import zip_longest
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import ZONE_LABEL
-from etcdmeta.model.moves import MoveState, move_state, needs_new_target, node_states_after_undo, nodes_in_active_moves
+from etcdmeta.model.moves import MoveState, move_state, node_states_after_undo
 from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, SERVING_STATUSES, NodeState, OwnerStatus, StoredOwnerStatus
@@ -60,7 +60,7 @@ def _move_everything_off(layout: ClusterLayout, subjects: tuple[int, ...], repla
         if nodes and not replacement and _leaves_other_nodes(layout, placement, nodes):
             for node in nodes:
                 # The other plan may be aborted, so this one does not count on its copies: it replaces each owner.
-                if target := layout.choose_target(placement, node):
+                if target := layout.choose_working_target(placement, node):
                     layout.add_move(placement, node, target)
                 else:
                     layout.leave_out(placement, f"no other node can take over from node {node}")
@@ -94,7 +94,7 @@ def _move_off(
     elif not layout.has_source(placement):
         layout.leave_out(placement, NO_SOURCE)
     else:
-        target = layout.choose_target(placement, node)
+        target = layout.choose_working_target(placement, node)
         if target is not None and replacement and layout.can_get_copy(placement, replacement):
             zones = layout.owners_per_zone(placement, node)
             if zones[layout.zone_of(replacement)] <= zones[layout.zone_of(target)]:
@@ -134,32 +134,6 @@ def _added_nodes(placement: ShardPlacement) -> list[int]:
     return [node for node in placement.planned_nodes if node not in placement.owners]
 
 
-def choose_new_targets(snapshot: Snapshot, plan_id: int) -> dict[int, int]:
-    """Chooses other targets for the moves of a plan whose targets take no shards any more, by number of the move.
-
-    The target is 0 if the move has lost its purpose: the shard has enough owners without it, or its old owner may stay
-    and is in a better zone than any free node. Moves for which no node is free are left out.
-    """
-    moves = [(n, move) for n, move in enumerate(snapshot.plan_moves(plan_id)) if needs_new_target(snapshot, move)]
-    if not moves:
-        return {}
-    layout, in_moves, targets = ClusterLayout(snapshot), nodes_in_active_moves(snapshot), {}
-    for _, move in moves:
-        layout.change_owners(layout.placements[move.shard_id], move.to_node, move.from_node)
-    for number, move in moves:
-        placement, old = layout.placements[move.shard_id], move.from_node
-        target = layout.choose_target(placement, old, {*placement.owners, *in_moves[move.shard_id]})
-        zones = layout.owners_per_zone(placement, old)
-        is_surplus = not old and len(placement.planned_nodes) >= layout.wanted_owners(placement)
-        is_worse = target and old in layout.target_nodes and zones[layout.zone_of(target)] > zones[layout.zone_of(old)]
-        if is_surplus or is_worse:
-            targets[number] = 0
-        elif target:
-            targets[number] = target
-            layout.change_owners(placement, old, target)
-    return targets
-
-
 # --- Replication and repair
 
 
@@ -172,7 +146,7 @@ def choose_first_owners(snapshot: Snapshot, shards: Collection[int] | None = Non
     for shard_id, placement in layout.placements.items():
         if placement.owners or (shards is not None and shard_id not in shards):
             continue
-        if target := layout.choose_target(placement):
+        if target := layout.choose_working_target(placement):
             owners[shard_id] = target
             layout.change_owners(placement, 0, target)
     return owners
@@ -205,13 +179,20 @@ def plan_replication(
 
 
 def plan_repair(
-    snapshot: Snapshot, *, shards: Collection[int] | None = None, zone_label: str = ZONE_LABEL
+    snapshot: Snapshot,
+    *,
+    shards: Collection[int] | None = None,
+    zone_label: str = ZONE_LABEL,
+    is_due: Callable[[int, int], bool] = lambda _shard, _node: True,
 ) -> PlanDraft:
     """Replaces lost copies: those that have failed, and those on nodes that are down or removed.
 
-    A failed copy on a live node is copied to the same node again. Other lost copies go to other nodes. If a shard has
-    fewer owners than its policy wants, more are added. An owner that catches up on a live node is not lost.
-    ``shards``: only these.
+    A failed copy on a live node is copied to the same node again, unless it keeps failing. Other lost copies go to
+    other nodes. If a shard has fewer owners than its policy wants, more are added. An owner that catches up on a live
+    node is only lost if it keeps failing.
+
+    ``shards``: only these. ``is_due``: gets the ids of shard and node for each lost copy, with node 0 for missing
+    owners. If it returns False, that is not repaired.
     """
     layout = ClusterLayout(snapshot, zone_label)
     for placement in layout.placements.values():
@@ -223,9 +204,13 @@ def plan_repair(
             node
             for node, status in sorted(placement.owners.items())
             if node in initial and (status == OwnerStatus.FAILED or node not in layout.live_nodes)
+            if is_due(placement.shard_id, node)
         ]
         wanted, has_source = layout.wanted_owners(placement), layout.has_source(placement)
-        if (has_source and not lost and len(initial) >= wanted) or not layout.can_plan_moves(placement):
+        lacks_owners = len(initial) < wanted and is_due(placement.shard_id, 0)
+        if has_source and not lost and not lacks_owners:
+            continue
+        if not _waits_for_repair(layout, placement, lost) and not layout.can_plan_moves(placement):
             continue
         if not has_source:
             layout.leave_out(placement, NO_SOURCE)
@@ -233,8 +218,19 @@ def plan_repair(
         restored: set[int] = set()
         for node in lost:
             restored |= _restore_owner(layout, placement, node, wanted, restored)
-        _add_owners(layout, placement, wanted)
+        if lacks_owners and placement.shard_id not in layout.active_plans.busy_shards:
+            _add_owners(layout, placement, wanted)
     return layout.to_draft(PlanKind.REPAIR)
+
+
+def _waits_for_repair(layout: ClusterLayout, placement: ShardPlacement, lost: Collection[int]) -> bool:
+    """Whether active plans have made their copies, but cannot remove the old owners because another one has failed."""
+    changes = layout.active_plans.changes.get(placement.shard_id)
+    return (
+        bool(changes and not placement.unknown_statuses)
+        and any(placement.owners[node] == OwnerStatus.FAILED for node in lost)
+        and all(placement.owners.get(c.added) in REPLICA_STATUSES and set(c).isdisjoint(lost) for c in changes or ())
+    )
 
 
 def _restore_owner(
@@ -250,12 +246,14 @@ def _restore_owner(
         if other in restored
         or (other != node and placement.owners.get(other) in REPLICA_STATUSES and other in layout.live_nodes)
     ]
+    owner = layout.snapshot.shard(placement.shard_id).owner(node) if node in layout.target_nodes else None
+    target = layout.choose_working_target(placement, node, placement.owners)
     if len(good) >= wanted:
         layout.add_move(placement, node, 0)
-    elif node in layout.target_nodes:  # the node is fine, only its copy has failed
-        layout.add_move(placement, 0, node)
+    elif owner is not None and not (owner.keeps_failing and (target or owner.is_catching_up)):
+        layout.add_move(placement, 0, node)  # the node is fine, only its copy has failed
         return {node}
-    elif (target := layout.choose_target(placement, node)) is not None:
+    elif target is not None:
         layout.add_move(placement, node, target)
         return {target}
     else:
@@ -265,7 +263,7 @@ def _restore_owner(
 
 def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -> None:
     while (count := len(placement.planned_nodes)) < wanted:
-        target = layout.choose_target(placement)
+        target = layout.choose_working_target(placement)
         if target is None:
             layout.leave_out(
                 placement, f"not enough nodes: the policy wants {wanted} copies, there is room for {count}"

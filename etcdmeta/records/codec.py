@@ -253,6 +253,7 @@ def _read_owner(o: pb.ShardOwner) -> dict[str, Any]:
         "reason": o.reason,
         "catch_up_attempt": o.catch_up_attempt if o.HasField("catch_up_attempt") else None,
         "has_served": o.has_served,
+        "retries": o.retries,
     }
 
 

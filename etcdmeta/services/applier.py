@@ -13,8 +13,9 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -33,13 +34,15 @@ from etcdmeta.errors import (
     StoreClosed,
 )
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, MovePlan, PlanState
+from etcdmeta.model.retargeting import find_lost_nodes, is_trying_again
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import choose_new_targets
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.services.base import require_leader
 from etcdmeta.services.scheduler import PlanScheduler, RetryPolicy, ScheduledStep, count_copies
-from etcdmeta.store import Fence, MetaStore
+from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.listeners import Publication
+from etcdmeta.store.operations import Clock
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +55,8 @@ In addition, nodes and policies are compared. A transaction that is too large is
 """
 _FENCE_CHECK_INTERVAL_SECONDS = 1.0
 """How often the applier checks that it is still the leader, even if nothing changes. This needs no request to etcd."""
+_TARGET_CHECK_PAUSE = 10
+"""A search for new targets reads the whole plan. The next one waits this many times as long as the last one took."""
 _ERRORS_OF_ONE_STEP = (Refused, NotFound, InvalidInput, ConflictPersists)
 """If a transaction fails with one of these, a single step may be the cause. Then each step is committed separately."""
 _APPLIED_STATES = frozenset({PlanState.RUNNING, PlanState.ABORTING})
@@ -64,6 +69,7 @@ class PlanApplier:
       the applier works without a leader lock.
     - ``retries``: when failed steps are tried again.
     - ``max_steps``: the number of steps that are committed at the same time.
+    - ``clock``: decides for how long a node has been down. ``monotonic``: for tests.
     """
 
     def __init__(
@@ -73,7 +79,11 @@ class PlanApplier:
         *,
         retries: RetryPolicy | None = None,
         max_steps: int = MAX_STEPS_IN_FLIGHT,
+        clock: Clock | None = None,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
+        self._clock = clock or SystemClock()
+        self._monotonic = monotonic
         self._store = store
         self._fence = fence
         self._retries = retries or RetryPolicy()
@@ -85,6 +95,9 @@ class PlanApplier:
         self._next_finish_try: dict[int, tuple[float, int]] = {}
         """For each plan whose end could not be committed: the time of the next try, and the number of tries."""
         self._notes: dict[int, str] = {}
+        self._down: frozenset[int] = frozenset()
+        self._lost: frozenset[int] = frozenset()
+        self._next_target_check = 0.0
         self._in_flight = 0
         self.steps = 0
         """The number of committed steps."""
@@ -100,11 +113,18 @@ class PlanApplier:
 
         Raises `Fenced` if the leadership was lost, and `StoreClosed`. After other errors, a step is tried again.
         """
+        with closing(self.rounds(until_settled)) as rounds:
+            for _ in rounds:
+                self.wait()
+
+    def rounds(self, until_settled: int | None = None) -> Generator[bool]:
+        """`run` without its calls of `wait`. Each round does what is due, and yields whether more is under way."""
         unsubscribe = self._store.internal.tap(self._on_publication)
         pool = ThreadPoolExecutor(-(-self._max_steps // MAX_STEPS_PER_TRANSACTION), "etcdmeta-applier")
         try:
             while True:
-                changes = self._wait_for_changes()
+                with self._condition:
+                    changes, self._changes = self._changes, _Changes()
                 if self._stopping:
                     return
                 self._require_fence()
@@ -114,6 +134,7 @@ class PlanApplier:
                     return
                 if not snapshot.is_held:
                     self._send_steps(snapshot, pool)
+                yield bool(self._in_flight or self._changes.any)
         finally:
             unsubscribe()
             pool.shutdown(wait=True, cancel_futures=True)
@@ -127,27 +148,30 @@ class PlanApplier:
             if self._changes.any:
                 self._condition.notify()
 
-    def _wait_for_changes(self) -> _Changes:
+    def wait(self) -> None:
         """Wait for changes, for the next retry, or for the next check of the leadership."""
         times = [scheduler.next_retry_at for scheduler in self._schedulers.values()]
         times += [time for plan_id, (time, _) in self._next_finish_try.items() if self._schedulers[plan_id].is_finished]
+        times += [self._next_target_check for scheduler in self._schedulers.values() if scheduler.must_check_targets]
         if self._store.latest().is_held:
             times = []  # no retry is due before the release
         soonest = min((t for t in times if t is not None), default=float("inf"))
         with self._condition:
-            changes = self._changes
-            if not (changes.any or self._stopping):
-                self._condition.wait(max(0.0, min(_FENCE_CHECK_INTERVAL_SECONDS, soonest - time.monotonic())))
-            self._changes = _Changes()
-        return changes
+            if not (self._changes.any or self._stopping):
+                self._condition.wait(max(0.0, min(_FENCE_CHECK_INTERVAL_SECONDS, soonest - self._monotonic())))
 
     def _process_changes(self, snapshot: Snapshot, changes: _Changes) -> None:
-        now = time.monotonic()
+        now = self._monotonic()
         for sent, error in changes.results:
             self._in_flight -= 1
             self._process_result(snapshot, sent, error, now)
         if changes.everything or changes.plans:
             self._update_schedulers(snapshot, now, recreate=changes.everything)
+        if self._schedulers:
+            down = frozenset(node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is False)
+            lost = find_lost_nodes(snapshot, self._clock.now()) if down else down
+            changes.nodes |= (down, lost) != (self._down, self._lost)
+            self._down, self._lost = down, lost
         for scheduler in self._schedulers.values():
             scheduler.groups_changed(snapshot, changes.groups, now)
             if changes.nodes:
@@ -176,8 +200,8 @@ class PlanApplier:
     def _update_schedulers(self, snapshot: Snapshot, now: float, *, recreate: bool) -> None:
         """Keep one scheduler for each applied plan.
 
-        It is created again if the state of the plan has changed, so that pausing and resuming a plan also retries the
-        copies that were given up.
+        It is created again if the state of the plan has changed, so that pausing and resuming a plan retries its
+        failed copies at once.
         """
         plans = {plan.id: plan for plan in snapshot.plans() if plan.state in _APPLIED_STATES}
         for plan_id in self._schedulers.keys() - plans.keys():
@@ -195,7 +219,12 @@ class PlanApplier:
     # --- Committing steps
 
     def _send_steps(self, snapshot: Snapshot, pool: ThreadPoolExecutor) -> None:
-        now = time.monotonic()
+        now = self._monotonic()
+        unchecked = [scheduler for scheduler in self._schedulers.values() if scheduler.must_check_targets]
+        if unchecked and self._next_target_check <= now:
+            for scheduler in unchecked:
+                self._retarget_moves(scheduler, now)
+            snapshot = self._store.latest()
         load = count_copies(snapshot, self._schedulers.values())
         for plan_id, scheduler in self._schedulers.items():
             steps = [
@@ -204,11 +233,6 @@ class PlanApplier:
             ]
             for first in range(0, len(steps), MAX_STEPS_PER_TRANSACTION):
                 self._send(pool, *steps[first : first + MAX_STEPS_PER_TRANSACTION])
-            if scheduler.must_check_targets:
-                self._retarget_moves(scheduler, now)
-            abandoned = scheduler.take_abandoned_moves()
-            if abandoned:
-                self._notes[plan_id] = _describe_abandoned(scheduler, abandoned[-1], self._retries.max_copy_attempts)
             self._send_note(pool, scheduler.plan, self._notes.pop(plan_id, ""))
             if scheduler.is_finished and self._next_finish_try.get(plan_id, (0.0, 0))[0] <= now:
                 scheduler.finishing = True
@@ -222,12 +246,32 @@ class PlanApplier:
             scheduler.must_check_targets = False
             return
         scheduler.plan_changed(snapshot, plan, now)
-        targets = choose_new_targets(snapshot, plan.id)
+        began = self._monotonic()
+        chosen = choose_new_targets(snapshot, plan.id, self._lost)
+        self._next_target_check = began + _TARGET_CHECK_PAUSE * (self._monotonic() - began)
+        targets = [pair for pair in chosen.items() if not is_trying_again(snapshot, scheduler.moves[pair[0]])]
         scheduler.must_check_targets = bool(targets)
         if targets:
-            end = (min(targets) // MOVES_PER_PAGE + MAX_PAGES_PER_STEP) * MOVES_PER_PAGE
-            command = RetargetMoves(plan_id=plan.id, targets=tuple(pair for pair in targets.items() if pair[0] < end))
-            self._process_result(snapshot, _SentCommand(plan.id, None, command), self._commit(command), now)
+            end = (targets[0][0] // MOVES_PER_PAGE + MAX_PAGES_PER_STEP) * MOVES_PER_PAGE
+            if not self._commit_targets(plan.id, [pair for pair in targets if pair[0] < end], now):
+                self._next_target_check = self._monotonic() + self._retries.first_delay
+            snapshot = self._store.latest()
+            scheduler.plan_changed(snapshot, plan, now)
+
+    def _commit_targets(self, plan_id: int, targets: Sequence[tuple[int, int]], now: float) -> bool:
+        """Commit in as few transactions as possible. Returns whether all have succeeded."""
+        size = len(targets)
+        while targets and not self._stopping:
+            command = RetargetMoves(plan_id=plan_id, targets=tuple(targets[:size]))
+            error = self._commit(command)
+            if isinstance(error, CommandTooLarge) and size > 1:
+                size = min(size // 2, MAX_STEPS_PER_TRANSACTION)
+                continue
+            self._process_result(self._store.latest(), _SentCommand(plan_id, None, command), error, now)
+            if error is not None:
+                return False
+            targets = targets[size:]
+        return True
 
     def _send_note(self, pool: ThreadPoolExecutor, plan: MovePlan, text: str) -> None:
         """Store why the plan cannot continue."""
@@ -310,11 +354,6 @@ class _Changes:
                 kind is RecordKind.LIVENESS and change.action != "changed"
             ):
                 self.nodes = True
-
-
-def _describe_abandoned(scheduler: PlanScheduler, number: int, attempts: int) -> str:
-    move = scheduler.moves[number]
-    return f"move {number}: the copy of shard {move.shard_id} to node {move.to_node} failed {attempts} times"
 
 
 def _describe_cannot_end(snapshot: Snapshot, plan: MovePlan, error: Refused) -> str:

@@ -31,6 +31,8 @@ _ANNOUNCE_SECONDS = 30.0
 class CatchingUp:
     """The part of `Copying` that begins these copies, at most ``at_once`` at a time, the newest shards first.
 
+    Shards that keep failing, as on a full disk, take turns until one succeeds, so that they do not flood the ledger.
+
     Pass each publication to ``failed``, and then set ``changed``.
     """
 
@@ -53,6 +55,8 @@ class CatchingUp:
         self._monotonic = monotonic
         self._tries: dict[int, tuple[int, float]] = {}
         """By shard: the number of tries, and the earliest time of the next."""
+        self._turn = (0, 0.0)
+        """The shard that was tried last although it keeps failing, and the earliest time for the next such try."""
         self._announce_at = 0.0
 
     async def run(self) -> None:
@@ -60,7 +64,7 @@ class CatchingUp:
         while True:
             self.changed.clear()
             await self._announce_gate()
-            if (command := self._find_next()) is not None:
+            if (command := self.find_next()) is not None:
                 log.info("node %d catches up at shard %d", self._node_id, command.shard_id)
                 await self._commit(command)
                 continue
@@ -75,19 +79,25 @@ class CatchingUp:
             self._announce_at = self._monotonic() + _ANNOUNCE_SECONDS
             await asyncio.to_thread(announce_gate, self._store, self._node_id)
 
-    def _find_next(self) -> BeginCatchUp | None:
+    def find_next(self) -> BeginCatchUp | None:
+        """The copy to begin now, if any. It counts as tried."""
         snapshot, now = self._store.latest(), self._monotonic()
         running = {copy.shard.id for copy in self._running.find_all() if copy.is_catch_up}
         if len(running) >= self._at_once or snapshot.is_live(self._node_id) is False:
             return None
         waiting = [copy for copy in self.failed.find_all() if copy.is_catch_up]
         self._tries = {shard_id: tries for shard_id, tries in self._tries.items() if now < tries[1] + FORGET_SECONDS}
-        for copy in sorted(waiting, key=lambda copy: -copy.group.start):
+        failing = {c.shard.id for c in waiting if (owner := c.shard.owner(self._node_id)) and owner.keeps_failing}
+        if self._turn[0] in failing | running and now < self._turn[1]:
+            waiting = [copy for copy in waiting if copy.shard.id not in failing]
+        for copy in sorted(waiting, key=lambda c: (1, c.since) if c.shard.id in failing else (0, -c.group.start)):
             count, next_try = self._tries.get(copy.shard.id, (0, now))
             if next_try <= now and (source := self._choose_source(snapshot, copy)):
                 jitter = random.uniform(0.5, 1)
                 delay = backoff_delay(count + 1, jitter, first=FIRST_DELAY_SECONDS, maximum=MAX_DELAY_SECONDS)
                 self._tries[copy.shard.id] = count + 1, now + delay
+                if copy.shard.id in failing:
+                    self._turn = copy.shard.id, now + MAX_DELAY_SECONDS / 2
                 return BeginCatchUp(shard_id=copy.shard.id, source=source, target=self._node_id)
         return None
 

@@ -1,4 +1,4 @@
-"""The service ``downtime``: records since when nodes are down.
+"""The service ``downtime``: records since when nodes are down, and ends the time in which a node is avoided.
 
 etcd deletes the liveness key of a dead node, and keeps no time for that. Only a process that was running can know it.
 """

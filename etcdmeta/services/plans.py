@@ -20,7 +20,7 @@ class PlanService(ClusterService):
         self._applier: PlanApplier | None = None
 
     def run(self, context: PassContext) -> str:
-        applier = PlanApplier(context.store, context.find_fence)
+        applier = PlanApplier(context.store, context.find_fence, clock=context.clock)
         with self._lock:
             self._applier = applier
             if context.stopping.is_set():

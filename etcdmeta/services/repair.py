@@ -2,37 +2,44 @@
 
 Moving data automatically can make an outage worse, so the service is careful:
 
-- A shard is repaired only if it has lacked owners for some time (15 minutes).
+- The copies of a node are replaced only if that node has been down for some time (15 minutes). The same delay counts
+  for each failed copy, and for each shard with too few owners.
 - There is one repair plan at a time, with a limited number of shards. Like any plan, it can be paused, aborted and
-  undone.
+  undone. A plan that is blocked does not keep other shards from being repaired.
 - If more than a third of the nodes are down, nothing is repaired. The cause is probably a lost rack or network, not a
   lost disk, and an operator should decide.
 
-The leader measures the time since when a shard has lacked owners. A new leader starts from the beginning, which only
-delays a repair.
+The leader measures these times. A new leader starts from the beginning, which only delays a repair.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from etcdmeta.commands.plan import StartPlan
+from etcdmeta.model.durations import DAY, SECOND
+from etcdmeta.model.moves import is_settled
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import ACTIVE_PLAN_STATES, PlanKind
+from etcdmeta.model.plans import Move, PlanKind
+from etcdmeta.model.retargeting import LOST_AFTER
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_repair
+from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 from etcdmeta.store.command_methods import proposal_command
 
 log = logging.getLogger(__name__)
 
-DEFAULT_DELAY_SECONDS = 900.0
+DEFAULT_DELAY_SECONDS = LOST_AFTER / SECOND
 MAX_SHARDS_PER_PLAN = 100
+MAX_BLOCKED_PLANS = 3
+"""With so many, no further shards are sent to the nodes that block them."""
 
 
 class RepairService(ClusterService):
-    """``interval`` and ``delay`` are in seconds. A shard is repaired if it has lacked owners for ``delay``.
+    """``interval`` and ``delay`` are in seconds. A copy is replaced if it has been lost for ``delay``.
 
     ``monotonic`` is for tests.
     """
@@ -51,8 +58,9 @@ class RepairService(ClusterService):
         self._delay = delay
         self._max_shards = max_shards
         self._monotonic = monotonic
-        self._first_seen: dict[int, float] = {}
-        """When this leader first saw that a shard lacks owners, by ``monotonic``."""
+        self._first_seen: dict[tuple[int, int], float] = {}
+        """When this leader first saw a loss, by shard and node. Shard 0: the node is down. Node 0: too few owners."""
+        self._down_since: dict[int, int] = {}
         self._lock_revision = 0
 
     def run(self, context: PassContext) -> str:
@@ -62,14 +70,15 @@ class RepairService(ClusterService):
         lock_revision = context.require_fence().create_revision
         if lock_revision != self._lock_revision:
             self._first_seen, self._lock_revision = {}, lock_revision  # another process was the leader in between
-        snapshot, now = context.store.latest(), self._monotonic()
-        self._first_seen = {
-            move.shard_id: self._first_seen.get(move.shard_id, now) for move in plan_repair(snapshot).moves
-        }
-        due = sorted(shard_id for shard_id, since in self._first_seen.items() if now - since >= self._delay)
-        if not due or any(p.kind == PlanKind.REPAIR and p.state in ACTIVE_PLAN_STATES for p in snapshot.plans()):
+        snapshot = context.store.latest()
+        is_due = self._measure_losses(snapshot)
+        due = _select_shards(snapshot, plan_repair(snapshot, is_due=is_due).moves, context.clock.now())
+        if not due:
             return ""
-        liveness = [snapshot.is_live(node.id) for node in snapshot.nodes()]  # None if a node never reported it
+        owners = snapshot.owner_counts()  # a dead node that was repaired long ago says nothing about this outage
+        states = {node.id: snapshot.is_live(node.id) for node in snapshot.nodes()}  # None if it never reported
+        old = context.clock.now() - DAY
+        liveness = [live for n, live in states.items() if owners.get(n) or not 0 < (snapshot.down_since(n) or 0) < old]
         down, nodes = liveness.count(False), len(liveness)
         if 3 * down > nodes:
             text = (
@@ -83,7 +92,7 @@ class RepairService(ClusterService):
             log.warning("%s", text)
             return ""
         due = due[: self._max_shards]
-        draft = plan_repair(snapshot, shards=due)
+        draft = plan_repair(snapshot, shards=due, is_due=is_due)
         if not draft.moves:
             return ""
         create = proposal_command(draft, context.store.actor, reason="lost owners (automatic repair)")
@@ -92,3 +101,31 @@ class RepairService(ClusterService):
             log.warning("plan %d: %s", plan_id, notice)
         moves, shards = pluralize(len(draft.moves), "move"), pluralize(len(due), "shard")
         return f"started plan {plan_id}: {moves} to repair {shards}"
+
+    def _measure_losses(self, snapshot: Snapshot) -> Callable[[int, int], bool]:
+        """Returns ``is_due`` for `plan_repair`. Losses that it is not asked about in this pass are forgotten."""
+        now, before, self._first_seen = self._monotonic(), self._first_seen, {}
+        down_since = {node.id: since for node in snapshot.nodes() if (since := snapshot.down_since(node.id))}
+        for node_id, since in down_since.items():
+            if self._down_since.get(node_id, since) != since:
+                before.pop((0, node_id), None)  # it was back between two passes
+        self._down_since = down_since
+
+        def is_due(shard_id: int, node_id: int) -> bool:
+            key = (0 if node_id and snapshot.is_live(node_id) is False else shard_id), node_id
+            return now - self._first_seen.setdefault(key, before.get(key, now)) >= self._delay
+
+        return is_due
+
+
+def _select_shards(snapshot: Snapshot, moves: Sequence[Move], now: int) -> list[int]:
+    """The shards of these moves, unless an earlier repair can still make progress, or is paused."""
+    plans = [plan for plan in snapshot.plans() if plan.kind == PlanKind.REPAIR and plan.is_active] if moves else []
+    blocking: set[int] = set()
+    for plan in plans:
+        obstacles = find_obstacles(snapshot, plan, now)
+        left = {move.shard_id for move in snapshot.plan_moves(plan.id) if not is_settled(snapshot, plan, move)}
+        if not obstacles or left.difference(*(obstacle.shard_ids for obstacle in obstacles)):
+            return []
+        blocking.update(obstacle.node_id for obstacle in obstacles if obstacle.node_id)
+    return sorted({move.shard_id for move in moves if len(plans) < MAX_BLOCKED_PLANS or move.to_node not in blocking})

@@ -18,6 +18,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.model.moves import (
     SETTLED_MOVE_STATES,
     CopyLoad,
@@ -28,7 +29,6 @@ from etcdmeta.model.moves import (
     available_sources,
     choose_source,
     needs_new_target,
-    uses_gate,
 )
 from etcdmeta.model.plans import Move, MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -41,13 +41,10 @@ MAX_RETRY_DELAY_SECONDS = 30.0
 class RetryPolicy:
     """When failed steps and copies are tried again.
 
-    The delay before the second try is ``first_delay`` seconds. It doubles with each further try. After
-    ``max_copy_attempts``, the copy of a shard is not started again until the plan is paused and resumed, or its
-    source stops serving. A copy to a node that uses the gate, or that missed writes, is never given up: such a node
-    also catches up for as long as it takes.
+    The delay before the second try is ``first_delay`` seconds. It doubles with each further try. Nothing is given
+    up. But the copies to one node that keep failing take turns, so that the ledger does not grow with their number.
     """
 
-    max_copy_attempts: int = 5
     first_delay: float = 1.0
 
     def delay_after(self, tries: int) -> float:
@@ -74,7 +71,6 @@ class _MoveQueue(Enum):
     WAITING_FOR_SOURCE = auto()  # its target was free, but no source
     BLOCKED = auto()  # it cannot continue, or its copy is running: it waits for a change in the metadata
     RETRY_LATER = auto()  # the last try has failed
-    GAVE_UP = auto()  # its copy has failed too often
 
 
 @dataclass(slots=True)
@@ -99,9 +95,10 @@ class PlanScheduler:
     _waiting_for_target: defaultdict[int, deque[int]] = field(default_factory=lambda: defaultdict(deque))
     _waiting_for_source: defaultdict[int, deque[int]] = field(default_factory=lambda: defaultdict(deque))
     _retry_times: list[tuple[float, int]] = field(default_factory=list)  # a heap
-    _copies_started: Counter[int] = field(default_factory=Counter)
+    _retry_at: dict[int, float] = field(default_factory=dict)
+    _last_turn: dict[int, float] = field(default_factory=dict)  # by target whose copies keep failing
     _failed_tries: Counter[int] = field(default_factory=Counter)
-    _abandoned: list[int] = field(default_factory=list)
+    _failing: set[int] = field(default_factory=set)
     _assessed: set[int] = field(default_factory=set)  # since the last call of `groups_changed`
 
     @classmethod
@@ -114,13 +111,13 @@ class PlanScheduler:
         in_progress: Mapping[int, ScheduledStep] | None = None,
     ) -> PlanScheduler:
         """Assess all moves of the plan. ``in_progress`` has the steps that are already being committed."""
-        scheduler = cls(plan, snapshot.plan_moves(plan.id), retries, dict(in_progress or {}))
+        scheduler = cls(plan, snapshot.plan_moves(plan.id), retries, dict(in_progress or {}), must_check_targets=True)
         for number, move in enumerate(scheduler.moves):
             group_id = snapshot.tables.shards.get(move.shard_id)
             if group_id is not None:
                 scheduler._moves_by_group.setdefault(group_id, []).append(number)
             if number not in scheduler.in_progress:
-                scheduler._assess(snapshot, number, now)
+                scheduler._assess(snapshot, number, now, is_retry=True)
         return scheduler
 
     @property
@@ -138,8 +135,8 @@ class PlanScheduler:
     def take_steps(self, snapshot: Snapshot, load: CopyLoad, count: int, now: float) -> list[ScheduledStep]:
         """At most ``count`` steps to commit now. They become ``in_progress``. Their copies are added to ``load``."""
         while self._retry_times and self._retry_times[0][0] <= now:
-            _, number = heapq.heappop(self._retry_times)
-            if self._queue_of_move.get(number) is _MoveQueue.RETRY_LATER:
+            time, number = heapq.heappop(self._retry_times)
+            if self._queue_of_move.get(number) is _MoveQueue.RETRY_LATER and self._retry_at[number] == time:
                 self._assess(snapshot, number, now, is_retry=True)
         steps: list[ScheduledStep] = []
         while self._ready and len(steps) < count:
@@ -158,11 +155,6 @@ class PlanScheduler:
     def starting_copies(self) -> Iterator[tuple[Move, ScheduledStep]]:
         """The copies whose start is being committed."""
         return ((self.moves[number], step) for number, step in self.in_progress.items() if step.source)
-
-    def take_abandoned_moves(self) -> list[int]:
-        """The moves whose copy has failed too often since the last call."""
-        abandoned, self._abandoned = self._abandoned, []
-        return abandoned
 
     def _start_step(self, number: int, source: int) -> ScheduledStep:
         step = ScheduledStep(self.plan.id, number, source)
@@ -219,11 +211,9 @@ class PlanScheduler:
 
     def step_ended(self, snapshot: Snapshot, number: int, now: float, *, failed: bool = False) -> None:
         """A step was committed, or its commit has failed. Call `groups_changed` with the same snapshot afterwards."""
-        step = self.in_progress.pop(number, None)
+        self.in_progress.pop(number, None)
         if not failed:
             self._failed_tries.pop(number, None)
-            if step is not None and step.source:
-                self._copies_started[number] += 1
             self._assess(snapshot, number, now)
             self._assessed.add(number)
         else:
@@ -235,7 +225,8 @@ class PlanScheduler:
         before, self.moves, self.plan = self.moves, snapshot.plan_moves(plan.id), plan
         for number, move in enumerate(self.moves):
             if move != before[number] and number not in self.in_progress:
-                del self._copies_started[number]
+                self._failing.discard(number)
+                self._last_turn.pop(before[number].to_node, None)
                 self._assess(snapshot, number, now)
 
     def groups_changed(self, snapshot: Snapshot, group_ids: Iterable[int], now: float) -> None:
@@ -243,16 +234,17 @@ class PlanScheduler:
         for group_id in group_ids:
             for number in self._moves_by_group.get(group_id, ()):
                 is_idle = number not in self.in_progress and number not in self._assessed
-                if is_idle and self._queue_of_move.get(number) is not _MoveQueue.RETRY_LATER:
+                if is_idle and not self._is_backing_off(number):
                     self._assess(snapshot, number, now)
         self._assessed.clear()
 
     def nodes_changed(self, snapshot: Snapshot, now: float) -> None:
         """A node or a retention policy was changed, or a node went up or down. Blocked moves may continue now."""
         self.must_check_targets = True
-        stopped = {_MoveQueue.BLOCKED, _MoveQueue.GAVE_UP}
+        stopped = {_MoveQueue.BLOCKED, _MoveQueue.RETRY_LATER}
         for number in [number for number, queue in self._queue_of_move.items() if queue in stopped]:
-            self._assess(snapshot, number, now)
+            if not self._is_backing_off(number):
+                self._assess(snapshot, number, now)
         for source in [source for source in self._waiting_for_source if snapshot.is_live(source) is False]:
             for number in self._waiting_for_source.pop(source):
                 if self._queue_of_move.get(number) is _MoveQueue.WAITING_FOR_SOURCE:
@@ -261,49 +253,56 @@ class PlanScheduler:
     def _assess(self, snapshot: Snapshot, number: int, now: float, *, is_retry: bool = False) -> None:
         """Put the move into the right queue."""
         move = self.moves[number]
-        state, next_step, _ = assess_move(snapshot, self.plan, move)
-        if next_step is None and needs_new_target(snapshot, move):
+        state, next_step, blocked_reason = assess_move(snapshot, self.plan, move)
+        if blocked_reason or (next_step is None and needs_new_target(snapshot, move)):
             self.must_check_targets = True
+        if number in self._failing and state in {MoveState.COPIED, MoveState.DONE}:
+            self._resume_copies_to(move.to_node, now)
         if state in SETTLED_MOVE_STATES or (next_step is None and self.plan.state == PlanState.ABORTING):
             self._queue_of_move.pop(number, None)
             return
-        if state is MoveState.FAILED and not _is_source_available(snapshot, move):
-            del self._copies_started[number]  # the failures say nothing about the next source
-        tries = self._copies_started[number] if state is MoveState.FAILED else 0
+        failures = _count_failures(snapshot, move) if state is MoveState.FAILED else 0
         if next_step is None:
             self._queue_of_move[number] = _MoveQueue.BLOCKED
         elif next_step is not MoveStep.BEGIN_COPY:
             self._queue_of_move[number] = _MoveQueue.READY
             self._ready.append(number)
-        elif tries and tries >= self.retries.max_copy_attempts and _may_give_up(snapshot, move):
-            if self._queue_of_move.get(number) is not _MoveQueue.GAVE_UP:
-                self._abandoned.append(number)
-            self._queue_of_move[number] = _MoveQueue.GAVE_UP
-        elif tries and not is_retry:
-            self._retry_later(number, now + self.retries.delay_after(tries))
-        else:
+        elif not failures or is_retry:
             self._queue_of_move[number] = _MoveQueue.WAITING_FOR_TARGET
             self._waiting_for_target[move.to_node].append(number)
+        elif self._queue_of_move.get(number) is not _MoveQueue.RETRY_LATER:
+            self._retry_copy_later(number, failures, now)
+
+    def _is_backing_off(self, number: int) -> bool:
+        """Whether the move waits after a commit that has failed."""
+        return self._queue_of_move.get(number) is _MoveQueue.RETRY_LATER and number in self._failed_tries
+
+    def _retry_copy_later(self, number: int, failures: int, now: float) -> None:
+        target, delay = self.moves[number].to_node, self.retries.delay_after(failures)
+        time = now + delay
+        if failures >= MAX_FAILED_COPIES:
+            self.must_check_targets = True
+            self._failing.add(number)
+            time = self._last_turn[target] = max(now, self._last_turn.get(target, now)) + delay
+        self._retry_later(number, time)
+
+    def _resume_copies_to(self, target: int, now: float) -> None:
+        """A copy to this node has succeeded, so the others need not wait for their turns."""
+        self._last_turn.pop(target, None)
+        for number in [number for number in self._failing if self.moves[number].to_node == target]:
+            self._failing.remove(number)
+            if self._queue_of_move.get(number) is _MoveQueue.RETRY_LATER:
+                self._retry_later(number, now)
 
     def _retry_later(self, number: int, time: float) -> None:
-        self._queue_of_move[number] = _MoveQueue.RETRY_LATER
+        self._queue_of_move[number], self._retry_at[number] = _MoveQueue.RETRY_LATER, time
         heapq.heappush(self._retry_times, (time, number))
 
 
-def _may_give_up(snapshot: Snapshot, move: Move) -> bool:
-    """See `RetryPolicy`."""
-    new_owner = snapshot.shard(move.shard_id).owner(move.to_node)
-    return not (uses_gate(snapshot, move.to_node) or (new_owner is not None and new_owner.is_catching_up))
-
-
-def _is_source_available(snapshot: Snapshot, move: Move) -> bool:
-    """Whether the source of the failed copy is still available.
-
-    If it is not, there is no need to wait: the copy can be retried from another source immediately.
-    """
-    shard = snapshot.find_shard(move.shard_id)
-    new_owner = None if shard is None else shard.owner(move.to_node)
-    return new_owner is None or not new_owner.source or new_owner.source in available_sources(snapshot, move)
+def _count_failures(snapshot: Snapshot, move: Move) -> int:
+    """The failed copies in a row. 0 if their source is gone: another one can be tried immediately."""
+    owner = snapshot.shard(move.shard_id).owner(move.to_node)
+    return owner.failed_copies if owner is not None and owner.source in available_sources(snapshot, move) else 0
 
 
 def count_copies(snapshot: Snapshot, schedulers: Iterable[PlanScheduler]) -> CopyLoad:

@@ -173,10 +173,14 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
         (Subscription, cluster_document.DocumentSubscription, set()),
         (ShardGroup, cluster_document.DocumentGroup, set()),
         (Shard, cluster_document.DocumentShard, set()),
-        (ShardOwner, cluster_document.DocumentOwner, set()),
+        (ShardOwner, cluster_document.DocumentOwner, {"retries"}),
         (User, cluster_document.DocumentUser, set()),
         (Grant, cluster_document.DocumentGrant, set()),
-        (Node, cluster_document.DocumentNode, {"identity_hash", "reports_liveness", "down_since", "uses_gate"}),
+        (
+            Node,
+            cluster_document.DocumentNode,
+            {"identity_hash", "reports_liveness", "down_since", "uses_gate", "agent_labels", "copies_failed_at"},
+        ),
     ],
 )
 def test_no_field_of_a_record_is_forgotten(model: type[FrozenModel], in_document: Any, exceptions: set[str]) -> None:

@@ -86,8 +86,15 @@ class NameRef(_message.Message):
     def __init__(self, id: _Optional[int] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at", "down_since", "uses_gate")
+    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at", "down_since", "uses_gate", "agent_labels", "copies_failed_at")
     class LabelsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class AgentLabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +110,8 @@ class Node(_message.Message):
     JOINED_AT_FIELD_NUMBER: _ClassVar[int]
     DOWN_SINCE_FIELD_NUMBER: _ClassVar[int]
     USES_GATE_FIELD_NUMBER: _ClassVar[int]
+    AGENT_LABELS_FIELD_NUMBER: _ClassVar[int]
+    COPIES_FAILED_AT_FIELD_NUMBER: _ClassVar[int]
     id: int
     host: str
     labels: _containers.ScalarMap[str, str]
@@ -112,7 +121,9 @@ class Node(_message.Message):
     joined_at: int
     down_since: int
     uses_gate: bool
-    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: bool = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: bool = ...) -> None: ...
+    agent_labels: _containers.ScalarMap[str, str]
+    copies_failed_at: int
+    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: bool = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: bool = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ...) -> None: ...
 
 class FileReport(_message.Message):
     __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure")
@@ -219,7 +230,7 @@ class DataLoss(_message.Message):
     def __init__(self, time: _Optional[int] = ..., node_id: _Optional[int] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class ShardOwner(_message.Message):
-    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served")
+    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -228,6 +239,7 @@ class ShardOwner(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     CATCH_UP_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     HAS_SERVED_FIELD_NUMBER: _ClassVar[int]
+    RETRIES_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     status: str
     source: int
@@ -236,7 +248,8 @@ class ShardOwner(_message.Message):
     reason: str
     catch_up_attempt: int
     has_served: bool
-    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: bool = ...) -> None: ...
+    retries: int
+    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: bool = ..., retries: _Optional[int] = ...) -> None: ...
 
 class ContinuousQuery(_message.Message):
     __slots__ = ("name", "query", "place")

@@ -326,26 +326,6 @@ def test_node_that_still_owns_a_shard_is_not_removed(local: World) -> None:
     )
 
 
-def test_failed_copy_is_retried_a_few_times(local: World) -> None:
-    store = local.open()
-    shard = create_shards(store, 1)[0]
-    new = add_nodes(store, 1)[0]
-    plan = start_plan(store, make_draft(Move(shard, 1, new)))
-    attempts = []
-    with running_applier(PlanApplier(store, retries=RetryPolicy(max_copy_attempts=3, first_delay=0.01)), plan.id):
-        for _ in range(3):
-            owner = store.wait_for(lambda s: (o := s.shard(shard).owner(new)) and o.status == "copying" and o, TIMEOUT)
-            attempts.append((owner.attempt, owner.source))
-            store.fail_owner(shard, new, "disk", attempt=owner.attempt)
-        note = store.wait_for(lambda s: s.plan(plan.id).note, TIMEOUT)
-    assert [attempt for attempt, _ in attempts] == [1, 2, 3]
-    assert {source for _, source in attempts} == {1}  # node 2 may lack points that node 1 has
-    assert note == f"move 0: the copy of shard {shard} to node {new} failed 3 times"
-    store.pause_plan(plan.id)
-    store.start_plan(plan.id)  # an operator has fixed the disk
-    assert apply_plan(store, plan.id).state == PlanState.DONE
-
-
 @pytest.mark.parametrize("end", ["done", "failed", "cancelled", "aborted"])
 def test_source_of_a_copy_is_not_removed_until_the_copy_ends(local: World, end: str) -> None:
     """One shard moves from node 1 and from node 2. Each copy reads from the node that the other move removes."""

@@ -26,7 +26,7 @@ from tests.services.applying.plans import (
 from tests.services.support import delete_liveness, report_live
 from tests.store.worlds import TIMEOUT
 
-TWO_TRIES = RetryPolicy(max_copy_attempts=2, first_delay=0.001)
+FAST_RETRIES = RetryPolicy(first_delay=0.001)
 
 
 def next_copy(store, shard, node):
@@ -53,7 +53,7 @@ def test_copy_is_not_given_up(world, trouble, sources):
     for node in (1, 2, new):
         store.execute(SetGateUse(node_id=node, uses_gate=trouble != "mark"))
     plan = start_plan(store, make_draft(Move(shard, 1, new)))
-    with running_applier(PlanApplier(store, retries=TWO_TRIES)):
+    with running_applier(PlanApplier(store, retries=FAST_RETRIES)):
         for source in sources:
             assert next_copy(store, shard, new).source == source
             if trouble == "mark":
@@ -65,22 +65,20 @@ def test_copy_is_not_given_up(world, trouble, sources):
 
 
 def test_moves_use_another_source_when_the_old_owner_goes_down(local):
-    """One copy was given up, one hangs, and one waits for the source."""
+    """One copy waits for its next try, one hangs, and one waits for the source."""
     store = local.open()
-    (given_up, hanging, waiting), (new,) = create_shards(store, 3), add_nodes(store, 1)
+    (failed, hanging, waiting), (new,) = create_shards(store, 3), add_nodes(store, 1)
     report_live(local, store, 1)
-    plan = start_plan(store, make_draft(Move(given_up, 1, new)), limits=PlanLimits(per_target=9))
-    with running_applier(PlanApplier(store, retries=TWO_TRIES)):
-        for _ in range(2):
-            next_copy(store, given_up, new)
-            store.fail_owner(given_up, new, "connection refused")
-        store.wait_for(lambda s: s.plan(plan.id).note, TIMEOUT)
+    start_plan(store, make_draft(Move(failed, 1, new)), limits=PlanLimits(per_target=9))
+    with running_applier(PlanApplier(store, monotonic=lambda: 0.0)):
+        next_copy(store, failed, new)
+        store.fail_owner(failed, new, "connection refused")
         draft = make_draft(Move(hanging, 1, new), Move(waiting, 1, new))
         start_plan(store, draft, limits=PlanLimits(per_source=1, per_target=9))
         next_copy(store, hanging, new)
         delete_liveness(local, store, 1)
         with finishing_copies(store, lambda shard, _: shard != hanging):
-            store.wait_for(lambda s: not (s.shard(given_up).owner(1) or s.shard(waiting).owner(1)), TIMEOUT)
+            store.wait_for(lambda s: not (s.shard(failed).owner(1) or s.shard(waiting).owner(1)), TIMEOUT)
 
 
 def test_neither_abort_nor_repair_touches_the_marked_target_of_a_finished_move(world):

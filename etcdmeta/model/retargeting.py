@@ -1,0 +1,110 @@
+"""When a move cannot reach its goal as planned, and what it becomes instead.
+
+`etcdmeta.placement.choose_new_targets` chooses the nodes, and the command `RetargetMoves` stores the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from etcdmeta.model.durations import MINUTE
+from etcdmeta.model.entities import Shard
+from etcdmeta.model.moves import SETTLED_MOVE_STATES, assess_move, move_state, needs_new_target
+from etcdmeta.model.plans import Move, MovePlan, PlanKind
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
+
+LOST_AFTER: Final = 15 * MINUTE
+"""How long plans and automatic repair wait for a node that is down."""
+
+
+class RetargetCause(Enum):
+    """Why a move needs another target."""
+
+    TARGET_LEAVES = auto()  # it drains, or is removed
+    TARGET_LOST = auto()
+    TARGET_FAILS = auto()
+    OWNER_NEEDED = auto()  # the move only removes an owner, and too few others are left
+
+
+class Retargeting(NamedTuple):
+    """How a move changes when it gets another target.
+
+    ``from_node``: its old owner from then on. ``dropped``: an owner that is removed at once. Each may be 0. Of the old
+    owner and the old target, the one with the better copy stays until the new target serves.
+    """
+
+    cause: RetargetCause
+    from_node: int
+    dropped: int = 0
+
+
+def find_lost_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
+    """The nodes that plans no longer wait for. If no agent has recorded since when a node is down, it is not lost."""
+    return frozenset(
+        node.id
+        for node in snapshot.nodes()
+        if (since := snapshot.down_since(node.id)) is not None and now - since >= LOST_AFTER
+    )
+
+
+def find_doubtful_moves(snapshot: Snapshot, plan_id: int) -> Iterator[tuple[int, Move]]:
+    """The moves with their numbers, except those with which all is obviously well. Builds no models of groups."""
+    tables = snapshot.tables
+    up = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is not False}
+    targets = {node.id for node in snapshot.nodes() if node.takes_shards} & up
+    group_id, shards = 0, {}
+    for number, move in enumerate(snapshot.plan_moves(plan_id)):
+        if (found := tables.shards.get(move.shard_id)) is None:
+            continue
+        if found != group_id:
+            group_id, shards = found, dict(snapshot.decoder.group_placements(tables.groups[found][0]))
+        owners = shards.get(move.shard_id)
+        if not (owners and move.to_node in targets and up >= owners.keys() and {*owners.values()} <= SERVING_STATUSES):
+            yield number, move
+
+
+def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Collection[int]) -> Retargeting | None:
+    """None if the move needs no other target, or if none would help. ``lost``: see `find_lost_nodes`."""
+    if needs_new_target(snapshot, move):
+        return Retargeting(RetargetCause.TARGET_LEAVES, move.from_node)
+    if move_state(snapshot, move) in SETTLED_MOVE_STATES:
+        return None
+    shard = snapshot.shard(move.shard_id)
+    sources = {owner.node_id for owner in shard.serving_owners(snapshot)}
+    if not sources:
+        return None
+    if not move.to_node:
+        is_needed = assess_move(snapshot, plan, move).blocked_reason and _lacks_others(snapshot, shard, move, lost)
+        return Retargeting(RetargetCause.OWNER_NEEDED, move.from_node) if is_needed else None
+    old, new = shard.owner(move.from_node), shard.owner(move.to_node)
+    if move.to_node in lost:
+        cause = RetargetCause.TARGET_LOST
+    elif new is not None and new.keeps_failing and new.source in sources:
+        cause = RetargetCause.TARGET_FAILS
+    else:
+        return None
+    if new is None:
+        return Retargeting(cause, move.from_node)
+    # A repair without an old owner copies over the files of a failed owner, which may be worth saving.
+    keeps_target = (plan.kind == PlanKind.REPAIR or move.from_node) if old is None else new.serves and not old.serves
+    if keeps_target:
+        return Retargeting(cause, move.to_node, 0 if old is None else move.from_node)
+    return Retargeting(cause, move.from_node, move.to_node)
+
+
+def is_trying_again(snapshot: Snapshot, move: Move) -> bool:
+    """Whether the target is copying on a node that is up. That try may succeed, so it is not cancelled."""
+    owner = snapshot.shard(move.shard_id).owner(move.to_node)
+    return owner is not None and owner.status == OwnerStatus.COPYING and snapshot.is_live(move.to_node) is not False
+
+
+def _lacks_others(snapshot: Snapshot, shard: Shard, move: Move, lost: Collection[int]) -> bool:
+    """Whether fewer other owners than the policy wants are active, or will be without further help."""
+    coming = {owner.node_id for owner in shard.owners if owner.is_replica or owner.status == OwnerStatus.COPYING}
+    coming |= {owner.node_id for owner in shard.owners if owner.is_catching_up}
+    coming -= {move.from_node, *lost, *(owner.node_id for owner in shard.owners if owner.keeps_failing)}
+    group = snapshot.group_of_shard(shard.id)
+    return len(coming) < snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas

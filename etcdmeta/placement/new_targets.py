@@ -1,0 +1,69 @@
+"""Chooses other targets for moves that cannot reach theirs. `etcdmeta.model.retargeting` says which these are."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from etcdmeta.model.moves import SETTLED_MOVE_STATES, move_state, nodes_in_active_moves
+from etcdmeta.model.plans import MovePlan
+from etcdmeta.model.retargeting import RetargetCause, Retargeting, find_doubtful_moves, find_retargeting
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.placement.layout import ClusterLayout
+
+
+def choose_new_targets(snapshot: Snapshot, plan_id: int, lost: Collection[int] = ()) -> dict[int, int]:
+    """Chooses other targets for the moves of a plan that need them, by number of the move.
+
+    ``lost``: nodes that are down, and for which the plan no longer waits. The target is 0 if the move has lost its
+    purpose: the shard has enough owners without it, or its old owner may stay and is needed, or is in a better zone
+    than any free node. Moves for which no node is free are left out.
+    """
+    plan = snapshot.find_plan(plan_id)
+    return {} if plan is None else choose_targets_for(snapshot, plan, find_retargetings(snapshot, plan, lost))
+
+
+def find_retargetings(snapshot: Snapshot, plan: MovePlan, lost: Collection[int]) -> dict[int, Retargeting]:
+    """The moves that need other targets, by number. A removal first waits for the plan's copies of its shard."""
+    found = [
+        (number, move, change)
+        for number, move in find_doubtful_moves(snapshot, plan.id)
+        if (change := find_retargeting(snapshot, plan, move, lost))
+    ]
+    removals = {move.shard_id for _, move, _ in found if not move.to_node}
+    awaited = {
+        move.shard_id
+        for move in snapshot.plan_moves(plan.id)
+        if move.shard_id in removals and move.to_node and move_state(snapshot, move) not in SETTLED_MOVE_STATES
+        if not ((owner := snapshot.shard(move.shard_id).owner(move.to_node)) and owner.serves)
+    }
+    return {number: change for number, move, change in found if move.to_node or move.shard_id not in awaited}
+
+
+def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int, Retargeting]) -> dict[int, int]:
+    """`choose_new_targets` for the result of `find_retargetings`."""
+    if not changes:
+        return {}
+    layout, in_moves, moves = ClusterLayout(snapshot), nodes_in_active_moves(snapshot), snapshot.plan_moves(plan.id)
+    given_up = {node.id for node in snapshot.nodes() if node.copies_failed_at}
+    for number in changes:
+        move = moves[number]
+        layout.change_owners(layout.placements[move.shard_id], move.to_node, move.from_node)
+    targets = {}
+    for number, (cause, from_node, _) in changes.items():
+        move = moves[number]
+        placement, old = layout.placements[move.shard_id], move.from_node
+        excluded = {*placement.owners, *in_moves[move.shard_id]}
+        if cause is RetargetCause.TARGET_FAILS:
+            excluded |= given_up  # otherwise two full nodes would pass the move back and forth
+        target = layout.choose_working_target(placement, old, excluded)
+        zones = layout.owners_per_zone(placement, old)
+        old_owner = snapshot.shard(move.shard_id).owner(old)
+        may_stay = old in layout.target_nodes and old_owner is not None and old_owner.serves
+        is_surplus = not from_node and len(placement.planned_nodes) >= layout.wanted_owners(placement)
+        is_worse = target and zones[layout.zone_of(target)] > zones[layout.zone_of(old)]
+        if is_surplus or (may_stay and (is_worse or cause is RetargetCause.OWNER_NEEDED)):
+            targets[number] = 0
+        elif target:
+            targets[number] = target
+            layout.change_owners(placement, old, target)
+    return targets
