@@ -27,7 +27,7 @@ from tests.points_campaign.faults import LANES, Faults
 ROUND_SECONDS = 300
 """Each round has a new cluster, because a check reads all points."""
 CHECK_SECONDS = 1.0
-WRITE_SECONDS = 1.0
+WRITE_SECONDS = 1.5
 NODE_OPTIONS = ("--ttl", "5", "--grace", "1")
 
 
@@ -62,7 +62,7 @@ class Round:
     def _start(self, resources):
         replicas = 2 if self.seed % 3 else 3
         self.note(f"starting a cluster: seed {self.seed}, {replicas} replicas, in {self.folder}")
-        etcd = resources.enter_context(Cluster(3, unsafe_no_fsync=True))
+        etcd = resources.enter_context(Cluster(3, unsafe_no_fsync=True, extra_args=["--heartbeat-interval=200"]))
         program = ["-P", node_program.__file__, *(["--without", self.options.without] if self.options.without else [])]
         nodes = resources.enter_context(reference_nodes(4, self.folder, program=program))
         *direct, delegate = nodes

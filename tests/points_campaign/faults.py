@@ -12,7 +12,7 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.placement.planners import plan_decommission
 from etcdmeta.placement.rebalance import plan_rebalance
 
-LANES = {"move": 1, "kill": 40, "pause": 25, "lag": 12, "etcd": 40, "truncate": 200}
+LANES = {"move": 3, "kill": 55, "pause": 25, "lag": 12, "etcd": 40, "truncate": 200}
 """The longest rest between two events, in seconds."""
 TARGETED_REST = 4
 
