@@ -6,7 +6,10 @@ A successor that is a pair is code in this package, and what the warning recomme
 Successor = str | tuple[str, str]
 
 MODULES: dict[str, str] = {
+    "agent.http_auth": "agent.http.auth",
+    "agent.server": "agent.service.server",
     "agent.trust": "agent.authorization",
+    "cli.page": "page",
     "commands.copying": "commands.shard",
     "commands.expiry": "commands.group_maintenance",
     "commands.group_upkeep": "commands.group_maintenance",

@@ -30,15 +30,15 @@ from etcdmeta.agent.database_check import DatabaseMonitor, DatabaseState
 from etcdmeta.agent.datadir import DataDirectory
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
-from etcdmeta.agent.http_auth import Authenticator
-from etcdmeta.agent.http_query import InfluxApi
-from etcdmeta.agent.http_server import HttpServer, monitoring_routes
+from etcdmeta.agent.http.auth import Authenticator
+from etcdmeta.agent.http.query import InfluxApi
+from etcdmeta.agent.http.server import HttpServer, monitoring_routes
 from etcdmeta.agent.incidents import IncidentFiles
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
 from etcdmeta.agent.metrics import AgentMetrics
 from etcdmeta.agent.restores import report_restores
-from etcdmeta.agent.server import AgentServer
+from etcdmeta.agent.service.server import AgentServer
 from etcdmeta.agent.sources import (
     PEERS_ENDPOINT,
     MetadataSources,
@@ -96,7 +96,7 @@ class Agent:
     def __init__(
         self, config: AgentConfig, *, routes: Callable[[Agent, Authenticator], list[web.RouteDef]] | None = None
     ) -> None:
-        """``routes``: returns more routes for the HTTP port, such as `etcdmeta.cli.page.page_routes`."""
+        """``routes``: returns more routes for the HTTP port, such as `etcdmeta.page.page_routes`."""
         self.config = config
         self._routes = routes
         self._info = AgentInfo(version=__version__, host=config.host)

@@ -67,7 +67,7 @@ class AgentConfig:
     metrics_listen: str | None = None
     """Address of the HTTP port, for monitoring and for clients of InfluxDB. None: there is none."""
     http_auth: bool = False
-    """Ask for a user's password at the HTTP port, also on loopback and with TLS; see `etcdmeta.agent.http_auth`."""
+    """Ask for a user's password at the HTTP port, also on loopback and with TLS; see `etcdmeta.agent.http.auth`."""
     data_url: str | None = None
     """The database's HTTP API, such as ``http://127.0.0.1:8086``. The HTTP port forwards requests about data to it."""
     services: tuple[str, ...] = ()

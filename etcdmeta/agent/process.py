@@ -10,7 +10,7 @@ import sys
 import threading
 
 from etcdmeta.agent.agent import Agent
-from etcdmeta.agent.server import raise_open_files
+from etcdmeta.agent.service.server import raise_open_files
 from etcdmeta.agent.systemd import SystemdNotifier
 
 log = logging.getLogger("etcdmeta.agent")

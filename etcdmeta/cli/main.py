@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
-from etcdmeta.cli.exit_codes import INTERRUPTED, USAGE, report_error, report_usage_error
-from etcdmeta.cli.pipes import ignore_broken_pipe
-from etcdmeta.cli.printed_commands import add_connection_flags
-from etcdmeta.cli.session import CliSession, Declined
+from etcdmeta.cli.display.pipes import ignore_broken_pipe
+from etcdmeta.cli.runtime.exit_codes import INTERRUPTED, USAGE, report_error, report_usage_error
+from etcdmeta.cli.runtime.session import CliSession, Declined
 from etcdmeta.cli.tree import COMPLETE_VARIABLE
 from etcdmeta.errors import InvalidInput
+from etcdmeta.report.printed_commands import add_connection_flags
 
 if TYPE_CHECKING:
     from typer.exceptions import TyperException
@@ -39,7 +39,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if COMPLETE_VARIABLE in os.environ:  # set by the shell's completion script, with the words typed so far
             from typer.completion import completion_init  # type: ignore[attr-defined]
 
-            from etcdmeta.cli.app import PROGRAM, make_root_command
+            from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
 
             completion_init()
             _rejoin_bash_words()
@@ -58,7 +58,7 @@ def run(session: CliSession, arguments: list[str]) -> int:
     """Run one command line with the streams and the environment of ``session``, and return its exit code."""
     try:
         if arguments == ["version"] and session.settings.get("output") == "table":
-            from etcdmeta.cli.installed import print_versions
+            from etcdmeta.cli.runtime.installed import print_versions
 
             print_versions(session)  # there is nothing to parse, and typer would triple the time
             return 0
@@ -83,7 +83,7 @@ def _parse_and_run(session: CliSession, arguments: list[str]) -> int:
     import typer
     from typer.exceptions import TyperException
 
-    from etcdmeta.cli.app import PROGRAM, make_root_command
+    from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
 
     command = make_root_command()
     try:

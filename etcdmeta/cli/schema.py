@@ -13,11 +13,11 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema
 
-from etcdmeta.cli.cluster_document import ClusterDocument
-from etcdmeta.cli.items import Item
-from etcdmeta.cli.output import API_VERSION
-from etcdmeta.cli.page import documents  # noqa: F401 - defines an item that no command prints
+from etcdmeta.backup.document import ClusterDocument
+from etcdmeta.cli.display.output import API_VERSION
 from etcdmeta.cli.tree import COMMANDS
+from etcdmeta.page import documents  # noqa: F401 - defines an item that no command prints
+from etcdmeta.report.items import Item
 
 for _command in COMMANDS:
     _command.load()

@@ -32,10 +32,10 @@ class TopLevelCommand(NamedTuple):
     def load(self, until: str = "") -> Any:
         """Import the modules, and return the typer application. Stops as soon as it has the subcommand ``until``."""
         first, *others = self.modules or (self.name,)
-        app = import_module(f"etcdmeta.cli.{first}").app
+        app = import_module(f"etcdmeta.cli.commands.{first}").app
         for module in others:
             if not any(command.name == until for command in app.registered_commands):
-                import_module(f"etcdmeta.cli.{module}")
+                import_module(f"etcdmeta.cli.commands.{module}")
         return app
 
 

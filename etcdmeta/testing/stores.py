@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from etcdmeta.agent.authorization import CertificateAuthorizer
 from etcdmeta.agent.limits import Limits
-from etcdmeta.agent.server import AgentServer
+from etcdmeta.agent.service.server import AgentServer
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.consensus.local import LocalStrategy
@@ -121,7 +121,7 @@ def serve_agent(
 ) -> Iterator[InProcessAgent]:
     """Run an agent for a store until the end of the ``with`` block. The store is not closed.
 
-    The options are those of `etcdmeta.agent.server.AgentServer`. Without ``listen``, the agent gets a reserved port,
+    The options are those of `etcdmeta.agent.service.server.AgentServer`. Without ``listen``, the agent gets a reserved port,
     which no other test can take while the agent is stopped.
     """
     info = facts or AgentInfo(version="test")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from etcdmeta.agent import Limits
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
-from etcdmeta.agent.server import SERVER_OPTIONS, raise_open_files
+from etcdmeta.agent.service.server import SERVER_OPTIONS, raise_open_files
 from etcdmeta.agent.tls import ServerCertificates, ServerTls
 from etcdmeta.testing.stores import local_store, serve_agent
 

@@ -20,7 +20,7 @@ from etcdmeta.agent.logs import log_fields, logging_to
 from etcdmeta.agent.sources import MetadataSources, connect_agents, load_sources, open_strategy, save_sources
 from etcdmeta.agent.systemd import SystemdNotifier
 from etcdmeta.cli.main import run
-from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"

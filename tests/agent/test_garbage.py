@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import pytest
 
-from etcdmeta.agent.server import SERVER_OPTIONS, raise_open_files
+from etcdmeta.agent.service.server import SERVER_OPTIONS, raise_open_files
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.pb import agent_pb2_grpc
 from tests.agent import http2

@@ -10,7 +10,7 @@ from unittest import mock
 import grpc
 import pytest
 
-from etcdmeta.agent import dispatcher
+from etcdmeta.agent.service import dispatcher
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import InvalidInput, NotEtcd, PermissionDenied, TooManyRequests, Unavailable
 from etcdmeta.rpc.pb import agent_pb2 as pb

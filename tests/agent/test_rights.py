@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from etcdmeta.agent.authorization import METHOD_RIGHTS, CertificateAuthorizer, Right, Rules
-from etcdmeta.agent.dispatcher import adds_node
+from etcdmeta.agent.service.dispatcher import adds_node
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.commands.join import JoinNode
 from etcdmeta.commands.node import AddNode

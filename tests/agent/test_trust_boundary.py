@@ -17,7 +17,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from etcdmeta.agent import Limits
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.datadir import SECRET_BYTES
-from etcdmeta.agent.node_keys import MAX_LEASE_SECONDS, MAX_LEASES
+from etcdmeta.agent.service.node_keys import MAX_LEASE_SECONDS, MAX_LEASES
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import (
     Fenced,

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.cli.main import run
-from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import CliResult
 

@@ -10,8 +10,8 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 
+from etcdmeta.backup.document import read_document, write_document
 from etcdmeta.cache.metadata import ClusterMetadata
-from etcdmeta.cli.cluster_document import read_document, write_document
 from etcdmeta.influxdb import Data, Dialect, export_data, read_metadata
 from etcdmeta.influxdb.pb.meta_pb2 import NodeInfo, ShardInfo, ShardOwner
 from tests.benchmarks.measure import Result, Scale, Spread, alternate, ratio, seconds

@@ -15,7 +15,7 @@ import jsonschema
 import pytest
 
 from etcdmeta.cli.main import run
-from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.snapshot import Snapshot
 
@@ -110,7 +110,7 @@ def etcd_cli(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Cli:
 @pytest.fixture(autouse=True)
 def _patient_health(monkeypatch: pytest.MonkeyPatch) -> None:
     """A member that is slow on a busy machine must not change the verdict. The command's timeout still applies."""
-    monkeypatch.setattr("etcdmeta.cli.cluster_health.ENDPOINT_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr("etcdmeta.report.cluster_health.ENDPOINT_TIMEOUT_SECONDS", 60.0)
 
 
 @pytest.fixture(autouse=True)

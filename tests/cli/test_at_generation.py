@@ -8,13 +8,13 @@ from collections.abc import Iterator
 import pytest
 import typer
 
-from etcdmeta.cli.app import make_root_command
-from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.runtime.app import make_root_command
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
+from tests.cli.commands.test_history_and_watch import NOON, change_everything
 from tests.cli.conftest import Cli, validate
 from tests.cli.processes import Process
-from tests.cli.test_history_and_watch import NOON, change_everything
 
 SUPPORTED = {
     ("node", "list"): (),

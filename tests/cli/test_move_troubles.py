@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import pytest
 
-from etcdmeta.cli.plan_review import describe_short_downtimes, describe_stalled_copy
 from etcdmeta.errors import NodeNotFound, NodeRemoved
 from etcdmeta.model.durations import DAY, HOUR
+from etcdmeta.report.plan_review import describe_short_downtimes, describe_stalled_copy
 from tests.cli.test_troubles import TIMEOUT, Site, _nodes_are_not_new, site
 from tests.store.worlds import wait_until
 

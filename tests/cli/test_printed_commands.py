@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 import etcdmeta
-from etcdmeta.cli.exit_codes import UNEXPECTED, USAGE
-from etcdmeta.cli.printed_commands import add_connection_flags
-from etcdmeta.cli.terminal import live_screen
-from etcdmeta.cli.text import wrap_text
+from etcdmeta.cli.display.text import wrap_text
+from etcdmeta.cli.runtime.exit_codes import UNEXPECTED, USAGE
+from etcdmeta.cli.runtime.terminal import live_screen
 from etcdmeta.cli.tree import COMMANDS
 from etcdmeta.embedded import Cluster
+from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.store.operations import new_operation_id
 from tests.cli.conftest import Cli, CliResult, Terminal, timing_out
 
@@ -178,7 +178,7 @@ def find_texts(node: ast.AST) -> Iterator[str]:
 def test_every_command_in_the_source_runs(
     cli: Cli, etcd_cli: Cli, flags: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("etcdmeta.cli.passwords.getpass", lambda *_, **__: "typed password")
+    monkeypatch.setattr("etcdmeta.cli.runtime.passwords.getpass", lambda *_, **__: "typed password")
     for line in ("node join db-1:1", "db create 1", "group create 1 --at now"):
         assert etcd_cli(*line.split()).code == 0
     commands = {

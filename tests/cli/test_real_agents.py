@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.cli.known_agents import KnownAgents
+from etcdmeta.cli.runtime.known_agents import KnownAgents
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -18,8 +18,8 @@ from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store import SystemClock
 from etcdmeta.testing import LocalCluster, LocalStrategy, local_store
 from etcdmeta.testing.stores import InProcessAgent, serve_agent
+from tests.cli.commands.test_check import parse_status_line
 from tests.cli.conftest import Cli
-from tests.cli.test_check import parse_status_line
 
 NAME = "prod"
 

@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Mapping
+from importlib.util import find_spec
 
 import pydantic
 import pytest
@@ -33,10 +34,14 @@ def test_shard_status_imports_only_what_it_uses(
 ) -> None:
     etcd_cli("cluster", "init")
     unused = {"etcd3.client", "rich", "yaml", "aiohttp", "prometheus_client", "grpc_status", "etcdmeta.influxql"}
-    unused |= {f"etcdmeta.{name}" for name in ("agent", "services", "embedded", "influxdb", "rpc", "cli.shard_owners")}
     unused |= {
-        f"etcdmeta.{name}" for name in ("commands.shard", "cli.shard_explain", "cli.shard_json", "cli.plan_view")
+        f"etcdmeta.{name}" for name in ("agent", "services", "embedded", "influxdb", "rpc", "cli.commands.shard_owners")
     }
+    unused |= {
+        f"etcdmeta.{name}"
+        for name in ("commands.shard", "report.shard_explain", "report.shard_json", "report.plan_view")
+    }
+    assert all(find_spec(name) for name in unused if name.startswith("etcdmeta."))
     flags = ("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix)
     assert imported_by("shard", "status", *flags, env=environ) & unused == set()
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import typer
 
-from etcdmeta.cli.app import make_root_command
-from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.runtime.app import make_root_command
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.tree import COMMAND_SUGGESTIONS, COMMANDS
 
 GOLDEN = Path(__file__).parent / "golden" / "tree.txt"
@@ -169,7 +169,8 @@ def test_exit_code_is_kept_if_stdout_is_closed(lines: int) -> None:
     """A script that runs `shard status | head -1` still gets the exit code of `shard status`."""
     script = f"""if 1:
         import sys, typer
-        from etcdmeta.cli import app, main
+        from etcdmeta.cli.runtime import app
+        from etcdmeta.cli import main
         def invoke(command, ctx):
             ctx.obj.stdout.write("x" * {lines})
             raise typer.Exit(11)

@@ -17,8 +17,8 @@ import pytest
 
 from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig
-from etcdmeta.cli.known_agents import KnownAgents
-from etcdmeta.cli.watch import describe_change
+from etcdmeta.cli.commands.watch import describe_change
+from etcdmeta.cli.runtime.known_agents import KnownAgents
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import NodeExists
@@ -222,7 +222,7 @@ def test_etcd_without_majority(
     # The short timeout below ends the wait for etcd. The agent may take as long as a busy machine needs.
     open_store = KnownAgents.open_store
     monkeypatch.setattr(KnownAgents, "open_store", lambda agents, _: open_store(agents, TIMEOUT))
-    monkeypatch.setattr("etcdmeta.cli.known_agents._FAILOVER_SECONDS", 0.1)  # there is no other agent
+    monkeypatch.setattr("etcdmeta.cli.runtime.known_agents._FAILOVER_SECONDS", 0.1)  # there is no other agent
     etcd = etcd_cluster_factory(2)
     with closing(Site(cli, etcd, "prod", tmp_path)) as site:
         site.create(nodes=1, replicas=1)

@@ -25,7 +25,7 @@ def command_line(
     """In a directory with the files that the pages name: ``state.bin`` of an InfluxDB and a password file ``pw``."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", str(COLUMNS))
-    monkeypatch.setattr("etcdmeta.cli.cluster_health.ENDPOINT_TIMEOUT_SECONDS", 60.0)  # the machine may be busy
+    monkeypatch.setattr("etcdmeta.report.cluster_health.ENDPOINT_TIMEOUT_SECONDS", 60.0)  # the machine may be busy
     _set_clock_to_noon(monkeypatch)
     copyfile(ROOT / "tests" / "influxdb" / "fixtures" / "v0.9.6" / "small.bin", tmp_path / "state.bin")
     password = tmp_path / "pw"

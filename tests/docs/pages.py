@@ -13,9 +13,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from etcdmeta.cli.app import PROGRAM
 from etcdmeta.cli.main import run
-from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.runtime.app import PROGRAM
+from etcdmeta.cli.runtime.session import CliSession
 
 ROOT = Path(__file__).parents[2]
 PAGES = (

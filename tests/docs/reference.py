@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
-from etcdmeta.cli.app import PROGRAM, make_root_command
+from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
 from tests.docs.pages import COLUMNS, ROOT, read_blocks
 
 PAGE = ROOT / "etcdmeta" / "docs" / "commands.md"

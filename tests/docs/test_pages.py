@@ -17,12 +17,12 @@ from google.rpc import error_details_pb2
 
 import etcdmeta
 from etcdmeta import MetaStore, embedded, errors, replication, testing
-from etcdmeta.cli import exit_codes
-from etcdmeta.cli.app import PROGRAM, make_root_command
-from etcdmeta.cli.printed_commands import has_command
-from etcdmeta.cli.session import CliSession
-from etcdmeta.cli.settings import CliSettings
+from etcdmeta.cli.runtime import exit_codes
+from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.settings import CliSettings
 from etcdmeta.embedded import Cluster
+from etcdmeta.report.printed_commands import has_command
 from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.services import copying
 from etcdmeta.testing import plugin

@@ -2,8 +2,8 @@
 
 import json
 
-from etcdmeta.cli.page.documents import read_state
 from etcdmeta.model.entities import Liveness
+from etcdmeta.page.documents import read_state
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put

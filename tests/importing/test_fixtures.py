@@ -57,7 +57,7 @@ def test_damaged_files_write_nothing_or_report_their_problems(path: Path) -> Non
             return
         if problems.has_refused:
             assert any(problem.path for problem in problems)
-            return  # the command line refuses it, see tests/cli/test_import.py
+            return  # the command line refuses it, see tests/cli/commands/test_import.py
         try:
             run_import(store, ImportRequest(path.name, b"1" * 32, metadata))
         except ImportConflict:

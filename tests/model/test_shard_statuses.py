@@ -11,7 +11,7 @@ from etcdmeta.model.health import ShardStatusBuilder, summarise_health, worst_fi
 from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.records import codec, keys
 from etcdmeta.records.transaction import DELETE_EVENT, PUT_EVENT, Event, KeyValue
-from tests.cli.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner
+from tests.report.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner
 
 POLICIES = [("a", "one"), ("a", "two"), ("b", "one")]
 VARIANTS = {

@@ -13,8 +13,8 @@ import pytest
 from selenium import webdriver
 
 from etcdmeta.agent import Agent, AgentConfig
-from etcdmeta.cli.page import page_routes
 from etcdmeta.embedded import Cluster
+from etcdmeta.page import page_routes
 from etcdmeta.store import MetaStore
 from tests.page.viewers import SECONDS, Page, create_groups
 

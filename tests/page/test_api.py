@@ -13,7 +13,7 @@ import jsonschema
 import pytest
 
 from etcdmeta.agent import Agent
-from etcdmeta.cli.page import documents, server
+from etcdmeta.page import documents, server
 from etcdmeta.store import MetaStore
 from tests.docs.pages import ROOT
 from tests.page.viewers import SECONDS, next_event, request, run

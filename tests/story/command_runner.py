@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from etcdmeta.cli.app import PROGRAM
 from etcdmeta.cli.main import run
-from etcdmeta.cli.session import CliSession
+from etcdmeta.cli.runtime.app import PROGRAM
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster
 from tests.docs.pages import TEXT_ATTRIBUTES, Screen, find_blocks, matches, normalize, read_steps
 

@@ -1,0 +1,1 @@
+"""The agent's HTTP port: server, TLS, authentication and InfluxQL."""

@@ -1,0 +1,231 @@
+"""The HTTP API of InfluxDB 1.x: ``/ping``, ``/query`` and ``/write``.
+
+The agent executes statements about metadata. It passes the others, and points, to the database at ``--data-url``. It
+checks the user's privileges for those too, because the database may trust everything that comes from its own machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from http import HTTPStatus
+from typing import TypeVar
+
+from aiohttp import web
+
+from etcdmeta import __version__
+from etcdmeta.agent.http.auth import Authenticator
+from etcdmeta.agent.http.forward import DataForwarder
+from etcdmeta.agent.http.server import IDLE_TIMEOUT_SECONDS, Handler, error_response
+from etcdmeta.agent.status import AgentInfo
+from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.commands.base import Command
+from etcdmeta.errors import (
+    EtcdMetaError,
+    InvalidInput,
+    MessageTooLarge,
+    PermissionDenied,
+    TooManyRequests,
+    UnreadableRequest,
+)
+from etcdmeta.influxql.messages import influxdb_message
+from etcdmeta.influxql.parser import parse_query
+from etcdmeta.influxql.results import StatementResult, format_csv, format_json, result_to_dict
+from etcdmeta.influxql.statements import DataAccess, Statement
+from etcdmeta.model.entities import User
+from etcdmeta.model.states import Privilege
+from etcdmeta.store import MetaStore
+from etcdmeta.store.operations import Operation, Outcome, new_operation_id
+from etcdmeta.store.query import StatementExecutor
+
+T = TypeVar("T")
+
+MAX_RUNNING_QUERIES = 4
+"""Queries that work in a thread at the same time. Others wait."""
+MAX_OPEN_QUERIES = 100
+MAX_STATEMENTS = 1000
+"""In one request. Their results are in memory together."""
+_HEADERS = {
+    "X-Influxdb-Version": f"1.6.7+etcdmeta.{__version__}",  # clients choose their dialect by the first numbers
+    "X-Influxdb-Build": "etcdmeta",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+
+
+class InfluxApi:
+    """The routes of InfluxDB's API for one agent."""
+
+    def __init__(
+        self, store: Callable[[], MetaStore], info: AgentInfo, authenticator: Authenticator, data_url: str | None
+    ) -> None:
+        """``store`` returns the agent's store, or raises `Unavailable` while the agent starts."""
+        self._store = store
+        self._info = info
+        self._authenticator = authenticator
+        self._forwarder = None if data_url is None else DataForwarder(data_url, _HEADERS)
+        self._running = asyncio.Semaphore(MAX_RUNNING_QUERIES)
+        self._open: set[asyncio.Task[object]] = set()
+
+    def routes(self) -> list[web.RouteDef]:
+        return [
+            web.get("/ping", _as_influxdb(self._ping)),
+            web.get("/query", _as_influxdb(self._query), allow_head=False),
+            web.post("/query", _as_influxdb(self._query)),
+            web.post("/write", _as_influxdb(self._write)),
+        ]
+
+    async def close(self) -> None:
+        if self._forwarder is not None:
+            await self._forwarder.close()
+
+    async def _ping(self, request: web.Request) -> web.Response:
+        if request.query.get("verbose") == "true":
+            return _respond(format_json({"version": _HEADERS["X-Influxdb-Version"]}))
+        return web.Response(status=HTTPStatus.NO_CONTENT)
+
+    async def _write(self, request: web.Request) -> web.StreamResponse:
+        user = await self._authenticator.authenticate(request)
+        if self._forwarder is None:
+            error = "etcdmeta keeps only the metadata; write to a database node, or start the agent with --data-url"
+            # Not a status of 4xx, after which clients discard their points.
+            return _respond(format_json({"error": error}), status=HTTPStatus.NOT_IMPLEMENTED)
+        parameters = dict(request.query)  # one value for each name, so that the database gets the one that is checked
+        database = parameters.get("db")
+        if not database:
+            raise InvalidInput("database is required")
+        if user is not None and not self._store().snapshot().allows(user, Privilege.WRITE, database):
+            raise PermissionDenied(f'"{user.name}" user is not authorized to write to database "{database}"')
+        return await self._forwarder.forward(request, parameters, request.content)
+
+    async def _query(self, request: web.Request) -> web.StreamResponse:
+        user = await self._authenticator.authenticate(request)
+        form = await _read_form(request)
+        statements = await self._run_in_thread(partial(self._parse, form, user))
+        # Some clients of InfluxDB make changes with GET. But so could an image in any web page.
+        is_browser = request.headers.get("User-Agent", "").startswith("Mozilla/")
+        if is_browser and request.method == "GET" and not all(statement.is_read_only for statement in statements):
+            raise PermissionDenied("a browser cannot change anything with GET", remedy="use POST")
+        for_database = [isinstance(statement.action, DataAccess) for statement in statements]
+        if self._forwarder is None or not any(for_database):
+            return await self._run_in_thread(lambda: _encode(request, form, self._execute(request, statements, user)))
+        if not all(for_database):
+            raise InvalidInput("the query has statements about both data and metadata", remedy="send them separately")
+        parameters = {name: value for name, value in form.items() if name not in ("q", "params")}
+        text = "; ".join(statement.text for statement in statements)
+        return await self._forwarder.forward(request, parameters, {"q": text})
+
+    async def _run_in_thread(self, work: Callable[[], T]) -> T:
+        async def run() -> T:
+            async with self._running:
+                return await run_in_daemon_thread(work)
+
+        if len(self._open) >= MAX_OPEN_QUERIES:
+            raise TooManyRequests("too many queries are waiting", remedy="try again later, or at another agent")
+        task = asyncio.create_task(run())
+        self._open.add(task)
+        task.add_done_callback(self._open.discard)
+        return await asyncio.shield(task)  # the thread counts until it ends, even if the client has left
+
+    def _parse(self, form: Mapping[str, str], user: User | None) -> list[Statement]:
+        """Returns the statements, if all of them are valid and allowed."""
+        text = form.get("q", "").strip()
+        if not text:
+            raise InvalidInput('missing required parameter "q"')
+        try:
+            parameters = json.loads(form.get("params") or "{}")
+        except (ValueError, RecursionError):
+            parameters = False
+        if not isinstance(parameters, dict | None):
+            raise InvalidInput("error parsing query parameters", rule="params is a JSON object")
+        statements = parse_query(text, form.get("db", ""), parameters)
+        if len(statements) > MAX_STATEMENTS:
+            raise MessageTooLarge(f"the query has {len(statements)} statements", rule=f"the limit is {MAX_STATEMENTS}")
+        if user is not None:
+            for statement in statements:
+                statement.authorize(user, self._store().snapshot())
+        return statements
+
+    def _execute(
+        self, request: web.Request, statements: Sequence[Statement], user: User | None
+    ) -> list[StatementResult | str]:
+        """Returns the result or the error of each statement. Stops at the first error."""
+        store = self._store()
+        store.snapshot()  # without usable data, the request fails as a whole, so that a client can try another agent
+        actor = f"{user.name if user else 'anonymous'}@{request.remote} via {self._info.name}"
+
+        def commit(commands: Sequence[Command]) -> tuple[Outcome, ...]:
+            ids, now = sorted(new_operation_id() for _ in commands), time.time_ns()
+            return store.internal.submit([Operation(*pair, actor, now) for pair in zip(ids, commands, strict=True)])
+
+        executor = StatementExecutor(store, user, commit)
+        results: list[StatementResult | str] = []
+        for statement in statements:
+            try:
+                result = executor.execute(statement)
+            except EtcdMetaError as error:
+                results.append(influxdb_message(error, statement, store.latest()))
+                break
+            if request.method == "GET" and not statement.is_read_only:
+                text = f"deprecated use of '{statement.text}' in a read only context, please use a POST request instead"
+                result = replace(result, warnings=(*result.warnings, text))
+            results.append(result)
+        return [*results, *["not executed"] * (len(statements) - len(results))]
+
+
+async def _read_form(request: web.Request) -> dict[str, str]:
+    """The parameters in URL and body. Those in the body win; they may be files, as with ``curl -F q=@file``."""
+    form = dict(request.query)
+    try:
+        async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
+            body = await request.post()
+        for name, field in dict(body).items():
+            value = field.file.read() if isinstance(field, web.FileField) else field
+            form[name] = value if isinstance(value, str) else value.decode()
+    except (OSError, ValueError, LookupError, web.RequestPayloadError):  # its text may contain a password
+        raise UnreadableRequest(
+            "cannot read the request", rule=f"the body is a form in UTF-8 and arrives within {IDLE_TIMEOUT_SECONDS:g} s"
+        ) from None
+    return form
+
+
+def _encode(request: web.Request, form: Mapping[str, str], results: Sequence[StatementResult | str]) -> web.Response:
+    """As in InfluxDB, ``epoch`` and ``chunk_size`` have no effect on metadata: a chunk is a statement's result."""
+    if _wants_csv(request):
+        return _respond(format_csv(results), "text/csv")
+    items = [result_to_dict(*numbered) for numbered in enumerate(results)]
+    chunks = [[item] for item in items] if form.get("chunked") == "true" else [items]
+    return _respond("".join(format_json({"results": c}, pretty=form.get("pretty") == "true") for c in chunks))
+
+
+def _wants_csv(request: web.Request) -> bool:
+    return request.headers.get("Accept") in ("application/csv", "text/csv")
+
+
+def _respond(text: str, content_type: str = "application/json", status: int = HTTPStatus.OK) -> web.Response:
+    # Imported names may not be valid UTF-8.
+    return web.Response(body=text.encode(errors="replace"), content_type=content_type, status=status)
+
+
+def _as_influxdb(handler: Handler) -> Handler:
+    """Adds InfluxDB's headers to a handler's responses, and encodes its errors in the requested format."""
+
+    async def respond(request: web.Request) -> web.StreamResponse:
+        try:
+            response = await handler(request)
+        except EtcdMetaError as error:
+            message, is_csv, pretty = str(error), _wants_csv(request), request.query.get("pretty") == "true"
+            text = format_csv([message]) if is_csv else format_json({"error": message}, pretty=pretty)
+            response = error_response(error)
+            response.body = text.encode(errors="replace")
+            response.headers["Content-Type"] = "text/csv" if is_csv else "application/json"
+            response.headers["X-Influxdb-Error"] = message[:1024].encode("unicode_escape").decode()
+        if not response.prepared:
+            response.headers.update(_HEADERS)
+        return response
+
+    return respond

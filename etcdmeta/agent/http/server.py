@@ -1,0 +1,197 @@
+"""The agent's HTTP server, and its routes for monitoring: ``/metrics``, ``/health`` and ``/ready``.
+
+Anybody may be able to connect to the port, so the server protects itself:
+
+- A connection that sends no complete request is closed after `IDLE_TIMEOUT_SECONDS`. If there are `MAX_CONNECTIONS`, a
+  new one replaces the one that has waited longest, so that silent connections cannot keep others out.
+- The ``Host`` header must be an IP address or a configured name. Otherwise a web page could read the agent's data
+  through a visitor's browser, with a name that it resolves to the agent's address (DNS rebinding).
+
+To serve more, add routes in `Agent._http_routes`. A handler may raise any `EtcdMetaError`: see `error_response`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import json
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from http import HTTPStatus
+from typing import Any
+from urllib.parse import urlsplit
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+from prometheus_client import CollectorRegistry
+from prometheus_client.exposition import choose_encoder
+
+from etcdmeta.agent.health import HealthMonitor
+from etcdmeta.agent.http.tls import TlsDetector
+from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.errors import (
+    ConfigurationInvalid,
+    Defect,
+    EtcdMetaError,
+    InvalidInput,
+    LimitReached,
+    NotFound,
+    PermissionDenied,
+    Refused,
+    Unauthenticated,
+)
+
+log = logging.getLogger("etcdmeta.agent")
+
+MAX_CONNECTIONS = 128
+"""Open connections. A Prometheus server needs one."""
+IDLE_TIMEOUT_SECONDS = 10.0
+"""Time for a request to arrive, from the start of the connection or the end of the previous request."""
+MAX_URL_BYTES = 2**16
+"""Dashboards send long queries in the URL."""
+_SHUTDOWN_TIMEOUT_SECONDS = 0.5
+
+_STATUSES = (
+    (Unauthenticated, HTTPStatus.UNAUTHORIZED),
+    (PermissionDenied, HTTPStatus.FORBIDDEN),
+    (InvalidInput, HTTPStatus.BAD_REQUEST),
+    (NotFound, HTTPStatus.NOT_FOUND),
+    (Refused, HTTPStatus.CONFLICT),
+    (LimitReached, HTTPStatus.TOO_MANY_REQUESTS),
+    (Defect, HTTPStatus.INTERNAL_SERVER_ERROR),
+)
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class _ServerLog(logging.LoggerAdapter[logging.Logger]):
+    """Keeps malformed requests out of the log: aiohttp quotes them, and they may contain a password."""
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        if isinstance(error := kwargs.get("exc_info"), HttpProcessingError | web.RequestPayloadError):
+            self.logger.debug("refused a malformed HTTP request: %s", type(error).__name__)
+        else:
+            super().log(level, msg, *args, **kwargs)
+
+
+class HttpServer:
+    """Serves routes on the event loop on which it is started."""
+
+    def __init__(
+        self,
+        routes: Iterable[web.AbstractRouteDef],
+        host_names: Collection[str],
+        certificates: ServerCertificates | None = None,
+    ) -> None:
+        """``host_names``: names, in lower case, at which clients may reach the server. IP addresses always work.
+
+        With ``certificates``, the port accepts HTTPS as well as HTTP.
+        """
+        self.port = 0
+        """The port on which the server listens. 0 before the start."""
+        self._host_names = host_names
+        self._working: set[asyncio.BaseProtocol] = set()  # connections with a request in progress
+        app = web.Application(middlewares=[self._check_request])
+        app.add_routes(routes)
+        self._runner = web.AppRunner(
+            app,
+            logger=_ServerLog(log),
+            max_line_size=MAX_URL_BYTES,
+            access_log=None,
+            keepalive_timeout=IDLE_TIMEOUT_SECONDS,
+            shutdown_timeout=_SHUTDOWN_TIMEOUT_SECONDS,
+        )
+        self._listener: asyncio.Server | None = None
+        self._detector: TlsDetector | None = None
+        if certificates is not None:
+            self._detector = TlsDetector(self._accept, certificates, MAX_CONNECTIONS, IDLE_TIMEOUT_SECONDS)
+
+    async def start(self, host: str, port: int) -> None:
+        """Starts to listen. An empty host means all addresses, port 0 any free port. Raises `ConfigurationInvalid`."""
+        await self._runner.setup()
+        try:
+            self._listener = await asyncio.get_running_loop().create_server(
+                lambda: self._detector or self._accept(), host or None, port
+            )
+        except OSError as error:
+            await self._runner.cleanup()
+            raise ConfigurationInvalid(
+                f"cannot serve metrics at {host}:{port}: {error.strerror or error}",
+                value=f"{host}:{port}",
+                remedy="choose another address with --metrics",
+            ) from error
+        self.port = self._listener.sockets[0].getsockname()[1]
+
+    async def stop(self) -> None:
+        """Stops listening and closes all connections. Requests in progress have half a second to finish."""
+        if self._listener is not None:
+            self._listener.close()
+        if self._detector is not None:
+            self._detector.close()
+        await self._runner.cleanup()
+
+    def _accept(self) -> asyncio.BaseProtocol:
+        """Creates the protocol of a new connection. Called by the event loop."""
+        server = self._runner.server
+        assert server is not None  # since `start`
+        connections = [connection for connection in server.connections if connection.transport is not None]
+        if len(connections) >= MAX_CONNECTIONS:
+            waiting = (connection for connection in connections if connection not in self._working)
+            next(waiting, connections[0]).force_close()
+        return server()
+
+    @web.middleware
+    async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Refuses unknown values of ``Host``. Other programs than browsers may leave it out."""
+        host = request.headers.get("Host")
+        if host is not None and not self._is_known(host):
+            raise web.HTTPMisdirectedRequest(
+                text=f"unknown host {host!r}: use the agent's IP address, or a name that is configured with --metrics, "
+                "--advertise or --host\n"
+            )
+        self._working.add(request.protocol)
+        try:
+            return await handler(request)
+        except EtcdMetaError as error:
+            return error_response(error)
+        finally:
+            self._working.discard(request.protocol)
+
+    def _is_known(self, host: str) -> bool:
+        try:
+            name = urlsplit(f"//{host}").hostname or ""
+            return name in self._host_names or bool(ipaddress.ip_address(name))
+        except ValueError:
+            return False
+
+
+def error_response(error: EtcdMetaError) -> web.Response:
+    """``{"error": "…"}``, as InfluxDB answers, with the status for the kind of error."""
+    status = next((status for kind, status in _STATUSES if isinstance(error, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
+    response = web.json_response(text=json.dumps({"error": str(error)}, separators=(",", ":")) + "\n", status=status)
+    if status is HTTPStatus.UNAUTHORIZED:
+        response.headers["WWW-Authenticate"] = 'Basic realm="etcdmeta", charset="UTF-8"'
+    return response
+
+
+def monitoring_routes(registry: CollectorRegistry, health: HealthMonitor) -> list[web.RouteDef]:
+    """``/metrics`` with the metrics in ``registry``, ``/health`` and ``/ready``."""
+
+    async def metrics(request: web.Request) -> web.Response:
+        encode, content_type = choose_encoder(request.headers.get("Accept", ""))
+        # In a thread, because collecting them takes a while in large clusters.
+        return web.Response(body=await asyncio.to_thread(encode, registry), headers={"Content-Type": content_type})
+
+    def report(create: Callable[[], tuple[bool, dict[str, Any]]]) -> Handler:
+        async def respond(_: web.Request) -> web.Response:
+            ok, details = create()
+            status = HTTPStatus.OK if ok else HTTPStatus.SERVICE_UNAVAILABLE
+            return web.json_response(text=json.dumps(details, default=str) + "\n", status=status)
+
+        return respond
+
+    return [
+        web.get("/metrics", metrics),
+        web.get("/health", report(health.health_report)),
+        web.get("/ready", report(health.readiness_report)),
+    ]

@@ -1,0 +1,455 @@
+"""The JSON document that ``etcdmeta export`` writes and ``etcdmeta import`` reads: a cluster's metadata for people and
+other programs.
+
+``schemas/json/ClusterDocument.json`` is generated from the classes here. The conventions are those of
+`etcdmeta.report.items`, and:
+
+- Durations are given twice, as Go's text and as nanoseconds. null is "unset".
+- A name that is not UTF-8 is ``{"base64": "…"}``. JSON could encode it with lone surrogates, but other programs lose
+  them.
+- The same snapshot always gives the same bytes.
+
+A new field of a record needs one line here: the field of the same name, with a default value, in the class of the
+document.
+
+A document contains the users' password hashes. It does not contain liveness, copy progress, plans, imports and the
+history. Use a backup to keep everything.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import field
+from functools import cache
+from itertools import pairwise, starmap
+from typing import Annotated, Any, Final, TypeVar
+
+from pydantic import BeforeValidator, Field, PlainSerializer, ValidationError, WithJsonSchema
+from pydantic.dataclasses import dataclass
+
+from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
+from etcdmeta.cli.display.output import API_VERSION
+from etcdmeta.errors import InvalidInput
+from etcdmeta.model.entities import (
+    ClusterRecord,
+    ContinuousQuery,
+    Database,
+    DataLoss,
+    Grant,
+    Node,
+    Record,
+    RetentionPolicy,
+    Shard,
+    ShardGroup,
+    ShardOwner,
+    Subscription,
+    User,
+)
+from etcdmeta.model.names import text_from_bytes, text_to_bytes
+from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
+from etcdmeta.model.times import parse_time
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_entity, encode_id_counter, encode_record, encode_secret
+from etcdmeta.records.transaction import KeyValue
+from etcdmeta.report.items import GoDuration, Id, Item, Time
+
+
+def _name_to_json(name: str) -> str | dict[str, str]:
+    try:
+        name.encode()
+    except UnicodeEncodeError:
+        return {"base64": b64encode(text_to_bytes(name)).decode("ascii")}
+    return name
+
+
+def _name_from_json(value: Any) -> Any:
+    match value:
+        case {"base64": str(text)}:
+            return text_from_bytes(b64decode(text, validate=True))
+    return value
+
+
+def _time_from_json(value: Any) -> Any:
+    return parse_time(value, now=0) if isinstance(value, str) else value
+
+
+Name = Annotated[
+    str,
+    BeforeValidator(_name_from_json),
+    PlainSerializer(_name_to_json),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "string"},
+                {
+                    "type": "object",
+                    "properties": {"base64": {"type": "string"}},
+                    "required": ["base64"],
+                    "description": "A name that is not valid UTF-8.",
+                },
+            ]
+        }
+    ),
+]
+_Time = Annotated[Time, BeforeValidator(_time_from_json)]
+
+# Dataclasses with slots need half the memory of an `Item`, and a document can have 100,000 shard groups.
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentOwner:
+    """A node that holds a shard.
+
+    ``status``: active, copying, leaving, failed, or a status of a later version. ``source``: the node it copies from.
+    A failed or copying owner catches up by itself if ``catchUpAttempt`` equals ``attempt``; ``hasServed`` then says
+    whether it had a complete copy before.
+    """
+
+    node_id: Id
+    status: str = "active"
+    source: Id | None = None
+    attempt: int = 0
+    since: _Time | None = None
+    reason: str = ""
+    catch_up_attempt: int | None = None
+    has_served: bool = False
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentDataLoss:
+    """The node began to serve the shard without a complete copy. Points written before ``time`` may be missing."""
+
+    time: _Time
+    node_id: Id
+    cause: str
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentShard:
+    """``lastAttempt``: number of the latest copy attempt; it never decreases."""
+
+    id: Id
+    last_attempt: int = 0
+    owners: list[DocumentOwner] = field(default_factory=list)
+    data_losses: tuple[DocumentDataLoss, ...] = ()
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentGroup:
+    """A shard group. It includes ``start`` and excludes ``end``."""
+
+    id: Id
+    start: _Time
+    end: _Time
+    deleted_at: _Time | None = None
+    truncated_at: _Time | None = None
+    shards: list[DocumentShard] = field(default_factory=list)
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentSubscription:
+    """``mode``: ANY or ALL."""
+
+    name: Name
+    mode: str
+    destinations: list[str]
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentPolicy:
+    """A retention policy. ``duration`` 0s: data is kept forever."""
+
+    id: Id
+    name: Name
+    duration: GoDuration
+    duration_ns: int
+    shard_group_duration: GoDuration
+    shard_group_duration_ns: int
+    replicas: Annotated[int, Field(ge=1)]
+    subscriptions: list[DocumentSubscription] = field(default_factory=list)
+    groups: list[DocumentGroup] = field(default_factory=list)
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentQuery:
+    """A continuous query. Its text is stored as it was given."""
+
+    name: Name
+    query: Name
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentDatabase:
+    """``defaultPolicy`` is null if the database has none."""
+
+    id: Id
+    name: Name
+    default_policy: Name | None = None
+    queries: list[DocumentQuery] = field(default_factory=list)
+    policies: list[DocumentPolicy] = field(default_factory=list)
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentNode:
+    """``state``: joined, draining, removing or removed."""
+
+    id: Id
+    host: str
+    state: str = "joined"
+    labels: Mapping[str, str] = field(default_factory=dict)
+    joined_at: _Time | None = None
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentGrant:
+    """``privilege``: none, read, write or all."""
+
+    database: Name
+    privilege: str
+
+
+@dataclass(slots=True, config=Item.model_config)
+class DocumentUser:
+    """``hash``: the bcrypt hash of the password."""
+
+    id: Id
+    name: Name
+    hash: Name
+    admin: bool = False
+    grants: list[DocumentGrant] = field(default_factory=list)
+
+
+class ClusterDocument(Item):
+    """All metadata of a cluster at one generation.
+
+    ``counters``: for each kind of object, the highest id that was ever assigned. Lists are in order of creation, shard
+    groups in order of time.
+    """
+
+    api_version: str = Field(pattern="^etcdmeta/v1$")
+    kind: str = Field(pattern="^ClusterDocument$")
+    cluster_id: Id = 0
+    generation: int = 0
+    counters: Mapping[str, Id] = Field(default_factory=dict)
+    nodes: list[DocumentNode] = Field(default_factory=list)
+    databases: list[DocumentDatabase] = Field(default_factory=list)
+    users: list[DocumentUser] = Field(default_factory=list)
+
+
+_T = TypeVar("_T")
+
+
+def _convert(source: object, target: type[_T], **others: object) -> _T:
+    """Creates an object with all fields that both classes have, and the others."""
+    names = _common_fields(type(source), target)  # type: ignore[arg-type]
+    return target(**{name: getattr(source, name) for name in names} | others)
+
+
+@cache
+def _common_fields(*models: Any) -> Set[str]:
+    one, other = (
+        {**getattr(model, "model_fields", {}), **getattr(model, "__dataclass_fields__", {})} for model in models
+    )
+    return one.keys() & other.keys()
+
+
+# --- Writing
+
+
+def write_document(metadata: ClusterMetadata) -> bytes:
+    """Returns the document, with each value on a line of its own."""
+    snapshot = metadata.snapshot
+    document = ClusterDocument(
+        api_version=API_VERSION,
+        kind="ClusterDocument",
+        cluster_id=snapshot.cluster.cluster_id if snapshot.cluster else 0,
+        generation=snapshot.generation,
+        counters=dict(sorted(metadata.max_ids.items())),
+        nodes=[_convert(n, DocumentNode, joined_at=n.joined_at or None) for n in snapshot.nodes(include_removed=True)],
+        databases=[_database_to_document(view) for view in snapshot.databases()],
+        users=[_user_to_document(snapshot, user, metadata.password_hashes) for user in snapshot.users()],
+    )
+    return document.model_dump_json(by_alias=True, indent=1).encode() + b"\n"
+
+
+def _database_to_document(view: DatabaseView) -> DocumentDatabase:
+    return _convert(
+        view.record,
+        DocumentDatabase,
+        default_policy=None if view.default_policy is None else view.default_policy.name,
+        queries=[_convert(query, DocumentQuery) for query in view.queries()],
+        policies=[_policy_to_document(policy) for policy in view.policies()],
+    )
+
+
+def _policy_to_document(view: PolicyView) -> DocumentPolicy:
+    return _convert(
+        view.record,
+        DocumentPolicy,
+        duration_ns=int(view.duration),
+        shard_group_duration=view.group_duration,
+        shard_group_duration_ns=int(view.group_duration),
+        subscriptions=[_convert(subscription, DocumentSubscription) for subscription in view.subscriptions()],
+        groups=[
+            _convert(group, DocumentGroup, shards=[_shard_to_document(shard) for shard in group.shards])
+            for group in view.groups(include_deleted=True)
+        ],
+    )
+
+
+def _shard_to_document(shard: Shard) -> DocumentShard:
+    return _convert(
+        shard,
+        DocumentShard,
+        owners=[_convert(owner, DocumentOwner) for owner in shard.owners],
+        data_losses=[_convert(loss, DocumentDataLoss) for loss in shard.data_losses],
+    )
+
+
+def _user_to_document(snapshot: Snapshot, user: User, password_hashes: Mapping[int, bytes]) -> DocumentUser:
+    grants = [DocumentGrant(name, str(privilege)) for name, privilege in snapshot.privileges(user).items()]
+    return _convert(user, DocumentUser, hash=text_from_bytes(password_hashes.get(user.id, b"")), grants=grants)
+
+
+# --- Reading
+
+_DOCUMENT_START: Final = re.compile(rb'\s*\{\s*"apiVersion"\s*:\s*"etcdmeta/')
+
+
+def is_document(content: bytes) -> bool:
+    """Whether a file that starts with these bytes is a JSON document of etcdmeta. 100 bytes are enough."""
+    return _DOCUMENT_START.match(content.removeprefix(b"\xef\xbb\xbf")) is not None
+
+
+def read_document(content: bytes) -> tuple[ClusterMetadata, list[str]]:
+    """Reads a document. Returns its metadata, and the paths of unknown keys, which are left out.
+
+    Raises `InvalidInput` with the path of the first invalid value, or the name of the invalid object.
+    """
+    unknown_keys: list[str] = []
+    try:
+        try:
+            document = ClusterDocument.model_validate_json(content)
+        except ValidationError as invalid:
+            value = json.loads(content)
+            for error in invalid.errors(include_url=False, include_input=False):
+                if error["type"] in {"extra_forbidden", "unexpected_keyword_argument"}:
+                    unknown_keys.append(_format_path(error["loc"]))
+                    _delete_key(value, error["loc"])
+            document = ClusterDocument.model_validate(value)
+        return load_metadata(_check_keys(_to_records(document))), unknown_keys
+    except ValidationError as invalid:
+        error = invalid.errors(include_url=False, include_input=False)[0]
+        raise _invalid_error(f"{_format_path(error['loc'])}: {error['msg']}") from None
+    except InvalidInput:
+        raise
+    except (ValueError, RecursionError) as error:
+        raise _invalid_error(f"the file is not a valid document: {error}") from None
+
+
+def _format_path(path: tuple[int | str, ...]) -> str:
+    """Returns a path such as ``databases[2].policies[0].groups[7].end``."""
+    return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path).removeprefix(".")
+
+
+def _delete_key(value: Any, path: tuple[int | str, ...]) -> None:
+    for part in path[:-1]:
+        value = value[part]
+    del value[path[-1]]
+
+
+def _check_keys(records: Iterator[KeyValue]) -> Iterator[KeyValue]:
+    """Raises `InvalidInput` if two objects would be stored under the same key: they have the same id or name."""
+    seen = set()
+    for record in records:
+        if record.key in seen:
+            kind, ids = keys.parse_key(record.key)
+            raise _invalid_error(f"the {kind} {ids[-1]!r} is not unique")
+        seen.add(record.key)
+        yield record
+
+
+def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
+    """Yields the records of the cluster that the document describes."""
+    yield KeyValue(keys.CLUSTER, encode_record(ClusterRecord(cluster_id=document.cluster_id, epoch=0)))
+    for kind, highest in document.counters.items():
+        yield KeyValue(keys.id_counter(kind), encode_id_counter(highest))
+    for node in document.nodes:
+        yield from _store(_convert(node, Node, joined_at=node.joined_at or 0))
+    ids_seen: set[tuple[str, int]] = set()
+    nodes = {node.id for node in document.nodes}
+    for database in document.databases:
+        policies = {policy.name: policy.id for policy in database.policies}
+        if database.default_policy is not None and database.default_policy not in policies:
+            raise _invalid_error(f"database {database.name!r} has no policy {database.default_policy!r}")
+        yield from _store(
+            _convert(database, Database, default_policy_id=policies.get(database.default_policy or "", 0))
+        )
+        for place, query in enumerate(database.queries):
+            yield from _store(_convert(query, ContinuousQuery, database_id=database.id, place=place))
+        for policy in database.policies:
+            if (policy.duration, policy.shard_group_duration) != (policy.duration_ns, policy.shard_group_duration_ns):
+                raise _invalid_error(f"the durations of policy {policy.name!r} differ from those in nanoseconds")
+            ids = {"database_id": database.id, "policy_id": policy.id}
+            yield from _store(
+                _convert(policy, RetentionPolicy, database_id=database.id, group_duration=policy.shard_group_duration)
+            )
+            for place, subscription in enumerate(policy.subscriptions):
+                yield from _store(_convert(subscription, Subscription, **ids, place=place))
+            _check_groups(policy, nodes, ids_seen)
+            for group in policy.groups:
+                record = _convert(group, ShardGroup, **ids, shards=[_shard_from_document(s) for s in group.shards])
+                yield KeyValue(keys.group(database.id, policy.id, group.start, group.id), encode_record(record))
+    database_ids = {database.name: database.id for database in document.databases}
+    for user in document.users:
+        yield from _store(_convert(user, User))
+        yield KeyValue(keys.secret(user.id), encode_secret(text_to_bytes(user.hash)))
+        for grant in user.grants:
+            if grant.database not in database_ids:
+                raise _invalid_error(f"user {user.name!r} has a privilege on {grant.database!r}, which does not exist")
+            yield from _store(_convert(grant, Grant, database_id=database_ids[grant.database], user_id=user.id))
+
+
+def _shard_from_document(shard: DocumentShard) -> Shard:
+    return _convert(
+        shard,
+        Shard,
+        owners=[_convert(owner, ShardOwner) for owner in shard.owners],
+        data_losses=[_convert(loss, DataLoss) for loss in shard.data_losses],
+    )
+
+
+def _store(entity: Record) -> Iterator[KeyValue]:
+    return starmap(KeyValue, encode_entity(entity))
+
+
+def _check_groups(policy: DocumentPolicy, nodes: set[int], ids_seen: set[tuple[str, int]]) -> None:
+    """``nodes`` are the ids of all nodes, ``ids_seen`` those of earlier groups and shards. Adds those of this one."""
+    live = []
+    for group in policy.groups:
+        for kind, number in (("group", group.id), *(("shard", shard.id) for shard in group.shards)):
+            if (kind, number) in ids_seen:
+                raise _invalid_error(f"the {kind} {number} is not unique")
+            ids_seen.add((kind, number))
+        for shard in group.shards:
+            if unknown := {owner.node_id for owner in shard.owners} - nodes:
+                raise _invalid_error(f"shard {shard.id} has the owner {min(unknown)}, but there is no such node")
+        if group.deleted_at is None:
+            if group.start >= group.end:
+                raise _invalid_error(f"group {group.id} does not end after it starts")
+            end = group.end if group.truncated_at is None else min(group.end, group.truncated_at)
+            live.append((group.start, end, group.id))
+    for (_, end, one), (start, _, other) in pairwise(sorted(entry for entry in live if entry[0] < entry[1])):
+        if start < end:
+            raise _invalid_error(f"groups {one} and {other} of policy {policy.name!r} overlap")
+
+
+def _invalid_error(message: str) -> InvalidInput:
+    return InvalidInput(
+        message,
+        rule="a document must describe a valid cluster",
+        remedy="correct this value, or export the document again",
+    )

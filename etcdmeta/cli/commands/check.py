@@ -1,0 +1,137 @@
+"""``etcdmeta check``: the result of `etcdmeta health` as one line, for monitoring systems that run plugins.
+
+Format and exit codes are those of Nagios plugins, which Icinga, Checkmk and others use, too: a status and a text, a
+bar, then the performance data as ``label=value[unit];warn;crit;min;max``. Every error is reported in this form, even an
+invalid option, because monitoring systems treat any other result as critical.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, Any
+
+import typer
+from typer.exceptions import TyperException
+
+from etcdmeta.cli.commands.health import Quota
+from etcdmeta.cli.display.text import escape_unprintable, format_age, parse_size, to_ascii
+from etcdmeta.cli.runtime.app import Subcommand, single_command, subcommand
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.errors import EtcdMetaError, Unavailable
+from etcdmeta.model.health import Health
+from etcdmeta.report.cluster_health import (
+    MAX_CACHE_AGE_SECONDS,
+    QUOTA_WARNING_FRACTION,
+    ClusterHealth,
+    collect_health,
+    judge_health,
+)
+from etcdmeta.report.printed_commands import add_connection_flags
+
+app = single_command()
+
+STATUS_WORDS = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
+"""The index of a word is its exit code."""
+_OK, _WARNING, _CRITICAL, _UNKNOWN = range(4)
+_VERDICT_STATUS = {Health.OK: _OK, Health.UNAVAILABLE: _CRITICAL, Health.UNKNOWN: _UNKNOWN}
+_MAX_TEXT_LENGTH = 2048  # characters; older monitoring systems read at most 4 KiB
+
+
+class _CheckCommand(Subcommand):
+    """Reports an invalid command line as a status line."""
+
+    def make_context(self, *arguments: Any, **more: Any) -> Any:
+        """Raises typer.Exit if the options are invalid."""
+        try:
+            return super().make_context(*arguments, **more)
+        except TyperException as error:
+            session = more["parent"].obj if more.get("parent") is not None else None
+            if not isinstance(session, CliSession):
+                raise
+            _print_status_line(session, _UNKNOWN, error.format_message())
+            raise typer.Exit(_UNKNOWN) from None
+
+
+@subcommand(
+    app,
+    "check",
+    cls=_CheckCommand,
+    epilog="Prints one line in the format of Nagios plugins, whatever --output says. Exit code: 0 OK, 1 WARNING, "
+    "2 CRITICAL, 3 UNKNOWN. `etcdmeta health` shows the details.",
+)
+def check(
+    session: CliSession,
+    quota: Quota = "2GiB",
+    any_version: Annotated[
+        bool, typer.Option("--any-version", help="Do not warn about etcd releases with known defects.")
+    ] = False,
+) -> int:
+    """Check etcd, the local cache and the nodes, for a monitoring system."""
+    try:
+        size = parse_size(quota)
+        found = collect_health(session, quota=size, any_version=any_version)
+    except EtcdMetaError as error:
+        status = _CRITICAL if isinstance(error, Unavailable) else _UNKNOWN
+        _print_status_line(session, status, str(error))
+    except Exception as error:  # noqa: BLE001  a monitoring system shows only status lines
+        status = _UNKNOWN
+        message = f"unexpected error: {type(error).__name__}: {error}; run `etcdmeta -vv health` for details"
+        _print_status_line(session, status, message)
+    else:
+        status, text = describe_health(found)
+        _print_status_line(session, status, text, format_performance_data(found, quota=size))
+    return status
+
+
+def describe_health(found: ClusterHealth) -> tuple[int, str]:
+    """Return the exit code and the text: reasons and warnings, or if there are none, the most important facts.
+
+    Warnings turn OK into WARNING.
+    """
+    verdict, reasons = judge_health(found)
+    status = _VERDICT_STATUS.get(verdict, _WARNING)
+    if problems := [*reasons, *found.warnings]:
+        return status or _WARNING, "; ".join(problems)
+    facts = [f"{len(found.answering)} of {len(found.members)} {'agents' if found.are_agents else 'members'} answer"]
+    if not found.are_agents:
+        facts += [f"{member.endpoint} is the leader" for member in found.answering if member.is_leader]
+        facts += [f"{member.endpoint} is a learner" for member in found.answering if member.is_learner]
+    facts.append(f"cache {found.cache.state}, {format_age(found.cache.age)} behind")
+    facts += found.unchecked
+    if found.nodes.reporting:
+        facts.append(f"{found.nodes.live} of {found.nodes.reporting} nodes live")
+    return status, ", ".join(facts)
+
+
+def format_performance_data(found: ClusterHealth, *, quota: int) -> list[str]:
+    """Return the measured values. Units: ``B`` bytes, ``s`` seconds, ``c`` counter. ``U`` is an unknown value."""
+    cache, nodes = found.cache, found.nodes
+    age = f"{cache.age:.3f}s" if math.isfinite(cache.age) else "U"
+    members = len(found.members)
+    values = [f"members={len(found.answering)};{members}:;;0;{members}"]
+    if found.reporting and not found.are_agents:
+        fullest = max(found.reporting, key=lambda member: member.db_size / (member.quota or quota))
+        limit = fullest.quota or quota
+        values.append(f"db_size={fullest.db_size}B;{int(limit * QUOTA_WARNING_FRACTION)};;0;{limit}")
+        if fullest.db_size_in_use is not None:
+            values.append(f"db_size_in_use={fullest.db_size_in_use}B;;;0;{limit}")
+    return [
+        *values,
+        f"age={age};;{MAX_CACHE_AGE_SECONDS:g};0",
+        f"generation={cache.generation}c",
+        f"revision={cache.revision}c",
+        f"quarantined={found.quarantined};0;;0",
+        f"nodes={nodes.total};;;0",
+        f"nodes_live={nodes.live};;;0",
+        f"nodes_down={len(nodes.down)};0;;0",
+        f"nodes_flapping={len(nodes.flapping)};0;;0",
+    ]
+
+
+def _print_status_line(session: CliSession, status: int, text: str, values: list[str] | None = None) -> None:
+    text = " ".join(text.replace("|", "/").split())  # one line; the first bar separates the performance data
+    text = escape_unprintable(text if len(text) <= _MAX_TEXT_LENGTH else text[:_MAX_TEXT_LENGTH] + "…")
+    line = f"ETCDMETA {STATUS_WORDS[status]} - {text}" + (f" | {' '.join(values)}" if values else "")
+    line = add_connection_flags(line, session.flags)
+    is_utf8_stream = (getattr(session.stdout, "encoding", None) or "utf-8").lower().replace("-", "") == "utf8"
+    session.stdout.write((line if is_utf8_stream else to_ascii(line)) + "\n")

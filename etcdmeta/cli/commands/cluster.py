@@ -1,0 +1,229 @@
+"""``etcdmeta cluster``: the cluster itself."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from typing import Annotated, Literal
+
+import typer
+
+from etcdmeta.cli.commands.node import NodeItem, make_node_item
+from etcdmeta.cli.display.output import Listing
+from etcdmeta.cli.display.table import Column, format_fields
+from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
+from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.session import CliSession, confirm
+from etcdmeta.cli.runtime.terminal import print_screens
+from etcdmeta.commands.cluster import InitCluster, SetReadOnly, UpgradeSchema
+from etcdmeta.model.epochs import ID_MARGIN
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records.codec import SCHEMA_VERSION
+from etcdmeta.records.keys import Keyspace
+from etcdmeta.report.items import Id, Item
+from etcdmeta.report.parse import new_random_id
+
+
+class ClusterItem(Item, kind="ClusterList", plural="cluster"):
+    """``id`` is unique to this cluster. ``epoch`` changes when a restored etcd is accepted.
+
+    ``oldestReader`` and ``oldestWriter``: the lowest schema version that may read the metadata, or change it.
+    ``held``: after a restore, plans, repair and retention wait for ``cluster release``.
+    """
+
+    id: Id
+    name: str
+    prefix: str
+    epoch: Id
+    oldest_reader: int
+    oldest_writer: int
+    read_only: bool
+    nodes: int
+    databases: int
+    users: int
+    held: bool
+
+
+app = command_group("cluster")
+
+
+@subcommand(app, "init", DRY_RUN)
+def init(
+    session: CliSession,
+    print_roles: Annotated[
+        bool,
+        typer.Option(
+            "--print-roles", help="Only print the etcdctl commands that create roles for readers and writers."
+        ),
+    ] = False,
+) -> None:
+    """Create the cluster, without nodes. If the cluster exists, nothing changes."""
+    if print_roles:
+        session.output.print_lines(format_role_commands(session.settings.cluster))
+        return
+    command = InitCluster(cluster_id=new_random_id(), epoch=new_random_id())
+    execute(session, command, show=partial(make_listing, session))
+
+
+@subcommand(
+    app,
+    "accept-restore",
+    YES,
+    DRY_RUN,
+    epilog="After etcd was restored from a snapshot, all changes are refused until you have checked what was lost and "
+    "run this command once.",
+)
+def accept_restore(
+    session: CliSession,
+    id_margin: Annotated[
+        int,
+        typer.Option(
+            "--id-margin",
+            metavar="N",
+            help="How many ids of each kind to skip, because they may have been used after the snapshot was taken.",
+        ),
+    ] = ID_MARGIN,
+    generation: Annotated[
+        int, typer.Option("--generation", metavar="N", help="Highest generation seen before the restore.")
+    ] = 0,
+) -> None:
+    """Accept a restored etcd, and allow changes again."""
+    snapshot, _ = session.read_snapshot()
+    notice = snapshot.cluster.announced_restore if snapshot.cluster else None
+    extent = f"{notice.restored_generation}, up to {notice.lost_generation}" if notice else str(snapshot.generation)
+    confirm(
+        session, f"this gives up all changes made after generation {extent}; {id_margin} ids of each kind are skipped"
+    )
+    timeout = session.remaining_seconds()
+    command = session.store().internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
+    execute(session, command, show=partial(make_listing, session))
+
+
+@subcommand(app, "read-only", YES, DRY_RUN)
+def read_only(
+    session: CliSession,
+    state: Annotated[
+        Literal["on", "off"], typer.Argument(metavar="on|off", help="on: refuse all changes; off: allow them.")
+    ],
+) -> None:
+    """Refuse all changes, for maintenance, or allow them again."""
+    is_on = state == "on"
+    question = "this refuses all changes to the metadata, by every node and user" if is_on else ""
+    execute(session, SetReadOnly(read_only=is_on), show=partial(make_listing, session), question=question)
+
+
+@subcommand(
+    app,
+    "upgrade",
+    YES,
+    DRY_RUN,
+    epilog="The version of a node is unknown (?) while it is down, or if it has no agent. Upgrade these nodes, too, "
+    "because older programs can neither read nor change the metadata afterwards. `etcdmeta help operating` describes "
+    "the whole upgrade.",
+)
+def upgrade(session: CliSession) -> None:
+    """Finish an upgrade, when all agents run the new version.
+
+    Shows the version of each agent, and fails if one does not support what the new version stores. Asks for
+    confirmation.
+    """
+    command = UpgradeSchema(version=SCHEMA_VERSION)
+    snapshot, _ = session.read_snapshot()
+    if session.output.is_table:
+        session.output.print_listing(make_version_listing(snapshot))
+    changes = session.store().plan(command, timeout=session.remaining_seconds()).changed
+    question = "this locks out older versions of etcdmeta, and cannot be undone" if changes else ""
+    execute(session, command, show=partial(make_listing, session), question=question)
+
+
+def make_version_listing(snapshot: Snapshot) -> Listing[NodeItem]:
+    now = time.time_ns()
+    return Listing(
+        NodeItem,
+        [make_node_item(snapshot, node, now) for node in snapshot.nodes()],
+        columns=(
+            Column("NODE", lambda item: f"n{item.id}", right=True),
+            Column("HOST", lambda item: item.host),
+            Column("VERSION", lambda item: item.version or "?"),
+            Column("SCHEMA", lambda item: item.schema_version or "?", right=True),
+        ),
+    )
+
+
+@subcommand(app, "info")
+def info(session: CliSession) -> None:
+    """Show the cluster's id, state and size."""
+    snapshot, info = session.read_snapshot()
+    shown = make_listing(session, snapshot)
+    (item,) = shown.items
+    details = format_fields(
+        [
+            ("Cluster", item.name),
+            ("Id", item.id),
+            ("Prefix", item.prefix),
+            ("Generation", info.generation),
+            ("Revision", info.revision),
+            ("Behind", f"{info.age:.1f} s"),
+            ("Read only", "yes" if item.read_only else "no"),
+            *([("Held", "yes, after a restore: see `etcdmeta cluster files`")] if item.held else []),
+            ("Nodes", item.nodes),
+            ("Databases", item.databases),
+            ("Users", item.users),
+        ]
+    )
+    print_screens(session, [details], shown, info)
+
+
+@subcommand(app, "id")
+def id_(session: CliSession) -> None:
+    """Print the cluster's id."""
+    snapshot, info = session.read_snapshot()
+    print_screens(session, [[str(info.cluster_id)]], make_listing(session, snapshot), info)
+
+
+@subcommand(app, "revision")
+def revision(session: CliSession) -> None:
+    """Print the etcd revision of the metadata."""
+    snapshot, info = session.read_snapshot()
+    print_screens(session, [[str(info.revision)]], make_listing(session, snapshot), info)
+
+
+def make_listing(session: CliSession, snapshot: Snapshot) -> Listing[ClusterItem]:
+    cluster, name = snapshot.cluster, session.settings.cluster
+    item = cluster and ClusterItem.of(
+        cluster,
+        id=cluster.cluster_id,
+        name=name,
+        prefix=Keyspace(name).prefix.decode("ascii"),
+        nodes=len(snapshot.nodes()),
+        databases=len(snapshot.databases()),
+        users=len(snapshot.users()),
+    )
+    return Listing(
+        ClusterItem,
+        [item] if item else [],
+        columns=(Column("NAME", lambda item: item.name), Column("ID", lambda item: item.id)),
+    )
+
+
+def format_role_commands(cluster: str) -> list[str]:
+    """Return the etcdctl commands that create two etcd roles for a cluster.
+
+    Readers may read the metadata and its history. Writers may change everything; agents need this role, because they
+    commit the commands of their callers.
+    """
+    prefix = Keyspace(cluster).prefix.decode("ascii")
+    reader, writer = (f"etcdmeta-{cluster}-{role}" for role in ("reader", "writer"))
+
+    def grant(role: str, permission: str, keys: str) -> str:
+        return f"etcdctl role grant-permission {role} {permission} --prefix=true {prefix}{keys}"
+
+    return [
+        f"etcdctl role add {reader}",
+        grant(reader, "read", "state/"),
+        grant(reader, "read", "ledger/"),
+        f"etcdctl role add {writer}",
+        grant(writer, "readwrite", ""),
+        f"# for each agent, and each user who changes anything: etcdctl user grant-role USER {writer}",
+        f"# for each user who only reads: etcdctl user grant-role USER {reader}",
+    ]

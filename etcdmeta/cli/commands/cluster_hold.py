@@ -1,0 +1,177 @@
+"""``etcdmeta cluster files``, ``merge``, ``release`` and ``release-files``: the steps after a restore."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from etcdmeta.cli.commands.cluster import app, make_listing
+from etcdmeta.cli.display.next_steps import next_lines
+from etcdmeta.cli.display.output import Listing
+from etcdmeta.cli.display.table import Column
+from etcdmeta.cli.display.text import list_some
+from etcdmeta.cli.runtime.app import DRY_RUN, YES, subcommand
+from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.exit_codes import PartlyDone
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.commands.hold import ReleaseCluster, file_releases
+from etcdmeta.errors import NodeUnavailable
+from etcdmeta.model.advice import Advice
+from etcdmeta.model.kept_files import kept_files, merge_status, unmerged_files, was_restored
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.hold_notices import advise_on_hold, describe_kept_files, describe_release
+from etcdmeta.report.items import Id, Item
+from etcdmeta.services.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
+
+
+class KeptFilesItem(Item, kind="KeptFilesList", plural="nodes with files from before a restore"):
+    """The files from before a restore that a node keeps. The lists are null if it has not reported its files.
+
+    - ``kept``: shards of which it has files, although it does not serve them.
+    - ``unlisted``: those of them that the metadata does not have. Their points cannot be read.
+    - ``unmerged``: those of them that the metadata has, and whose serving owners may lack points of these files.
+    """
+
+    node: Id
+    host: str
+    kept: list[Id] | None
+    unlisted: list[Id] | None
+    unmerged: list[Id] | None
+
+
+@subcommand(
+    app,
+    "files",
+    epilog="KEPT: shards of which the node has files, although it does not serve them. UNLISTED: those that the "
+    "restored metadata does not have. UNMERGED: those whose owners may lack points of these files. ?: the node has "
+    "not reported, because its database does not run or uses an older version.",
+)
+def files(session: CliSession) -> None:
+    """List the files that nodes keep after a restore."""
+    snapshot, info = session.read_snapshot()
+    output, listing = session.output, make_files_listing(snapshot)
+    output.print_listing(listing, info)
+    advice = advise_on_hold(snapshot)
+    if not advice and any(item.kept for item in listing.items):
+        advice = [Advice("etcdmeta cluster release-files", "if you do not need them")]
+    if output.is_table and not session.quiet and advice:
+        output.print_lines(["", *next_lines(advice, output.render_options())])
+
+
+@subcommand(
+    app,
+    "merge",
+    DRY_RUN,
+    epilog="Only for databases that use the gate. It only adds points, and can be interrupted and repeated. A cluster "
+    "that was released is held again. Exit code 8: some nodes did not answer, or could not merge.",
+)
+def merge(
+    session: CliSession,
+    patience: Annotated[
+        float, typer.Option(metavar="SECONDS", min=1, help="How long to wait for a node that does not answer.")
+    ] = PATIENCE_SECONDS,
+) -> None:
+    """After a restore, give owners the points of all copies."""
+    snapshot, info = session.read_snapshot()
+    require_mergeable(snapshot)
+    if not snapshot.is_held:
+        session.note("a merge holds the cluster again, until `etcdmeta cluster release`", level="warning")
+    if session.dry_run:
+        status = merge_status(snapshot)
+    else:
+        with session.show_progress("merging") as meter:
+            meter.unit = "copies"
+            status = merge_copies(
+                session.store(),
+                report=lambda status: meter.update(status.done, status.total),
+                patience=patience,
+                timeout=session.remaining_seconds(),
+            )
+        snapshot, info = session.read_snapshot()
+    output, done = session.output, f"merged {status.done:,} of {pluralize(status.total, 'copy', 'copies')}"
+    if not output.is_table:
+        listing = make_files_listing(snapshot)
+        problems = {str(node_id): text for node_id, text in status.problems.items()}
+        summary = {"merged": status.done, "copies": status.total, "complete": status.is_complete, "problems": problems}
+        output.print_listing(replace(listing, summary={**listing.summary, **summary}), info)
+    elif session.dry_run:
+        output.print_message(f"would merge {pluralize(status.total - status.done, 'copy', 'copies')}")
+    elif status.is_complete:
+        output.print_message(done)
+        session.note("Next: `etcdmeta cluster release`")
+    if not status.is_complete and not session.dry_run:
+        causes = "".join(f"; n{node_id} {text}" for node_id, text in status.problems.items())
+        remedy = "start or repair the databases of these nodes, and run `etcdmeta cluster merge` again"
+        raise PartlyDone(done, NodeUnavailable(f"the merge is incomplete{causes}", remedy=remedy))
+
+
+@subcommand(app, "release", YES, DRY_RUN, epilog="Files that the nodes keep stay until you release them, too.")
+def release(session: CliSession) -> None:
+    """After a restore, let plans, repair and retention continue."""
+    snapshot, _ = session.read_snapshot()
+    risks = describe_release(snapshot) if snapshot.is_held else []
+    for risk in risks:
+        session.note(risk, level="warning")
+    question = "this lets plans, repair and retention remove copies again" if snapshot.is_held else ""
+    command = ReleaseCluster(epoch=snapshot.position.epoch)
+    execute(session, command, show=partial(make_listing, session), question=question)
+
+
+@subcommand(app, "release-files", YES, DRY_RUN, epilog="The nodes delete the files after their grace period.")
+def release_files(
+    session: CliSession,
+    nodes: Annotated[
+        list[str] | None, typer.Argument(metavar="[NODE]...", help="Id or host. Default: all that have reported.")
+    ] = None,
+    shard: Annotated[list[int] | None, typer.Option(metavar="ID", help="Only this shard; can be repeated.")] = None,
+) -> None:
+    """Give up the files that nodes keep after a restore."""
+    snapshot, _ = session.read_snapshot()
+    node_ids = [snapshot.node(node).id for node in nodes] if nodes else None
+    commands = file_releases(snapshot, node_ids, shard or None)
+    if not commands:
+        session.note("no node has reported such files; nothing changed")
+    question = _describe_loss(snapshot, {command.node_id: command.shard_ids for command in commands})
+    execute(session, *commands, show=make_files_listing, question=question if commands else "")
+
+
+def _describe_loss(snapshot: Snapshot, released: Mapping[int, Collection[int]]) -> str:
+    unmerged = unmerged_files(snapshot)
+    lost = sorted({i for node_id, shard_ids in released.items() for i in unmerged[node_id].intersection(shard_ids)})
+    text = f"this deletes the files of {describe_kept_files(released)}"
+    if lost:
+        return f"{text}; they may have the only copy of points of {pluralize(len(lost), 'shard')}: {list_some(lost)}"
+    return f"{text}; all of them were merged into the owners"
+
+
+def make_files_listing(snapshot: Snapshot) -> Listing[KeptFilesItem]:
+    items, unmerged = [], unmerged_files(snapshot)
+    for node_id, kept in kept_files(snapshot).items():
+        lists: dict[str, object] = dict.fromkeys(("kept", "unlisted", "unmerged"))
+        if kept is not None:
+            unlisted = [i for i in kept if snapshot.find_shard(i) is None]
+            lists = {"kept": kept, "unlisted": unlisted, "unmerged": sorted(unmerged[node_id].difference(unlisted))}
+        items.append(KeptFilesItem.of(snapshot.node(node_id), node=node_id, **lists))
+
+    def count(shard_ids: list[int] | None) -> str:
+        return "?" if shard_ids is None else f"{len(shard_ids):,}"
+
+    return Listing(
+        KeptFilesItem,
+        items,
+        columns=(
+            Column("NODE", lambda item: f"n{item.node}", right=True),
+            Column("HOST", lambda item: item.host),
+            Column("KEPT", lambda item: count(item.kept), right=True),
+            Column("UNLISTED", lambda item: count(item.unlisted), right=True),
+            Column("UNMERGED", lambda item: count(item.unmerged), right=True),
+            Column("SHARDS", lambda item: "not reported" if item.kept is None else list_some(item.kept, 3) or "-"),
+        ),
+        name=lambda item: str(item.node),
+        summary={"restored": was_restored(snapshot), "held": snapshot.is_held},
+    )

@@ -1,0 +1,86 @@
+"""``etcdmeta cq``: continuous queries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated
+
+import typer
+
+from etcdmeta.cli.display.output import Listing
+from etcdmeta.cli.display.table import Column
+from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
+from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
+from etcdmeta.model.entities import ContinuousQuery
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.items import Item
+
+
+class QueryItem(Item, kind="ContinuousQueryList", plural="continuous queries"):
+    """A continuous query."""
+
+    database: str
+    name: str
+    query: str
+
+
+app = command_group("cq")
+
+Database = Annotated[str, typer.Argument(metavar="DB", help="Database of the continuous query.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the continuous query.")]
+
+
+@subcommand(app, "list")
+def list_(
+    session: CliSession,
+    databases: Annotated[
+        list[str] | None, typer.Argument(metavar="DB", help="Only queries of these databases.")
+    ] = None,
+) -> None:
+    """List continuous queries in order of creation."""
+    snapshot, info = session.read_snapshot()
+    views = [snapshot.database(name) for name in databases] if databases else snapshot.databases()
+    session.output.print_listing(make_listing(snapshot, (query for view in views for query in view.queries())), info)
+
+
+@subcommand(
+    app,
+    "create",
+    DRY_RUN,
+    epilog="If a query with the same text exists (ignoring upper and lower case), nothing changes. If its text "
+    "differs, the exit code is 4.",
+)
+def create(
+    session: CliSession,
+    database: Database,
+    name: Name,
+    query: Annotated[str, typer.Argument(metavar="QUERY", help="The query in InfluxQL.")],
+) -> None:
+    """Create a continuous query."""
+    command = CreateContinuousQuery(database=database, name=name, query=query)
+    execute(session, command, show=lambda snap: make_listing(snap, [snap.database(database).query(name)]))
+
+
+@subcommand(app, "drop", YES, DRY_RUN)
+def drop(session: CliSession, database: Database, name: Name) -> None:
+    """Drop a continuous query. Asks for confirmation."""
+    snapshot, _ = session.read_snapshot()
+    query = snapshot.database(database).query(name)
+    question = f"this drops continuous query {name!r} of database {database!r}: {query.query}"
+    command = DropContinuousQuery(database=database, name=name)
+    execute(session, command, show=make_listing(snapshot, [query]), question=question)
+
+
+def make_listing(snapshot: Snapshot, queries: Iterable[ContinuousQuery]) -> Listing[QueryItem]:
+    return Listing(
+        QueryItem,
+        [QueryItem.of(query, database=snapshot.database_by_id(query.database_id).name) for query in queries],
+        columns=(
+            Column("DATABASE", lambda item: item.database),
+            Column("NAME", lambda item: item.name),
+            Column("QUERY", lambda item: item.query),
+        ),
+        name=lambda item: item.name,
+    )

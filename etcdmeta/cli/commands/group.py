@@ -1,0 +1,363 @@
+"""``etcdmeta group``: shard groups."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from etcdmeta.cli.display.output import Listing
+from etcdmeta.cli.display.table import Column, format_fields
+from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
+from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.terminal import print_screens
+from etcdmeta.commands.base import Command
+from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
+from etcdmeta.commands.group_maintenance import (
+    ExpireShardGroups,
+    PrecreateShardGroups,
+    TruncateShardGroups,
+    UntruncateShardGroups,
+)
+from etcdmeta.errors import InvalidInput
+from etcdmeta.model.durations import Duration
+from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.health import CATCHING_UP, can_catch_up
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.times import MAX_TIME, format_time
+from etcdmeta.report.items import Id, Item, Time
+from etcdmeta.report.parse import parse_id, parse_policy, parse_time_argument, select_policies
+
+
+class GroupItem(Item, kind="ShardGroupList", plural="shard groups"):
+    """``expires``: when the retention policy allows the data to be deleted; null: never."""
+
+    id: Id
+    database: str
+    policy: str
+    start: Time
+    end: Time
+    expires: Time | None
+    truncated_at: Time | None
+    deleted_at: Time | None
+    shards: list[GroupShardItem]
+    revision: int
+
+
+class GroupOwnerItem(Item):
+    """A node that holds a shard. ``host`` is null if the node no longer exists.
+
+    ``catchingUp``: the owner is failed or copying only because it missed writes, and fetches them by itself.
+    """
+
+    node_id: Id
+    host: str | None
+    status: str
+    source: Id | None
+    attempt: int
+    since: Time | None
+    reason: str
+    catching_up: bool = False
+
+
+class GroupShardItem(Item):
+    """``lastAttempt``: number of the latest copy attempt."""
+
+    id: Id
+    last_attempt: int
+    owners: list[GroupOwnerItem]
+
+
+app = command_group("group")
+
+_parse_group_id = partial(parse_id, what="shard group")
+_AT_OPTION = typer.Option(
+    "--at",
+    metavar="TIME",
+    parser=parse_time_argument,
+    help="Time: RFC 3339, now, now-2h, or nanoseconds since 1970.",
+)
+
+
+@subcommand(app, "list")
+def list_(
+    session: CliSession,
+    policies: Annotated[
+        list[str] | None, typer.Argument(metavar="DB[.POLICY]", help="Only groups of these databases or policies.")
+    ] = None,
+    deleted: Annotated[bool, typer.Option("--all", help="Include deleted groups, which are kept for a day.")] = False,
+) -> None:
+    """List shard groups by policy, in order of time."""
+    snapshot, info = session.read_snapshot()
+    groups = (
+        group
+        for policy in select_policies(snapshot, policies or ())
+        for group in policy.groups(include_deleted=deleted)
+    )
+    session.output.print_listing(make_listing(snapshot, groups), info)
+
+
+@subcommand(app, "show")
+def show(
+    session: CliSession,
+    ids: Annotated[list[int], typer.Argument(metavar="ID", parser=_parse_group_id, help="Ids of shard groups.")],
+) -> None:
+    """Show shard groups with their shards and owners."""
+    snapshot, info = session.read_snapshot()
+    shown = make_listing(snapshot, map(snapshot.group, ids))
+    print_screens(session, map(format_details, shown.items), shown, info)
+
+
+@subcommand(app, "create", DRY_RUN)
+def create(
+    session: CliSession,
+    policy: Annotated[
+        str, typer.Argument(metavar="DB[.POLICY]", help="Policy; without POLICY the default one of the database.")
+    ],
+    at: Annotated[int, _AT_OPTION],
+) -> None:
+    """Create the shard group for a point in time. If it exists, nothing changes."""
+    database, name = parse_policy(policy)
+
+    def show(snapshot: Snapshot) -> Listing[GroupItem]:
+        group = snapshot.policy(database, name).group_at(at)
+        return make_listing(snapshot, [] if group is None else [group])
+
+    execute(session, CreateShardGroup(database=database, policy=name, at=at), show=show)
+
+
+@subcommand(
+    app,
+    "delete",
+    YES,
+    DRY_RUN,
+    epilog="Expired groups are deleted automatically, but at most 10 groups or 5 % (whichever is more) every 30 "
+    "minutes. --expired deletes the rest at once. If the clock of this machine is ahead, the clocks of the nodes "
+    "count. The files and records of a deleted group are removed after a day.",
+)
+def delete(
+    session: CliSession,
+    ids: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[ID]...",
+            help="Ids of shard groups; with --expired: databases or policies (DB[.POLICY]), or nothing for all.",
+        ),
+    ] = None,
+    expired: Annotated[
+        bool, typer.Option("--expired", help="Delete all groups that are older than their policy keeps data.")
+    ] = False,
+) -> None:
+    """Delete shard groups. Asks for confirmation.
+
+    The data of a deleted group is no longer served.
+    """
+    if expired:
+        _delete_expired(session, ids or ())
+        return
+    if not ids:
+        raise InvalidInput("no shard groups given", remedy="give their ids, or --expired")
+    numbers = list(map(_parse_group_id, ids))
+    snapshot, _ = session.read_snapshot()
+    question = _describe_deletion(make_listing(snapshot, map(snapshot.group, numbers)).items)
+    _change_groups(session, [DeleteShardGroup(group_id=number) for number in numbers], numbers, question)
+
+
+@subcommand(app, "precreate", DRY_RUN)
+def precreate(
+    session: CliSession,
+    database: Annotated[str | None, typer.Argument(metavar="DB", help="Only groups of this database.")] = None,
+    ahead: Annotated[
+        str, typer.Option(metavar="DURATION", help="Prepare for groups that end within this time.")
+    ] = "30m",
+) -> None:
+    """Create shard groups ahead of time.
+
+    Each policy whose newest shard group ends soon gets the next one.
+    """
+    command = PrecreateShardGroups(until=time.time_ns() + Duration.parse(ahead), database=database)
+    before = {group.id for group in session.read_snapshot()[0].groups()}
+    execute(
+        session,
+        command,
+        show=lambda snap: make_listing(snap, (group for group in snap.groups() if group.id not in before)),
+    )
+
+
+@subcommand(app, "truncate", YES, DRY_RUN)
+def truncate(
+    session: CliSession,
+    at: Annotated[int | None, _AT_OPTION] = None,
+    policy: Annotated[
+        str | None, typer.Argument(metavar="DB[.POLICY]", help="Only groups of this database or policy.")
+    ] = None,
+    undo: Annotated[bool, typer.Option("--undo", help="Undo an earlier truncation.")] = False,
+    group: Annotated[
+        list[int] | None,
+        typer.Option("--group", metavar="ID", parser=_parse_group_id, help="With --undo: only these groups."),
+    ] = None,
+) -> None:
+    """End shard groups early: later points go to new groups. Asks for confirmation.
+
+    Groups that already end by then, deleted groups and truncated groups do not change. --undo works as long as no
+    other group covers the time that was cut off.
+    """
+    database, name = parse_policy(policy) if policy else (None, None)
+    if undo:
+        if at is not None or (policy is None) == (not group):
+            raise InvalidInput(
+                "--undo needs the truncated groups",
+                rule="give either DB[.POLICY] or --group ID, and not --at",
+                remedy="`etcdmeta group list` shows which groups are truncated",
+            )
+        restoring = UntruncateShardGroups(group_ids=tuple(group or ()), database=database, policy=name or None)
+        affected = [group.id for group in restoring.find_truncated(session.read_snapshot()[0])]
+        question = f"this restores the original end of {pluralize(len(affected), 'shard group')}"
+        _change_groups(session, [restoring], affected, question)
+        return
+    if at is None or group:
+        raise InvalidInput("truncate needs --at TIME; --group is for --undo", remedy="add --at now, or --undo")
+    affected = [
+        group.id
+        for view in select_policies(session.read_snapshot()[0], [policy] if policy else ())
+        for group in view.groups()
+        if group.end > at and group.truncated_at is None
+    ]
+    question = f"this truncates {pluralize(len(affected), 'shard group')} at {format_time(at)}"
+    command = TruncateShardGroups(at=at, database=database, policy=name or None)
+    _change_groups(session, [command], affected, question)
+
+
+def _change_groups(session: CliSession, commands: Sequence[Command], ids: Collection[int], question: str) -> None:
+    """Ask, execute the commands, and print the groups with these ids. Without groups there is nothing to ask."""
+    execute(
+        session,
+        *commands,
+        show=lambda snap: make_listing(snap, map(snap.group, ids)),
+        question=question if ids else "",
+    )
+
+
+def make_listing(snapshot: Snapshot, groups: Iterable[ShardGroup]) -> Listing[GroupItem]:
+    return Listing(
+        GroupItem,
+        [make_item(snapshot, group) for group in groups],
+        columns=(
+            Column("GROUP", lambda item: item.id, right=True),
+            Column("POLICY", lambda item: format_policy(item.database, item.policy)),
+            Column("START", lambda item: format_time(item.start)),
+            Column("END", lambda item: format_time(item.end), drop_priority=1),
+            Column("SHARDS", lambda item: len(item.shards), right=True),
+            Column("STATE", _format_state),
+            Column("EXPIRES", lambda item: item.expires and format_time(item.expires), wide=True),
+            Column("SHARD IDS", lambda item: ",".join(str(shard.id) for shard in item.shards), wide=True),
+            Column("REVISION", lambda item: item.revision, wide=True, right=True),
+        ),
+        csv_cells={"shards": lambda item: ",".join(str(shard.id) for shard in item.shards)},
+    )
+
+
+def make_item(snapshot: Snapshot, group: ShardGroup) -> GroupItem:
+    database = snapshot.database_by_id(group.database_id)
+    policy = database.policy_by_id(group.policy_id)
+    return GroupItem.of(
+        group,
+        database=database.name,
+        policy=policy.name,
+        expires=min(group.end + policy.duration, MAX_TIME) if policy.duration else None,
+        shards=[_make_shard_item(snapshot, shard) for shard in group.shards],
+        revision=group.mod_revision,
+    )
+
+
+def _make_shard_item(snapshot: Snapshot, shard: Shard) -> GroupShardItem:
+    owners = []
+    for owner in shard.owners:
+        node = snapshot.find_node(owner.node_id)
+        owners.append(
+            GroupOwnerItem.of(owner, host=node.host if node else None, catching_up=can_catch_up(shard, owner))
+        )
+    return GroupShardItem.of(shard, owners=owners)
+
+
+def format_details(item: GroupItem) -> list[str]:
+    """Return the lines of ``etcdmeta group show``."""
+    pairs: list[tuple[str, str | int]] = [
+        ("Group", item.id),
+        ("Policy", format_policy(item.database, item.policy)),
+        ("Start", format_time(item.start)),
+        ("End", format_time(item.end)),
+        ("State", _format_state(item)),
+        ("Expires", "never" if item.expires is None else format_time(item.expires)),
+    ]
+    for shard in item.shards:
+        owners = "  ".join(_format_owner(owner) for owner in shard.owners) or "no owners"
+        pairs.append(("Shard", f"{shard.id}  {owners}"))
+    return format_fields(pairs)
+
+
+def _format_owner(owner: GroupOwnerItem) -> str:
+    reason = f" ({owner.reason})" if owner.reason else ""
+    return f"n{owner.node_id}:{CATCHING_UP if owner.catching_up else owner.status}{reason}"
+
+
+def _format_state(item: GroupItem) -> str:
+    if item.deleted_at is not None:
+        return f"deleted {format_time(item.deleted_at)}"
+    if item.truncated_at is not None:
+        return f"truncated {format_time(item.truncated_at)}"
+    return "live"
+
+
+def _describe_deletion(items: Sequence[GroupItem]) -> str:
+    parts = [
+        f"{item.id} ({format_policy(item.database, item.policy)}, {format_time(item.start)}, "
+        f"{pluralize(len(item.shards), 'shard')})"
+        for item in items
+    ]
+    noun = "shard group" if len(items) == 1 else "shard groups"
+    return f"this deletes {noun} {', '.join(parts)}; the data is no longer served"
+
+
+# --- ``etcdmeta group delete --expired``: deletes the expired groups that exceed the limit of the service
+# ``retention``.
+
+MAX_POLICIES_NAMED = 5
+
+
+def _delete_expired(session: CliSession, policies: Sequence[str]) -> None:
+    """Delete all groups that have expired by now, of the given policies or of all. Asks for confirmation.
+
+    Like the service, this does not trust the clock of this machine alone; see `etcdmeta.services.clock.agreed_time`.
+    Raises `TooStale` if no other clock confirms it, and what `ExpireShardGroups` raises.
+    """
+    from etcdmeta.services.clock import agreed_time
+
+    named: list[tuple[str | None, str | None]] = [parse_policy(text) for text in policies]
+    snapshot, _ = session.read_snapshot()
+    now = agreed_time(session.store(), time.time_ns(), 0)
+    due: dict[int, tuple[PolicyView, ShardGroup]] = {}
+    commands = []
+    for database, policy in dict.fromkeys(named or [(None, None)]):
+        command = ExpireShardGroups(now=now, most=2**31, database=database, policy=policy or None)
+        found = {group.id: (view, group) for view, group in command.find_expired(snapshot) if group.id not in due}
+        due |= found
+        commands.append(command.model_copy(update={"most": max(1, len(found))}))
+    question = _describe_expiry(list(due.values()))
+    if due and session.dry_run:
+        session.note(f"without --dry-run {question}")
+    _change_groups(session, commands, due, question)
+
+
+def _describe_expiry(due: Sequence[tuple[PolicyView, ShardGroup]]) -> str:
+    by_policy = Counter(format_policy(policy.database.name, policy.name) for policy, _ in due)
+    parts = [f"{count} of {name}" for name, count in by_policy.most_common(MAX_POLICIES_NAMED)]
+    more = len(by_policy) - len(parts)
+    counts = ", ".join(parts) + (f" and those of {pluralize(more, 'other policy', 'other policies')}" if more else "")
+    return f"this deletes {pluralize(len(due), 'expired shard group')} ({counts}); the data is no longer served"

@@ -1,0 +1,98 @@
+"""``etcdmeta help``: the manual, shipped with the package so that it is there without a browser."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Iterator
+from importlib import resources
+from typing import Annotated
+
+import typer
+
+from etcdmeta.api.offered import find_offered
+from etcdmeta.api.reference import TITLE, format_reference
+from etcdmeta.cli.display.table import GREEN
+from etcdmeta.cli.runtime.app import PROGRAM, make_root_command, single_command, subcommand
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.terminal import print_via_pager
+
+app = single_command()
+
+MAX_WIDTH = 100
+"""Columns. Longer lines of prose are hard to read."""
+
+_CODE_FENCE = re.compile(r"^```.*\n", re.MULTILINE)
+_TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
+_PAGE_LINK = re.compile(r"\[([^]]+)\]\((\w+)\.md[^)]*\)")
+_CELL_PADDING = 3
+
+
+@subcommand(app, "help")
+def help_(
+    session: CliSession,
+    topic: Annotated[
+        list[str] | None, typer.Argument(help="A page of the manual, or a command such as: shard status.")
+    ] = None,
+) -> None:
+    """Show a page of the manual, or the help of a command. Without TOPIC, list the pages."""
+    pages = dict(_read_pages())
+    if not topic:
+        width = max(map(len, pages))
+        lines = [f"  {name:{width}}  {text.splitlines()[0].removeprefix('# ')}" for name, text in pages.items()]
+        lines.append(f"  {'api':{width}}  {TITLE}")
+        session.output.print_lines([f"Usage: {PROGRAM} help TOPIC", "", *sorted(lines)])
+    elif topic[0] == "api":
+        width = min(shutil.get_terminal_size().columns, MAX_WIDTH)
+        with session.show_progress("reading the docstrings"):
+            lines = format_reference(find_offered("\n".join(pages.values())), ".".join(topic[1:]), width=width)
+        session.output.flags = {}
+        print_via_pager(session, lines)
+    elif len(topic) == 1 and topic[0] in pages:
+        text = pages[topic[0]]
+        session.output.flags = {}  # the examples of the manual are not meant for the user's cluster
+        print_via_pager(session, _render(text, session) if session.output.is_terminal else text.splitlines())
+    else:
+        # Click prints the help of the command, or says which commands there are.
+        make_root_command().main([*topic, "--help"], prog_name=PROGRAM, standalone_mode=False, obj=session)
+
+
+def _read_pages() -> Iterator[tuple[str, str]]:
+    for file in sorted(resources.files("etcdmeta").joinpath("docs").iterdir(), key=lambda file: file.name):
+        name, _, suffix = file.name.rpartition(".")
+        if suffix == "md":
+            yield name, file.read_text(encoding="utf-8")
+
+
+def _render(text: str, session: CliSession) -> list[str]:
+    """The lines of a page, fitted to the terminal. Code stays as it is, so that it can be pasted."""
+    from rich.console import Console
+    from rich.markdown import Markdown
+    from rich.theme import Theme
+
+    theme = Theme({"markdown.code": "bold", "markdown.h1": "bold"})
+    console = Console(theme=theme, no_color=not session.output.colour, force_terminal=True)
+    console.width = min(console.width, MAX_WIDTH)
+    lines: list[str] = []
+    for number, part in enumerate(_CODE_FENCE.split(text)):
+        if number % 2:
+            lines += ["", *(session.output.render_options().paint(line, GREEN) for line in part.splitlines())]
+        elif part.strip():
+            prose = _PAGE_LINK.sub(rf"\1 (`{PROGRAM} help \2`)", part)
+            prose = _TABLE.sub(lambda table: _fit_table(table[0], console.width), prose)
+            with console.capture() as captured:
+                console.print(Markdown(prose, hyperlinks=False))
+            lines += ["", *(line.rstrip() for line in captured.get().strip("\n").splitlines())]
+    return lines[1:]
+
+
+def _fit_table(table: str, width: int) -> str:
+    """Turn a Markdown table into one paragraph for each row if it is too wide, because rich would cut its words."""
+    titles, _, *rows = [[cell.strip() for cell in re.split(r"(?<!\\)\|", row)[1:-1]] for row in table.splitlines()]
+    if sum(max(map(len, column)) + _CELL_PADDING for column in zip(titles, *rows, strict=True)) < width:
+        return table
+    paragraphs = []
+    for row in rows:
+        first, *rest = [f"{title}: {cell}" if title else cell for title, cell in zip(titles, row, strict=True) if cell]
+        paragraphs.append("\n- ".join([f"**{first}**", *rest]))
+    return "\n\n".join(paragraphs).replace("\\|", "|") + "\n"

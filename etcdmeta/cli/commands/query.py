@@ -1,0 +1,172 @@
+"""``etcdmeta query``: InfluxQL statements about metadata."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from operator import itemgetter
+from typing import Annotated
+
+import typer
+from pydantic import JsonValue
+
+from etcdmeta.cli.display.output import Listing
+from etcdmeta.cli.display.table import Column
+from etcdmeta.cli.display.text import escape_unprintable
+from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
+from etcdmeta.cli.runtime.execute import make_item, print_dry_run
+from etcdmeta.cli.runtime.exit_codes import PARTLY_DONE, report_error
+from etcdmeta.cli.runtime.session import CliSession, confirm
+from etcdmeta.commands.database import DropDatabase
+from etcdmeta.commands.policy import AlterPolicy, DropPolicy
+from etcdmeta.commands.query import DropContinuousQuery
+from etcdmeta.commands.subscription import DropSubscription
+from etcdmeta.commands.user import DropUser
+from etcdmeta.errors import EtcdMetaError, InvalidInput, NotFound
+from etcdmeta.influxql.results import StatementResult, format_cell, format_csv
+from etcdmeta.influxql.statements import DropShard, NewPassword, Statement
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.retention import is_expired
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.items import Item
+
+_EPILOG = """\b
+  etcdmeta query 'SHOW DATABASES'
+  etcdmeta query 'SHOW RETENTION POLICIES' --db metrics
+
+Statements run in order, and the first error stops them. Those that delete something ask for confirmation first. Those
+with a password are accepted only from stdin. --dry-run checks each statement alone against the current metadata."""
+
+
+class SeriesItem(Item):
+    """A table, with InfluxDB's columns and types."""
+
+    name: str
+    tags: dict[str, str]
+    columns: list[str]
+    values: list[list[JsonValue]]
+
+
+class StatementItem(Item, kind="StatementResultList", plural="statements"):
+    """The result of a statement. SHOW has ``series``, the others have a ``summary``."""
+
+    statement: str
+    changed: bool
+    summary: str
+    series: list[SeriesItem]
+
+
+app = single_command()
+
+
+@subcommand(app, "query", YES, DRY_RUN, epilog=_EPILOG)
+def query(
+    session: CliSession,
+    text: Annotated[str, typer.Argument(metavar="TEXT", help="Statements, separated by semicolons; - reads stdin.")],
+    db: Annotated[str | None, typer.Option("--db", metavar="DB", help="Database for statements without ON.")] = None,
+) -> int:
+    """Execute InfluxQL statements about metadata, such as SHOW DATABASES."""
+    from etcdmeta.influxql.parser import parse_query
+    from etcdmeta.store.query import StatementExecutor
+
+    statements = parse_query(session.stdin.read() if text == "-" else text, db or "")
+    if not statements:
+        raise InvalidInput("the query has no statement", remedy="`etcdmeta help influxql` lists the statements")
+    if text != "-" and any(isinstance(statement.action, NewPassword) for statement in statements):
+        raise InvalidInput(
+            "the query contains a password",
+            rule="passwords are not accepted in arguments, which other users of this machine can see",
+            remedy="give - as the query, and the statements on stdin",
+        )
+    snapshot, _ = session.read_snapshot()
+    if session.dry_run:
+        _dry_run(session, statements)
+        return 0
+    if losses := [f"{each.text} {loss}" for each in statements if (loss := _describe_loss(each, snapshot))]:
+        confirm(session, escape_unprintable("; ".join(losses)))
+    executor = StatementExecutor(session.store())
+    results: list[StatementResult] = []
+    try:
+        with session.show_progress("executing statements"):
+            for statement in statements:
+                results.append(executor.execute(statement, session.remaining_seconds()))  # noqa: PERF401 - for errors
+    except (EtcdMetaError, KeyboardInterrupt) as error:
+        if not any(result.changed for result in results):
+            raise
+        # Not `PartlyDone`, which advises to repeat the command: not every query can be repeated.
+        session.note(f"only the first {len(results)} of {len(statements)} statements were executed", level="warning")
+        return report_error(session, error, code=PARTLY_DONE)
+    finally:
+        if results:
+            _print_results(session, statements, results)
+    return 0
+
+
+def _describe_loss(statement: Statement, snapshot: Snapshot) -> str:
+    """Return what a statement deletes, or "" if it needs no confirmation."""
+    try:
+        match statement.action:
+            case DropDatabase(name=name):
+                count = sum(policy.group_count() for policy in snapshot.database(name).policies())
+                return f"deletes the database with {pluralize(count, 'shard group')}"
+            case DropPolicy(database=database, name=name):
+                count = snapshot.database(database).policy(name).group_count()
+                return f"deletes the policy with {pluralize(count, 'shard group')}"
+            case AlterPolicy(database=database, name=name, duration=duration) if duration:
+                groups, now = snapshot.database(database).policy(name).groups(), time.time_ns()
+                count = sum(is_expired(group.end, duration, now) for group in groups)
+                return f"lets {pluralize(count, 'shard group')} expire" if count else ""
+            case DropShard(shard_id):
+                return f"deletes its data on {pluralize(len(snapshot.shard(shard_id).owners), 'node')}"
+            case DropUser() | DropContinuousQuery() | DropSubscription():
+                return "cannot be undone"
+    except NotFound:  # the statement reports that itself
+        return ""
+    return ""
+
+
+def _dry_run(session: CliSession, statements: Sequence[Statement]) -> None:
+    from etcdmeta.store.query import IDEMPOTENT_DROPS, StatementExecutor
+
+    store, items = session.store(), []
+    for statement in statements:
+        try:
+            commands = StatementExecutor(store).commands(statement)
+            items += [make_item(command, store.plan(command)) for command in commands]
+        except NotFound as error:
+            if not isinstance(statement.action, IDEMPOTENT_DROPS):
+                raise
+            session.note(f"{error.message}; nothing would change")
+    print_dry_run(session, items)
+
+
+def _print_results(session: CliSession, statements: Sequence[Statement], results: Sequence[StatementResult]) -> None:
+    output = session.output
+    for warning in dict.fromkeys(warning for result in results for warning in result.warnings):
+        session.note(warning, level="warning")
+    if output.is_table:
+        _print_tables(session, results)
+    elif output.format in ("csv", "tsv"):
+        output.stream.write(format_csv(results, "," if output.format == "csv" else "\t"))
+    elif output.format == "name":
+        rows = (row for result in results for row in result.rows)
+        output.print_lines(format_cell(row.get("name", next(iter(row.values())))) for row in rows)
+    else:
+        items = [StatementItem.of(result, statement=statements[index].text) for index, result in enumerate(results)]
+        output.print_listing(Listing(StatementItem, items), session.read_snapshot()[1])
+
+
+def _print_tables(session: CliSession, results: Sequence[StatementResult]) -> None:
+    output = session.output
+    gap: list[str] = []
+    for result in results:
+        if result.summary:
+            output.print_message(result.summary if result.changed else f"{result.summary}; nothing changed")
+        elif not result.series:
+            session.note("no results")
+        for series in result.series:
+            titles = {"name": series.name, "tags": format_cell(series.tags)}
+            output.print_lines([*gap, *(f"{key}: {escape_unprintable(text)}" for key, text in titles.items() if text)])
+            rows = [["?" if value is None else format_cell(value) for value in row] for row in series.values]
+            output.print_table([Column(name, itemgetter(index)) for index, name in enumerate(series.columns)], rows)
+            gap = [""]

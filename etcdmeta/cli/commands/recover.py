@@ -1,0 +1,176 @@
+"""``etcdmeta cluster recover``: restores the newest metadata that the agents or their files hold."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from etcdmeta.backup.create import require_etcd_access
+from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery, recover_cluster
+from etcdmeta.backup.sources import read_source
+from etcdmeta.cli.commands.cluster import app
+from etcdmeta.cli.commands.restore import IdMargin, ask_cluster_agents, finish_restore
+from etcdmeta.cli.display.output import Listing
+from etcdmeta.cli.display.table import Column, problem_column
+from etcdmeta.cli.display.text import format_time_to_second
+from etcdmeta.cli.runtime.app import DRY_RUN, YES, subcommand
+from etcdmeta.cli.runtime.session import CliSession, confirm
+from etcdmeta.model.epochs import ID_MARGIN
+from etcdmeta.model.names import check_node_address, pluralize
+from etcdmeta.report.items import Id, Item, OptionalId, OptionalTime
+
+
+class RecoverySourceItem(Item, kind="RecoverySourceList", plural="sources"):
+    """An agent, a file or etcd, and the metadata that it has. What is unknown is null.
+
+    ``verdict``: chosen, newest, older, forked, given up, other cluster or no answer. The envelope's ``summary`` has
+    ``state`` (refused, planned or recovered), the new ``generation``, ``saved`` (the backup of what was replaced),
+    ``idMargin`` and ``needPassword`` (names of users).
+    """
+
+    source: str
+    node_id: OptionalId
+    cluster_id: Id | None
+    epoch: Id | None
+    generation: int | None
+    changed_at: OptionalTime
+    verdict: str
+    problem: str | None
+
+
+@subcommand(
+    app,
+    "recover",
+    YES,
+    DRY_RUN,
+    epilog="The agents keep running. A healthy cluster is never replaced. If the command is interrupted, run it again. "
+    "`etcdmeta help recovery` has all steps.",
+)
+def recover(
+    session: CliSession,
+    files: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            metavar="[FILE]...",
+            help="The last backup, for passwords and the history; files from the data directories of agents.",
+        ),
+    ] = None,
+    agents: Annotated[
+        list[str] | None,
+        typer.Option("--agent", metavar="HOST:PORT", help="Also ask this agent. Can be repeated."),
+    ] = None,
+    choose: Annotated[
+        str | None, typer.Option("--choose", metavar="SOURCE", help="Restore this source instead of the newest.")
+    ] = None,
+    old_passwords: Annotated[
+        bool,
+        typer.Option("--old-passwords", help="Take passwords from a backup although they may have been changed since."),
+    ] = False,
+    save_to: Annotated[
+        Path, typer.Option("--save-to", metavar="DIR", help="Directory for the backup of what etcd has now.")
+    ] = Path(),
+    id_margin: IdMargin = ID_MARGIN,
+) -> None:
+    """Restore the agents' metadata after etcd has lost it.
+
+    Shows what each agent and file has, and asks for confirmation.
+    """
+    for address in agents or ():
+        check_node_address(address)
+    store = session.store(wait=False)
+    require_etcd_access(store.strategy)
+    with session.show_progress("reading the files"):
+        sources = [read_source(file, store.cluster_name) for file in files or ()]
+    answers = ask_cluster_agents(session, agents or (), sources)
+    with session.show_progress("comparing"):
+        plan = plan_recovery(
+            store.strategy,
+            store.keyspace,
+            [*answers, *sources],
+            choose=choose,
+            old_passwords=old_passwords,
+            id_margin=id_margin,
+            timeout=session.remaining_seconds(),
+        )
+    if session.output.is_table or plan.refusal is not None:
+        session.output.print_listing(_make_listing(plan))
+    if plan.refusal is not None:
+        raise plan.refusal
+    for warning in _list_warnings(plan):
+        session.note(warning, level="warning")
+    assert plan.chosen is not None
+    what = f"generation {plan.chosen.generation} from {plan.chosen.name}"
+    if plan.replaced is not None:
+        what += f", in place of generation {plan.replaced.generation} in etcd"
+    what += f"; {id_margin} ids of each kind are skipped"
+    if session.dry_run:
+        session.output.print_result(f"would recover {what}", _make_listing(plan))
+        return
+    confirm(session, f"this recovers {what}")
+    with session.show_progress("recovering") as progress:
+        result = recover_cluster(
+            store.strategy,
+            store.keyspace,
+            plan,
+            save_to=save_to,
+            actor=store.actor,
+            now=time.time_ns(),
+            report=progress.update,
+        )
+    if result.saved is not None:
+        session.output.print_message(f"backed up what etcd had to {result.saved}")
+    session.output.print_result(f"recovered {what} (generation {result.generation})", _make_listing(plan, result))
+    finish_restore(session, answers, result.generation)
+
+
+def _list_warnings(plan: RecoveryPlan) -> list[str]:
+    warnings = list(plan.warnings)
+    if silent := [source.name for source, _ in plan.sources if source.generation is None]:
+        warnings.append(f"no metadata from {pluralize(len(silent), 'source')}, which may be newer: {', '.join(silent)}")
+    if plan.need_password:
+        names = ", ".join(map(repr, plan.need_password))
+        warnings.append(f"these users need a new password (`etcdmeta user passwd --help`): {names}")
+    if plan.have_old_password:
+        names = ", ".join(map(repr, plan.have_old_password))
+        warnings.append(f"--old-passwords takes the backup's password, which may have been changed since, for: {names}")
+    return warnings
+
+
+def _make_listing(plan: RecoveryPlan, result: RecoveryResult | None = None) -> Listing[RecoverySourceItem]:
+    items = [
+        RecoverySourceItem(
+            source=source.name,
+            node_id=source.node_id,
+            cluster_id=source.state.cluster.cluster_id if source.state else None,
+            epoch=source.state.cluster.epoch if source.state else None,
+            generation=source.generation,
+            changed_at=source.state.changed_at if source.state else None,
+            verdict=str(verdict),
+            problem=source.problem or None,
+        )
+        for source, verdict in plan.sources
+    ]
+    return Listing(
+        RecoverySourceItem,
+        items,
+        columns=(
+            Column("SOURCE", lambda item: item.source),
+            Column("NODE", lambda item: item.node_id and f"n{item.node_id}", right=True),
+            Column("GENERATION", lambda item: item.generation or "?", right=True),
+            Column("LAST CHANGE", lambda item: format_time_to_second(item.changed_at) if item.changed_at else "?"),
+            Column("VERDICT", lambda item: item.verdict),
+            Column("CLUSTER", lambda item: item.cluster_id or "?", wide=True),
+            Column("EPOCH", lambda item: item.epoch or "?", wide=True),
+            problem_column(lambda item: item.problem or ""),
+        ),
+        summary={
+            "state": "refused" if plan.refusal else "recovered" if result else "planned",
+            "generation": result.generation if result else None,
+            "saved": str(result.saved) if result and result.saved else None,
+            "idMargin": plan.id_margin,
+            "needPassword": list(plan.need_password),
+        },
+    )

@@ -1,0 +1,206 @@
+"""``etcdmeta rp``: retention policies."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Annotated
+
+import typer
+
+from etcdmeta.cli.display.output import Listing
+from etcdmeta.cli.display.table import Column
+from etcdmeta.cli.display.text import format_period
+from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
+from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
+from etcdmeta.errors import InvalidInput
+from etcdmeta.model.durations import Duration
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.retention import is_expired
+from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.report.items import GoDuration, Id, Item
+from etcdmeta.report.parse import parse_full_policy
+
+
+class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
+    """``duration`` 0s: data is kept forever. ``shardGroups`` does not count deleted ones."""
+
+    id: Id
+    database: str
+    name: str
+    default: bool
+    duration: GoDuration
+    duration_ns: int
+    shard_group_duration: GoDuration
+    shard_group_duration_ns: int
+    replicas: int
+    shard_groups: int
+    subscriptions: int
+
+
+app = command_group("rp")
+
+Policy = Annotated[
+    str, typer.Argument(metavar="DB.POLICY", help="Retention policy. A name that contains a dot needs double quotes.")
+]
+ShardDuration = Annotated[
+    str | None,
+    typer.Option(
+        "--shard-duration", metavar="DURATION", help="Time range of a shard group.  [default: derived from --duration]"
+    ),
+]
+Default = Annotated[bool, typer.Option("--default", help="Make it the default policy of the database.")]
+
+
+@subcommand(app, "list")
+def list_(
+    session: CliSession,
+    databases: Annotated[
+        list[str] | None, typer.Argument(metavar="DB", help="Only policies of these databases.")
+    ] = None,
+) -> None:
+    """List retention policies in order of creation."""
+    snapshot, info = session.read_snapshot()
+    views = [snapshot.database(name) for name in databases] if databases else snapshot.databases()
+    session.output.print_listing(make_listing(policy for view in views for policy in view.policies()), info)
+
+
+@subcommand(
+    app,
+    "create",
+    DRY_RUN,
+    epilog="If the same policy exists, nothing changes. If it has other settings, the exit code is 4.",
+)
+def create(
+    session: CliSession,
+    policy: Policy,
+    duration: Annotated[str, typer.Option(metavar="DURATION", help="How long data is kept, such as 30d, 1w or INF.")],
+    replicas: Annotated[int, typer.Option(metavar="N", help="Number of copies of each shard.")],
+    shard_duration: ShardDuration = None,
+    default: Default = False,
+) -> None:
+    """Create a retention policy."""
+    database, name = parse_full_policy(policy)
+    command = CreatePolicy(
+        database=database,
+        name=name,
+        duration=duration,
+        replicas=replicas,
+        group_duration=shard_duration,
+        default=default,
+    )
+    execute(session, command, show=lambda snap: make_listing([snap.policy(database, name)]))
+
+
+@subcommand(app, "alter", YES, DRY_RUN)
+def alter(
+    session: CliSession,
+    policy: Policy,
+    new_name: Annotated[str | None, typer.Option("--name", metavar="NEW", help="New name.")] = None,
+    duration: Annotated[
+        str | None, typer.Option(metavar="DURATION", help="How long data is kept, such as 30d, 1w or INF.")
+    ] = None,
+    replicas: Annotated[int | None, typer.Option(metavar="N", help="Number of copies of new shards.")] = None,
+    shard_duration: Annotated[
+        str | None, typer.Option("--shard-duration", metavar="DURATION", help="Time range of new shard groups.")
+    ] = None,
+    default: Default = False,
+) -> None:
+    """Change a retention policy. Existing shard groups do not change.
+
+    Asks for confirmation if a shorter duration lets shard groups expire.
+    """
+    database, name = parse_full_policy(policy)
+    if (new_name, duration, replicas, shard_duration, default) == (None, None, None, None, False):
+        raise InvalidInput(
+            "there is nothing to change", remedy="add --name, --duration, --replicas, --shard-duration or --default"
+        )
+    command = AlterPolicy(
+        database=database,
+        name=name,
+        new_name=new_name,
+        duration=duration,
+        replicas=replicas,
+        group_duration=shard_duration,
+        default=default,
+    )
+    question = _describe_expiry(session.read_snapshot()[0].policy(database, name), command.duration)
+    if question and session.dry_run:
+        session.note(f"without --dry-run {question}")
+    execute(
+        session, command, show=lambda snap: make_listing([snap.policy(database, new_name or name)]), question=question
+    )
+
+
+def _describe_expiry(policy: PolicyView, duration: Duration | None) -> str:
+    """Return a sentence for `confirm` if the new duration lets more shard groups expire; otherwise ""."""
+    if duration is None:
+        return ""
+    now = time.time_ns()
+    kept = (group for group in policy.groups() if not is_expired(group.end, policy.duration, now))
+    groups = [group for group in kept if is_expired(group.end, duration, now)]
+    if not groups:
+        return ""
+    return (
+        f"with a duration of {duration.influxql()}, retention deletes {pluralize(len(groups), 'shard group')} of "
+        f"{format_policy(policy.database.name, policy.name)} ({format_period(groups[0].start, groups[-1].end)})"
+    )
+
+
+@subcommand(app, "drop", YES, DRY_RUN)
+def drop(session: CliSession, policy: Policy) -> None:
+    """Drop a retention policy and everything in it. Asks for confirmation."""
+    database, name = parse_full_policy(policy)
+    snapshot, _ = session.read_snapshot()
+    dropped = make_listing([snapshot.policy(database, name)])
+    command = DropPolicy(database=database, name=name)
+    execute(session, command, show=dropped, question=_describe_drop(dropped.items[0]))
+
+
+@subcommand(app, "set-default", DRY_RUN)
+def set_default(session: CliSession, policy: Policy) -> None:
+    """Make a policy the default of its database.
+
+    Points that are written without a policy go to the default policy.
+    """
+    database, name = parse_full_policy(policy)
+    command = SetDefaultPolicy(database=database, name=name)
+    execute(session, command, show=lambda snap: make_listing([snap.policy(database, name)]))
+
+
+def make_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
+    return Listing(
+        PolicyItem,
+        [make_item(view) for view in views],
+        columns=(
+            Column("POLICY", lambda item: format_policy(item.database, item.name)),
+            Column("DEFAULT", lambda item: "yes" if item.default else ""),
+            Column("DURATION", lambda item: item.duration.influxql(), right=True),
+            Column("SHARD DURATION", lambda item: item.shard_group_duration.influxql(), right=True),
+            Column("REPLICAS", lambda item: item.replicas, right=True),
+            Column("GROUPS", lambda item: item.shard_groups, right=True),
+            Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
+            Column("ID", lambda item: item.id, right=True, wide=True),
+        ),
+    )
+
+
+def make_item(view: PolicyView) -> PolicyItem:
+    return PolicyItem.of(
+        view,
+        database=view.database.name,
+        default=view.is_default,
+        duration_ns=int(view.duration),
+        shard_group_duration=view.group_duration,
+        shard_group_duration_ns=int(view.group_duration),
+        shard_groups=view.group_count(),
+        subscriptions=len(view.subscriptions()),
+    )
+
+
+def _describe_drop(item: PolicyItem) -> str:
+    parts = f"{pluralize(item.shard_groups, 'shard group')}, {pluralize(item.subscriptions, 'subscription')}"
+    default = "; it is the default policy, so points written without a policy would be rejected" if item.default else ""
+    return f"this drops policy {format_policy(item.database, item.name)} with {parts}{default}"

@@ -1,0 +1,271 @@
+"""``etcdmeta shard status``, ``show`` and ``wait``: the health of shards.
+
+The other subcommands are in modules of their own: `explain` in `etcdmeta.report.shard_explain`, `map` and `timeline` in
+`etcdmeta.cli.commands.shard_map`, and those that change owners in `etcdmeta.cli.commands.shard_owners`. The models for JSON are
+imported where they are used, so that the screen of `shard status` appears sooner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Annotated, Literal
+
+import typer
+
+from etcdmeta.cache.changes import Change
+from etcdmeta.cli.display.output import Output, check_streaming_format, print_streamed_item
+from etcdmeta.cli.display.pipes import has_reader
+from etcdmeta.cli.display.shard_screen import status_screen
+from etcdmeta.cli.display.table import format_fields
+from etcdmeta.cli.display.text import describe_copy, format_optional_time, format_size
+from etcdmeta.cli.runtime.app import command_group, subcommand
+from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.terminal import live_screen, print_screens, print_via_pager
+from etcdmeta.errors import GroupNotFound
+from etcdmeta.model.durations import Duration
+from etcdmeta.model.entities import Node
+from etcdmeta.model.health import Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.shard_status import ShardFilter, StatusView, make_status_view, parse_shard_id
+
+app = command_group("shard")
+
+ShardIds = Annotated[list[int], typer.Argument(metavar="ID...", parser=parse_shard_id, help="Ids of shards.")]
+
+# --- ``shard status``
+
+
+@subcommand(
+    app,
+    "status",
+    epilog="Filters of different kinds must all match; of several values for one filter, any may match."
+    "\n\nExit code: 0 ok, 10 degraded, orphan or surplus, 11 unavailable, 12 unknown.",
+)
+def status(
+    session: CliSession,
+    shards: ShardFilter,
+    max_age: Annotated[
+        str, typer.Option(metavar="DURATION", help="If the data is older than this, the health is unknown.")
+    ] = "30s",
+    watch: Annotated[
+        bool, typer.Option("--watch", "-w", help="Update the output after each change, until Ctrl-C.")
+    ] = False,
+) -> int:
+    """Show the health of shards, problems first, and what to do."""
+    output, max_age_seconds = session.output, int(Duration.parse(max_age)) / 1e9
+    make_view = partial(make_status_view, session, shards, max_age=max_age_seconds)
+    if watch:
+        check_streaming_format(output)
+    session.store(or_agents=True)
+    if watch:
+        session.read_snapshot()  # raises `NotInitialised`
+        view = (watch_screen if output.is_table else watch_json)(session, make_view)
+    else:
+        view = make_view()
+        if output.is_table:
+            for warning in view.warnings:
+                session.note(warning, level="warning")
+            print_via_pager(session, status_screen(view, output.render_options()))
+        else:
+            from etcdmeta.report.shard_json import make_status_listing
+
+            output.print_listing(make_status_listing(view), view.snapshot_info)
+    return find_verdict_exit_code(view.summary.verdict)
+
+
+# --- ``shard status --watch``
+
+_IRRELEVANT_KINDS = frozenset({"user", "query", "subscription", "grant"})
+"""Changes of these records cannot change the status of a shard."""
+
+
+def watch_screen(session: CliSession, make_view: Callable[[Snapshot], StatusView]) -> StatusView:
+    """Show the status again after each change, until ``--timeout`` or Ctrl-C; returns the last view.
+
+    A terminal is updated in place. In a pipe, each new screen follows the previous one.
+    """
+    output = session.output
+    view: StatusView | None = None
+    if output.is_terminal:
+        with live_screen(output.stream) as draw_screen:
+            for snapshot in session.watch_snapshots():
+                view = make_view(snapshot)
+                draw_screen(
+                    [add_connection_flags(line, session.flags) for line in status_screen(view, output.render_options())]
+                )
+    else:
+        last: list[str] = []
+        for snapshot in session.watch_snapshots():
+            if view is not None and not has_reader(output.stream):
+                break
+            if view is not None and snapshot is view.snapshot and session.store().freshness().problem is None:
+                continue  # only the ages have changed
+            view = make_view(snapshot)
+            lines = status_screen(view, output.render_options())
+            if lines != last:
+                output.print_lines(["", *lines] if last else lines)
+                output.stream.flush()
+            last = lines
+    assert view is not None  # `watch_snapshots` always returns at least one
+    return view
+
+
+def watch_json(session: CliSession, make_view: Callable[[Snapshot], StatusView]) -> StatusView:
+    """Print each shard, then each change of a shard, as one JSON object per line; returns the last view.
+
+    Ends with ``--timeout`` or Ctrl-C.
+    """
+    view = make_view(session.store().snapshot())
+    known = _print_changes(session.output, view, {}, new="present")
+    for change in session.watch_changes(view.snapshot):
+        if change is None:
+            if session.store().freshness().problem is None:
+                continue
+            view = make_view(view.snapshot)  # the health can become unknown without any change in etcd
+        elif change.snapshot is view.snapshot or (isinstance(change, Change) and change.kind in _IRRELEVANT_KINDS):
+            continue
+        else:
+            view = make_view(change.snapshot)
+        known = _print_changes(session.output, view, known)
+    return view
+
+
+def _print_changes(
+    output: Output, view: StatusView, known: Mapping[int, ShardStatus], *, new: str = "appeared"
+) -> dict[int, ShardStatus]:
+    """Print how the shards of the view differ from the ``known`` ones; returns its shards by id."""
+    from etcdmeta.report.shard_json import ShardStatusChangeItem
+
+    current = {status.shard_id: status for status in view.statuses}
+    changes = [
+        ("changed" if status.shard_id in known else new, status)
+        for status in view.statuses
+        if status.shard_id not in known or _comparable_fields(known[status.shard_id]) != _comparable_fields(status)
+    ]
+    changes += [("disappeared", status) for shard_id, status in known.items() if shard_id not in current]
+    for action, status in changes:
+        item = ShardStatusChangeItem.of(view.snapshot_info, action=action, verdict=view.summary.verdict, shard=status)
+        print_streamed_item(output, item, view.snapshot_info)
+    return current
+
+
+def _comparable_fields(status: ShardStatus) -> tuple[int, Health, Heat, int, tuple[OwnerDetails, ...]]:
+    """Return the fields that count as a change. The reason does not: it contains durations, which always grow."""
+    return status.revision, status.health, status.heat, status.wanted, status.owners
+
+
+# --- ``shard show``
+
+
+@subcommand(app, "show")
+def show(session: CliSession, ids: ShardIds) -> None:
+    """Show all facts about shards and their owners."""
+    from etcdmeta.report.shard_json import make_status_listing
+
+    view = make_status_view(session, ShardFilter(shards=ids))
+    statuses = view.select(ids)
+    nodes = {node.id: node for node in view.snapshot.nodes(include_removed=True)}
+    screens = (format_shard_details(status, nodes) for status in statuses)
+    print_screens(session, screens, make_status_listing(view, statuses), view.snapshot_info)
+
+
+def format_shard_details(status: ShardStatus, nodes: Mapping[int, Node]) -> list[str]:
+    """Format all facts about a shard, one per line. ``nodes`` must include removed ones."""
+    health = f"{status.health} ({status.reason})" if status.reason else str(status.health)
+    fields = [
+        ("Shard", str(status.shard_id)),
+        ("Policy", format_policy(status.database, status.policy)),
+        ("Group", str(status.group_id)),
+        ("Span", f"{format_optional_time(status.start)} to {format_optional_time(status.end)}"),
+        ("Heat", str(status.heat)),
+        ("Expires", format_optional_time(status.expires) or "never"),
+    ]
+    if status.is_deleted:
+        fields.append(("Deleted", format_optional_time(status.deleted_at)))
+    if status.truncated_at is not None:
+        fields.append(("Truncated", format_optional_time(status.truncated_at)))
+    fields += [("Health", health), ("Ready", f"{status.ready} of {pluralize(status.wanted, 'owner')}")]
+    fields += [("Owner", _format_owner_details(owner, nodes)) for owner in status.owners] or [("Owner", "none")]
+    fields += [("Last attempt", str(status.last_attempt)), ("Revision", str(status.revision))]
+    return format_fields(fields)
+
+
+def _format_owner_details(owner: OwnerDetails, nodes: Mapping[int, Node]) -> str:
+    host = nodes[owner.node_id].host if owner.node_id in nodes else "unknown node"
+    record, progress = owner.record, owner.progress
+    facts = [f"n{owner.node_id} {host}  {owner.shown_status}"]
+    facts += describe_copy(progress)
+    if progress is not None and progress.bytes_total:
+        facts[1] += f" of {format_size(progress.bytes_total)}"
+    if record.source is not None:
+        facts.append(f"from n{record.source}")
+    if record.attempt:
+        facts.append(f"attempt {record.attempt}")
+    if record.since is not None:
+        facts.append(f"since {format_optional_time(record.since)}")
+    if owner.availability is not NodeAvailability.UNREPORTED:
+        facts.append(owner.node_state)
+    if record.reason:
+        facts.append(f"reason: {record.reason}")
+    return ", ".join(facts)
+
+
+# --- ``shard wait``
+
+WaitGoal = Literal["ok", "active"]
+
+
+@subcommand(
+    app,
+    "wait",
+    epilog="Without --timeout, it waits as long as necessary.\n\nExit code: 0 reached, 124 not reached in time.",
+)
+def wait(
+    session: CliSession,
+    ids: ShardIds,
+    goal: Annotated[
+        WaitGoal, typer.Option("--for", help="ok: the health is ok; active: all owners are active.")
+    ] = "ok",
+) -> None:
+    """Wait until shards are healthy, or all their owners active."""
+    view: StatusView | None = None
+
+    def find_missing(snapshot: Snapshot) -> str:
+        nonlocal view
+        view = make_status_view(session, ShardFilter(shards=ids), snapshot)
+        return ", ".join(_describe_health(status) for status in view.statuses if not _has_reached(status, goal))
+
+    session.read_snapshot()
+    session.wait_for(goal, find_missing, remedy="set a longer --timeout")
+    assert view is not None  # `find_missing` was called at least once
+    if session.output.is_table:
+        session.output.print_lines(
+            f"shard {status.shard_id} is {_describe_reached_goal(status, goal)}" for status in view.statuses
+        )
+    else:
+        from etcdmeta.report.shard_json import make_status_listing
+
+        session.output.print_listing(make_status_listing(view), view.snapshot_info)
+
+
+def _has_reached(status: ShardStatus, goal: WaitGoal) -> bool:
+    """Raise `GroupNotFound` if the goal can never be reached, because the shard was deleted."""
+    if status.is_deleted:
+        raise GroupNotFound(f"group {status.group_id} of shard {status.shard_id} was deleted", value=status.group_id)
+    if goal == "ok":
+        return status.health is Health.OK
+    return bool(status.owners) and all(owner.status == OwnerStatus.ACTIVE for owner in status.owners)
+
+
+def _describe_reached_goal(status: ShardStatus, goal: WaitGoal) -> str:
+    owners = ", ".join(f"n{owner.node_id}" for owner in status.owners)
+    return str(status.health) if goal == "ok" else f"active on {owners}"
+
+
+def _describe_health(status: ShardStatus) -> str:
+    return f"shard {status.shard_id} is {status.health}" + (f" ({status.reason})" if status.reason else "")

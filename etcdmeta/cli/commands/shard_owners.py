@@ -1,0 +1,431 @@
+"""``etcdmeta shard copy``, ``cancel``, ``repair``, ``set-status`` and ``remove-owner``: change the owners of shards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Annotated
+
+import typer
+
+from etcdmeta.cli.commands.plan_run import (
+    ImmediatePlanOptions,
+    describe_left_out,
+    process_draft,
+    read_current_snapshot,
+    resume_plan,
+)
+from etcdmeta.cli.commands.shard import app
+from etcdmeta.cli.display.output import Listing
+from etcdmeta.cli.display.text import describe_copy, format_time_to_second
+from etcdmeta.cli.runtime import exit_codes
+from etcdmeta.cli.runtime.app import DRY_RUN, YES, Force, Reason, subcommand
+from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.session import CliSession, Declined, confirm
+from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
+from etcdmeta.errors import CopyCancelled, MoveBlocked, NodeUnavailable, Refused
+from etcdmeta.model.advice import part_to_start
+from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.moves import find_active_moves
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
+from etcdmeta.placement import choose_first_owners, plan_repair
+from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data, warn_of_ungated_copies
+from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
+from etcdmeta.report.shard_status import (
+    OptionalShardIds,
+    ShardFilter,
+    check_no_plan_adds_owner,
+    make_status_view,
+    parse_shard_id,
+)
+
+ShardArgument = Annotated[int, typer.Argument(metavar="SHARD", parser=parse_shard_id, help="Id of the shard.")]
+OwnerArgument = Annotated[str, typer.Argument(metavar="NODE", help="The owner's node, by id or host.")]
+
+
+def _change_owners(
+    session: CliSession, command: BeginCopy | CancelCopy | RemoveOwner | SetOwnerStatus, question: str = ""
+) -> None:
+    """Execute a command and print the shard; see `execute`."""
+
+    def show(snapshot: Snapshot) -> Listing[ShardStatusItem]:
+        return make_status_listing(make_status_view(session, ShardFilter(shards=[command.shard_id]), snapshot))
+
+    execute(session, command, show=show, question=question)
+
+
+# --- ``shard copy``
+
+
+@subcommand(
+    app,
+    "copy",
+    DRY_RUN,
+    epilog="The target node becomes an owner at once, and serves the shard when the copy is complete. If an earlier "
+    "copy to this node failed, it is repeated. Ctrl-C ends only the waiting; shard cancel cancels the copy.\n\nExit "
+    "code with --wait: 0 copied, 4 the copy failed, 124 not copied before --timeout.",
+)
+def copy(
+    session: CliSession,
+    shard: ShardArgument,
+    source: Annotated[
+        str, typer.Option("--from", metavar="NODE", help="The node to copy from; it must serve the shard.")
+    ],
+    target: Annotated[str, typer.Option("--to", metavar="NODE", help="The node that becomes an owner.")],
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until the new owner serves the shard.")] = False,
+) -> None:
+    """Copy a shard to one more node."""
+    snapshot, _ = session.read_snapshot()
+    source_id, target_id = snapshot.node(source).id, snapshot.node(target).id
+    command = BeginCopy(shard_id=shard, source=source_id, target=target_id)
+    _check_copy(session, snapshot, command)
+    waits = wait and not session.dry_run
+    if not waits or session.output.is_table:
+        _change_owners(session, command)
+    else:  # JSON is one document, which is printed after the copy
+        session.store().execute(command, timeout=session.remaining_seconds())
+    if waits:
+        _wait_for_copy(session, shard, target_id)
+
+
+def _check_copy(session: CliSession, snapshot: Snapshot, command: BeginCopy) -> None:
+    """Raise `NodeUnavailable` if source or target is down. Warn if the target has no agent, or a node no gate."""
+    session.store().plan(command)  # its errors come first
+    for node in map(snapshot.node, (command.target, command.source)):
+        if snapshot.is_live(node.id) is False:
+            raise NodeUnavailable(
+                f"cannot copy shard {command.shard_id}: node {node.id} ({node.host}) is down",
+                value=node.id,
+                rule="a copy needs a source and a target that are up",
+                remedy=f"start its {part_to_start(snapshot, node.id)}, or choose another node: `etcdmeta node list`",
+            )
+    warn_of_ungated_copies(session, snapshot, [Move(command.shard_id, to_node=command.target)])
+    for warning in describe_missing_agents(snapshot, {command.target}):
+        session.note(warning, level="warning")
+
+
+def _wait_for_copy(session: CliSession, shard_id: int, node_id: int) -> None:
+    """Wait until the copy is complete.
+
+    Raises `Refused` if it fails, `CopyCancelled`, and `WaitTimedOut`.
+    """
+    session.output.stream.flush()  # so that a reader at a pipe sees that the copy has begun
+
+    def find_missing(snapshot: Snapshot) -> str:
+        owner = snapshot.shard(shard_id).owner(node_id)
+        if owner is None:
+            raise CopyCancelled(f"the copy of shard {shard_id} to node {node_id} was cancelled", value=node_id)
+        if owner.status == OwnerStatus.FAILED:
+            raise Refused(
+                f"the copy of shard {shard_id} to node {node_id} failed: {owner.reason}",
+                value=node_id,
+                remedy=f"etcdmeta shard explain {shard_id}",
+            )
+        progress = _describe_copy(snapshot, shard_id, owner)
+        return "" if owner.serves else f"shard {shard_id} to node {node_id}: {progress}"
+
+    remedy = f"the copy continues; to wait for it: `etcdmeta shard wait {shard_id} --for active`"
+    try:
+        session.wait_for("copied", find_missing, remedy)
+    except KeyboardInterrupt:
+        session.note(f"the copy continues; to cancel it: `etcdmeta shard cancel {shard_id} {node_id}`")
+        raise
+    view = make_status_view(session, ShardFilter(shards=[shard_id]))
+    session.output.print_result(
+        f"node {node_id} serves shard {shard_id}", make_status_listing(view), view.snapshot_info
+    )
+
+
+def _describe_copy(snapshot: Snapshot, shard_id: int, owner: ShardOwner) -> str:
+    """``copying, 43 %, 12 MiB/s, 4 min left``; only the status if the node reports no progress."""
+    progress = snapshot.progress(shard_id, owner.node_id)
+    facts = [str(owner.status)]
+    if owner.status == OwnerStatus.COPYING and progress is not None and progress.attempt == owner.attempt:
+        facts += describe_copy(progress)
+    return ", ".join(facts)
+
+
+# --- ``shard cancel``
+
+
+@subcommand(
+    app,
+    "cancel",
+    YES,
+    DRY_RUN,
+    epilog="The node deletes what it has copied. To remove an owner that serves the shard, use shard remove-owner.",
+)
+def cancel(
+    session: CliSession,
+    shard: ShardArgument,
+    node: Annotated[
+        str, typer.Argument(metavar="NODE", help="The node that is copying, or failed to copy (id or host).")
+    ],
+    force: Annotated[
+        bool, typer.Option("--force", help="Cancel it even if a running plan will start the copy again.")
+    ] = False,
+) -> None:
+    """Cancel a copy, or remove an owner whose copy failed.
+
+    Asks for confirmation.
+    """
+    snapshot, _ = session.read_snapshot()
+    record = snapshot.node(node)
+    owner = snapshot.shard(shard).owner(record.id)
+    # Cancel only the attempt that the question names, not one that begins while the user thinks.
+    command = CancelCopy(shard_id=shard, node_id=record.id, attempt=None if owner is None else owner.attempt)
+    if not force:
+        check_no_plan_adds_owner(snapshot, shard, record.id)
+    copy_state = "" if owner is None else f" ({_describe_copy(snapshot, shard, owner)})"
+    question = (
+        f"this removes node {record.id} ({record.host}) as an owner of shard {shard}{copy_state}; "
+        "it may delete what it has of the shard"
+    )
+    _change_owners(session, command, question)
+
+
+# --- ``shard repair``
+
+_OWNERS_PER_TRANSACTION = 25
+"""Each compares its group, its node and its ledger entry; a transaction may have 100 compares (I5)."""
+
+
+@subcommand(
+    app,
+    "repair",
+    YES,
+    DRY_RUN,
+    epilog="The work is done by a plan; plan show, plan pause, plan abort and plan undo accept it. A failed copy is "
+    "repeated on the same node. An owner whose node is down or removed is replaced on another node. A shard that no "
+    "owner serves cannot be copied: start one of its nodes. A shard without owners gets a new, empty one."
+    "\n\nExit code: 0 repaired, or nothing to repair; 4 no "
+    "shard can be repaired; 8 some shards could not be repaired, or the plan was paused or aborted.",
+)
+def repair(
+    session: CliSession,
+    options: ImmediatePlanOptions,
+    ids: OptionalShardIds = None,
+    owner: Annotated[
+        str | None, typer.Option(metavar="NODE", help="For shards without owners: the node that has their files.")
+    ] = None,
+) -> int:
+    """Make new copies for shards that have too few working ones.
+
+    Asks for confirmation on a terminal. Elsewhere, shards without owners are left out unless you add --yes.
+    """
+    snapshot = read_current_snapshot(session)
+    for shard_id in ids or ():
+        snapshot.shard(shard_id)  # raises `ShardNotFound`
+    shards = set(ids) if ids else None
+    assigned = _assign_owners(session, snapshot, shards, owner)
+    snapshot = session.store().latest()
+    with session.show_progress("planning"):
+        draft = plan_repair(snapshot, shards=shards, zone_label=options.zone_label)
+    if not draft.moves and not draft.left_out and (behind := _find_catching_up(snapshot, shards)):
+        session.note(f"owners that catch up need no repair; see `etcdmeta shard explain {behind}`")
+    if session.dry_run:
+        draft = replace(draft, left_out=tuple(left for left in draft.left_out if left.shard_id not in assigned))
+    plan = None if draft.moves else _find_active_repair(snapshot, (left.shard_id for left in draft.left_out))
+    if plan is not None:
+        return resume_plan(session, plan, options)
+    code = 0
+    if session.output.is_table and not draft.moves:
+        if not assigned:
+            session.output.print_message("no shard can be repaired" if draft.left_out else "nothing to repair")
+    else:
+        try:
+            code = process_draft(session, draft, options)
+        except Declined:
+            if not assigned:
+                raise
+            command = " ".join(["etcdmeta shard repair", *map(str, ids or ())])
+            session.note(f"the new owners stay, but nothing is copied; to continue: `{command}`")
+            return exit_codes.PARTLY_DONE
+    if not draft.left_out:
+        return code
+    if not draft.moves and not assigned and not session.dry_run:
+        first = draft.left_out[0].shard_id
+        (status,) = make_status_view(session, ShardFilter(shards=[first]), snapshot).statuses
+        way_out = "add a node or lower --replicas; see " if status.ready and status.missing_nodes else ""
+        raise MoveBlocked(
+            describe_left_out(draft.left_out),
+            value=first,
+            rule="a shard is copied from an owner that serves it to a node that takes shards",
+            remedy=f"{way_out}`etcdmeta shard explain {first}`",
+        )
+    session.note(describe_left_out(draft.left_out), level="warning")
+    return code if session.dry_run else code or exit_codes.PARTLY_DONE
+
+
+def _find_catching_up(snapshot: Snapshot, shard_ids: set[int] | None) -> int | None:
+    """The id of one of these shards, or of all, at which an owner catches up."""
+    shards = map(snapshot.shard, shard_ids) if shard_ids else (s for group in snapshot.groups() for s in group.shards)
+    return next((shard.id for shard in shards if any(owner.is_catching_up for owner in shard.owners)), None)
+
+
+def _assign_owners(session: CliSession, snapshot: Snapshot, shards: set[int] | None, owner: str | None) -> set[int]:
+    """Give each shard without owners a new one, after asking for confirmation. Returns the ids of these shards."""
+    nodes = choose_first_owners(snapshot, shards)
+    if owner is not None:
+        nodes = dict.fromkeys(nodes, snapshot.node(owner).id)
+    if not nodes:
+        if owner is not None:
+            session.note(f"--owner {owner} has no effect: no shard gets a first owner", level="warning")
+        return set()
+    store, count, data = session.store(), pluralize(len(nodes), "shard"), describe_shard_data(snapshot, nodes)
+    commands = [AssignOwner(shard_id=shard_id, node_id=node_id) for shard_id, node_id in nodes.items()]
+    store.plan(commands[0])  # raises errors before the user is asked
+    if owner is None:
+        session.note(f"no node owns {data}: this data is lost, unless --owner names a node with the files", "warning")
+        question = f"this gives {count} a new, empty owner"
+    else:
+        question = f"this makes node {commands[0].node_id} the owner of {data}; data that it does not have is lost"
+    if session.dry_run:
+        session.note(f"without --dry-run {question}")
+        return set(nodes)
+    if owner is None and not session.can_confirm:
+        session.note(f"left out {count} that would get a new, empty owner; add --yes for that", "warning")
+        return set()
+    confirm(session, question)
+    with session.show_progress("assigning owners"):
+        for first in range(0, len(commands), _OWNERS_PER_TRANSACTION):
+            store.execute_all(commands[first : first + _OWNERS_PER_TRANSACTION], timeout=session.remaining_seconds())
+    session.note(f"{data} got an owner without a copy: earlier points may be missing", level="warning")
+    session.output.print_message(f"{count} got a new owner (generation {store.latest().generation})")
+    return set(nodes)
+
+
+def _find_active_repair(snapshot: Snapshot, shard_ids: Iterable[int]) -> MovePlan | None:
+    """Find the repair plan that already takes care of all these shards; None if there is no such plan, or several."""
+    plan_ids: set[int] = set()
+    for shard_id in shard_ids:
+        repairs = {move.plan.id for move in find_active_moves(snapshot, shard_id) if move.plan.kind == PlanKind.REPAIR}
+        if not repairs:
+            return None
+        plan_ids |= repairs
+    if len(plan_ids) != 1:
+        return None
+    plan = snapshot.plan(plan_ids.pop())
+    return plan if plan.state in {PlanState.RUNNING, PlanState.PAUSED} else None
+
+
+# --- ``shard set-status``
+
+
+@subcommand(
+    app,
+    "set-status",
+    YES,
+    DRY_RUN,
+    epilog="\b\n"
+    + "\n".join(f"{status:<{max(map(len, OWNER_STATUSES))}}  {info.meaning}" for status, info in OWNER_STATUSES.items())
+    + """
+
+To begin a copy, set the status copying; the node becomes an owner if it is not one. If the owner stops serving the
+shard, the command asks for confirmation.
+
+If no complete copy is left, --force --reason TEXT sets a failed owner to active. The points that it lacks are given up,
+and all other owners fail. The command shows that and asks.
+""",
+)
+def set_status(
+    session: CliSession,
+    shard: ShardArgument,
+    node: OwnerArgument,
+    status: Annotated[OwnerStatus, typer.Argument(metavar="STATUS", help="The new status; see below.")],
+    source: Annotated[str | None, typer.Option(metavar="NODE", help="The node to copy from, for copying.")] = None,
+    reason: Reason = "",
+    force: Force = False,
+) -> None:
+    """Set the status of an owner by hand.
+
+    Only changes that the life cycle of an owner allows are accepted.
+    """
+    snapshot, _ = session.read_snapshot()
+    record = snapshot.node(node)
+    command = SetOwnerStatus(
+        shard_id=shard,
+        node_id=record.id,
+        status=status,
+        source=None if source is None else snapshot.node(source).id,
+        reason=reason,
+        force=force,
+    )
+    serving = [owner.node_id for owner in snapshot.shard(shard).owners if owner.serves]
+    question = ""
+    if record.id in serving and status not in SERVING_STATUSES:
+        question = (
+            f"node {record.id} ({record.host}) will no longer serve shard {shard}; "
+            f"{pluralize(len(serving) - 1, 'other owner')} will"
+        )
+    if status == OwnerStatus.COPYING:
+        session.store().plan(command)  # its errors come first
+        warn_of_ungated_copies(session, snapshot, [Move(shard, to_node=record.id)])
+    if force and status == OwnerStatus.ACTIVE:
+        question = _describe_forced_owner(snapshot, shard, record.id)
+    if status == OwnerStatus.COPYING and snapshot.is_live(record.id) is False:
+        for warning in describe_missing_agents(snapshot, {record.id}):
+            session.note(warning, level="warning")
+    _change_owners(session, command, question)
+
+
+def _describe_forced_owner(snapshot: Snapshot, shard_id: int, node_id: int) -> str:
+    """What is given up if this owner is forced to active; "" unless it has failed."""
+    shard = snapshot.shard(shard_id)
+    owner = shard.owner(node_id)
+    if owner is None or owner.status != OwnerStatus.FAILED:
+        return ""
+    text = f"this gives up the points of {describe_shard_data(snapshot, [shard_id])} that node {node_id} lacks"
+    if owner.source is not None:
+        text += ": its copy was not finished, so any may be missing"
+    elif owner.since:
+        text += f": at least all written since {format_time_to_second(owner.since)}"
+    others = [f"n{other.node_id} ({other.status})" for other in shard.owners if other.status != OwnerStatus.FAILED]
+    return text + (f"; {', '.join(others)} will be set to failed" if others else "")
+
+
+# --- ``shard remove-owner``
+
+
+@subcommand(
+    app,
+    "remove-owner",
+    YES,
+    DRY_RUN,
+    epilog="If fewer active owners would be left than the policy wants, this needs --force --reason TEXT. To remove "
+    "the last owner that serves the shard, add --allow-last; the data is then lost.",
+)
+def remove_owner(
+    session: CliSession,
+    shard: ShardArgument,
+    node: OwnerArgument,
+    force: Force = False,
+    reason: Reason = "",
+    allow_last: Annotated[
+        bool,
+        typer.Option("--allow-last", help="Allow removing the last owner that serves the shard; its data is lost."),
+    ] = False,
+) -> None:
+    """Remove a shard from a node.
+
+    The node may then delete its data of the shard. Asks for confirmation.
+    """
+    snapshot, _ = session.read_snapshot()
+    record = snapshot.node(node)
+    command = RemoveOwner(shard_id=shard, node_id=record.id, force=force, reason=reason, allow_last=allow_last)
+    if not force:
+        check_no_plan_adds_owner(snapshot, shard, record.id)
+    remaining = _describe_remaining_owners(snapshot, shard, record.id)
+    _change_owners(
+        session, command, f"this removes node {record.id} ({record.host}) as an owner of shard {shard}; {remaining}"
+    )
+
+
+def _describe_remaining_owners(snapshot: Snapshot, shard_id: int, node_id: int) -> str:
+    others = [owner for owner in snapshot.shard(shard_id).owners if owner.node_id != node_id]
+    if serving := sum(owner.serves for owner in others):
+        return f"{pluralize(serving, 'owner')} will serve it"
+    return "no owner will serve it" if others else "no owner is left, and its data is lost"

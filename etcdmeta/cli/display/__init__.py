@@ -1,0 +1,1 @@
+"""Draws tables, screens and progress."""

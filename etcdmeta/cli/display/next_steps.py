@@ -1,0 +1,27 @@
+"""Formats the advice of `etcdmeta.model.advice` for the end of a screen."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from etcdmeta.cli.display.table import RenderOptions
+from etcdmeta.cli.display.text import escape_unprintable, to_ascii, wrap_text, wrap_words
+from etcdmeta.model.advice import Advice
+
+
+def next_lines(advice: Iterable[Advice], options: RenderOptions, label: str = "Next: ") -> list[str]:
+    """Return the lines, the first with the label.
+
+    A remark that does not fit behind its command goes above it. It is never left out, because it can be a condition.
+    """
+    indent, width, lines = " " * len(label), options.width, []
+    for step in advice:
+        command, remark = (to_ascii(text) if options.ascii else text for text in map(escape_unprintable, step))
+        line = f"{indent}{command}  # {remark}" if remark else indent + command
+        if not command:
+            lines += wrap_text(remark, width, indent)
+        elif width is None or options.count_rows([line]) == options.count_rows([indent + command]):
+            lines.append(line)
+        else:
+            lines += [*wrap_words(f"{remark}:", width, f"{indent}# ", f"{indent}# "), indent + command]
+    return [label + lines[0][len(label) :], *lines[1:]] if lines else []

@@ -1,0 +1,262 @@
+"""Writes data to stdout: one `Listing`, in any of eight formats.
+
+``table`` and ``wide`` are for people and may change. The other formats are an interface for scripts.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import math
+import shutil
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Generic, NamedTuple, TextIO, TypeVar
+
+from etcdmeta.cli.display.table import Column, RenderOptions, render_table
+from etcdmeta.cli.display.text import escape_unprintable, fit_to_terminal, to_ascii
+from etcdmeta.errors import InvalidInput
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.times import format_time
+from etcdmeta.report.items import Item
+from etcdmeta.report.printed_commands import add_connection_flags
+
+API_VERSION = "etcdmeta/v1"
+_TSV_ESCAPES = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
+
+T = TypeVar("T")
+ItemT = TypeVar("ItemT", bound=Item)
+JsonObject = Mapping[str, Any]
+
+
+class SnapshotInfo(NamedTuple):
+    """Which state of the cluster an output shows.
+
+    ``as_of``: when that state was known to be current, in nanoseconds since 1970. ``age``: seconds since then, infinite
+    if the time is unknown.
+    """
+
+    cluster_id: int
+    generation: int
+    revision: int
+    as_of: int
+    age: float
+
+    @classmethod
+    def of(cls, snapshot: Snapshot, age: float) -> SnapshotInfo:
+        """Describe a snapshot that was current ``age`` seconds ago."""
+        return cls(
+            cluster_id=snapshot.cluster.cluster_id if snapshot.cluster else 0,
+            generation=snapshot.generation,
+            revision=snapshot.revision,
+            as_of=time.time_ns() - (int(age * 1e9) if math.isfinite(age) else 0),
+            age=age,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Listing(Generic[ItemT]):
+    """The items that a command prints, and how each format shows them.
+
+    - ``model``: describes the JSON of an item. Its fields are also the header of ``csv`` and ``tsv``.
+    - ``columns``: the columns of ``table`` and ``wide``
+    - ``name``: what ``-o name`` prints for an item: its name or id, as commands accept it; default: the first column
+    - ``csv_cells``: functions for the fields whose ``csv`` cell is not simply their value
+    """
+
+    model: type[ItemT]
+    items: Sequence[ItemT]
+    columns: Sequence[Column[ItemT]] = ()
+    name: Callable[[ItemT], str] | None = None
+    csv_cells: Mapping[str, Callable[[ItemT], str]] = field(default_factory=dict)
+    summary: JsonObject = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+
+
+def make_envelope(
+    kind: str, items: Iterable[JsonObject], info: SnapshotInfo | None, summary: JsonObject, warnings: Sequence[str]
+) -> dict[str, Any]:
+    """Return the JSON object that surrounds the items. Without ``info`` the fields about the cluster are null."""
+    dated = info if info is not None and math.isfinite(info.age) else None
+    return {
+        "apiVersion": API_VERSION,
+        "kind": kind,
+        "clusterId": str(info.cluster_id) if info else None,
+        "generation": info.generation if info else None,
+        "revision": info.revision if info else None,
+        "asOf": format_time(dated.as_of) if dated else None,
+        "ageSeconds": round(dated.age, 3) if dated else None,
+        "summary": dict(summary),
+        "items": list(items),
+        "warnings": list(warnings),
+    }
+
+
+@dataclass
+class Output:
+    """Writes to a stream in the format that was selected.
+
+    ``utf8``: whether the text may contain characters beyond ASCII. ``marks``: whether to draw symbols instead of words.
+    ``ascii_only`` applies only to terminals. ``note``: receives messages that are not data, and their level.
+    ``flags``: the global options that were given, for the commands that the output suggests.
+    """
+
+    stream: TextIO
+    format: str
+    colour: bool
+    ascii_only: bool
+    quiet: bool
+    note: Callable[[str, str], None]
+    flags: Mapping[str, Any] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+    """What was written to stderr as a warning so far. JSON and YAML repeat it, for programs."""
+
+    def __post_init__(self) -> None:
+        self.is_terminal = self.stream.isatty()
+        is_utf8_stream = (getattr(self.stream, "encoding", None) or "utf-8").lower().replace("-", "") == "utf8"
+        self.utf8 = is_utf8_stream and not (self.ascii_only and self.is_terminal)
+        self.marks = self.is_terminal and self.utf8
+        reconfigure = getattr(self.stream, "reconfigure", None)
+        if reconfigure is not None:
+            reconfigure(errors="backslashreplace")  # names may contain characters that the stream cannot encode
+
+    @property
+    def is_table(self) -> bool:
+        """Whether the format is for people: ``table`` or ``wide``."""
+        return self.format in ("table", "wide")
+
+    def print_listing(self, listing: Listing[ItemT], info: SnapshotInfo | None = None) -> None:
+        """Print all items. ``info``: the state of the cluster that they show."""
+        if self.is_table:
+            for warning in listing.warnings:
+                self.note(warning, "warning")
+            if not listing.items:
+                self.note(f"no {listing.model.PLURAL}", "info")
+            self.print_table(listing.columns, listing.items)
+        elif self.format == "name":
+            name = listing.name or listing.columns[0].text
+            self.print_lines(str(name(item)) for item in listing.items)
+        elif self.format == "jsonl":
+            self.print_lines(self.to_json_line(item.to_dict()) for item in listing.items)
+        elif self.format in ("csv", "tsv"):
+            self._print_separated(listing)
+        else:
+            items = (item.to_dict() for item in listing.items)
+            distinct = dict.fromkeys([*self.warnings, *listing.warnings])
+            warnings = [add_connection_flags(warning, self.flags) for warning in distinct]
+            self._print_document(make_envelope(listing.model.KIND, items, info, listing.summary, warnings))
+
+    def print_table(self, columns: Sequence[Column[T]], items: Sequence[T]) -> None:
+        """Print a table, whatever the selected format is."""
+        options = self.render_options()
+        title, *rows = render_table(columns, items, options)
+        self.print_lines([options.paint(title, "1"), *rows])
+
+    def render_options(self) -> RenderOptions:
+        """What the output can show at the moment."""
+        size = shutil.get_terminal_size() if self.is_terminal else None
+        return RenderOptions(
+            width=size.columns if size else None,
+            height=size.lines if size else None,
+            marks=self.marks,
+            colour=self.colour,
+            ascii=not self.utf8,
+            wide=self.format == "wide",
+            quiet=self.quiet,
+            flags=self.flags,
+        )
+
+    def print_result(self, message: str, listing: Listing[ItemT], info: SnapshotInfo | None = None) -> None:
+        """Print a message if the format is for people, else the listing."""
+        if self.is_table:
+            self.print_message(message)
+        else:
+            self.print_listing(listing, info)
+
+    def print_message(self, text: str) -> None:
+        """Print what a command did. Nothing with ``--quiet``, or in a format for scripts."""
+        if self.is_table and not self.quiet:
+            self.print_lines(self.fit([escape_unprintable(text)]))
+
+    def fit(self, lines: Iterable[str]) -> list[str]:
+        """Return the lines as they are printed, wrapped to the terminal. ``-o wide`` wraps nothing."""
+        lines = [add_connection_flags(line, self.flags) for line in lines]
+        return fit_to_terminal("\n".join(lines), self.stream).split("\n") if lines and self.format == "table" else lines
+
+    def print_lines(self, lines: Iterable[str]) -> None:
+        """Print lines. In formats for people, the commands that they suggest get the connection flags."""
+        flags = self.flags if self.is_table else {}
+        for line in lines:
+            self.stream.write(add_connection_flags(line, flags) + "\n")
+
+    def to_json_line(self, value: JsonObject) -> str:
+        """Return a JSON object as one line."""
+        return json.dumps(value, ensure_ascii=not self.utf8)
+
+    def _print_document(self, value: JsonObject) -> None:
+        if self.format == "yaml":
+            import yaml
+
+            dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
+            yaml.dump(value, self.stream, Dumper=dumper, sort_keys=False, allow_unicode=self.utf8, width=110)
+        else:
+            self.stream.write(json.dumps(value, indent=2, ensure_ascii=not self.utf8) + "\n")
+
+    def _print_separated(self, listing: Listing[ItemT]) -> None:
+        names = [field.alias or name for name, field in listing.model.model_fields.items()]
+        rows: list[list[str]] = [names]
+        for item in listing.items:
+            values = item.to_dict()
+            rows.append([_csv_cell(listing, item, values, name) for name in names])
+        if self.format == "tsv":
+            self.print_lines("\t".join(cell.translate(_TSV_ESCAPES) for cell in row) for row in rows)
+        else:
+            csv.writer(self.stream, lineterminator="\n").writerows(rows)
+
+
+def _csv_cell(listing: Listing[ItemT], item: ItemT, values: JsonObject, name: str) -> str:
+    if name in listing.csv_cells:
+        return listing.csv_cells[name](item)
+    value = values[name]
+    match value:
+        case None:
+            return ""
+        case bool():
+            return "true" if value else "false"
+        case dict():
+            return ",".join(f"{key}={part}" for key, part in value.items())
+        case list():
+            return ",".join(part if isinstance(part, str) else json.dumps(part) for part in value)
+        case _:
+            return str(value)
+
+
+# --- Streaming output: one line for each item, as soon as it is known.
+
+STREAMING_FORMATS = ("json", "jsonl")
+
+
+def check_streaming_format(output: Output) -> None:
+    """Raise InvalidInput if the selected format cannot be streamed."""
+    if not output.is_table and output.format not in STREAMING_FORMATS:
+        raise InvalidInput(
+            f"{output.format} is not available for streaming output",
+            value=output.format,
+            remedy="use -o table, json or jsonl",
+        )
+
+
+def print_streamed_item(output: Output, item: Item, info: SnapshotInfo, text: str = "") -> None:
+    """Print one item and flush the stream.
+
+    ``jsonl`` prints the item alone, ``json`` prints it in an envelope, and formats for people print ``text``.
+    """
+    if output.is_table:
+        line = escape_unprintable(text if output.utf8 else to_ascii(text))
+    else:
+        fields = item.to_dict()
+        is_alone = output.format == "jsonl"
+        line = output.to_json_line(fields if is_alone else make_envelope(item.KIND, [fields], info, {}, ()))
+    output.print_lines(output.fit([line]) if output.is_table else [line])
+    output.stream.flush()

@@ -1,0 +1,312 @@
+"""Draws the screen of `shard status`: the verdict, counts, a table of the shards, a legend, and the next command.
+
+A pipe gets everything. On a terminal:
+
+- If the table is too wide, columns are left out; see `status_table`.
+- If there are more shards than lines, the screen shows the worst ones, and above them an overview of all problems. With
+  a filter or ``-o wide``, it shows the overview and all shards.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from math import isfinite
+
+from etcdmeta.cli.display.next_steps import next_lines
+from etcdmeta.cli.display.table import (
+    COLUMN_GAP,
+    HEALTH_COLOURS,
+    MIN_REASON_WIDTH,
+    Column,
+    RenderOptions,
+    join_to_width,
+    render_table,
+    verdict_lines,
+)
+from etcdmeta.cli.display.text import (
+    describe_copy,
+    escape_unprintable,
+    format_age,
+    format_optional_time,
+    format_owner_words,
+    format_period,
+    format_period_start,
+    format_rate,
+    format_size,
+    to_ascii,
+)
+from etcdmeta.model.advice import Advice
+from etcdmeta.model.health import CATCHING_UP, Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
+from etcdmeta.model.times import format_time
+from etcdmeta.report.shard_overview import LABEL_WIDTH, active_plan_lines, problem_lines, running_copy_lines
+from etcdmeta.report.shard_status import StatusView
+
+_SMALL_TERMINAL_LINES = 32
+"""On a terminal with fewer lines, the overview is shorter, so that more shards fit."""
+
+
+OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
+    **{status: info.symbol for status, info in OWNER_STATUSES.items()},
+    CATCHING_UP: OwnerSymbol("◕", "u", "35", severity=2),
+    "down": OwnerSymbol("○", "D", "31", severity=4, common=True),
+    "unknown": UNKNOWN_STATUS.symbol,
+    "gone": OwnerSymbol("⊘", "G", "31", severity=6),
+}
+"""How each `OwnerDetails.condition` is shown."""
+CONDITION_NAMES = {
+    CATCHING_UP: "catching up",
+    "down": "node down",
+    "gone": "node gone",
+    "unknown": UNKNOWN_STATUS.meaning,
+}
+"""What legends call the conditions that are not a status."""
+
+MARK_COLOURS = {symbol.mark: symbol.colour for symbol in OWNER_SYMBOLS.values() if symbol.colour}
+
+
+def legend_conditions(used: Collection[str]) -> list[str]:
+    """Return the conditions that a legend explains: the common ones, and those that are ``used``."""
+    return [condition for condition, symbol in OWNER_SYMBOLS.items() if symbol.common or condition in used]
+
+
+def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
+    """Return the lines of the screen."""
+    advice = [] if options.quiet else view.advise(max_nodes=1 if _is_small_terminal(options) else 3)
+    stalled = any(owner.stalled for status in view.statuses for owner in status.owners)  # its shard may well be ok
+    summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
+    above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
+    below = [] if options.quiet else _footer(view, advice, options)
+    if _is_too_long(view, options, len(above) + 1 + options.count_rows(below)):
+        if not options.quiet:
+            above = [*_header(view, options), *_fit_labelled_lines(_overview_lines(view, options), options)]
+            below = _footer(view, advice, options, many=True)
+        table = _shortened_table(view, options, len(above) + 1 + options.count_rows(below))
+    elif view.statuses:
+        table = status_table(view.statuses, options)
+    elif options.quiet:
+        table = []
+    else:
+        table = ["No shard matches the filter." if view.filtered else "There are no shards yet."]
+    lines = [*above, "", *table, *below] if above else table
+    return [to_ascii(line) for line in lines] if options.ascii else lines
+
+
+def _lists_all_shards(view: StatusView, options: RenderOptions) -> bool:
+    """Whether the table has all selected shards, however many they are."""
+    return options.width is None or options.wide or view.filtered
+
+
+def _is_small_terminal(options: RenderOptions) -> bool:
+    return options.height is not None and options.height < _SMALL_TERMINAL_LINES
+
+
+# --- Above the table
+
+
+def _header(view: StatusView, options: RenderOptions) -> list[str]:
+    """Return the lines with the verdict, the cluster, and the counts of shards and copies."""
+    summary, info = view.summary, view.snapshot_info
+    facts = [f"cluster {info.cluster_id}", f"generation {info.generation}", *_describe_nodes(summary)]
+    if isfinite(info.age) or not view.problem:
+        facts.append(f"{format_age(info.age)} behind")
+    if view.snapshot.cluster is not None and view.snapshot.cluster.is_read_only_by_operator:
+        facts.append("read-only")
+    if view.snapshot.is_held:
+        facts.append("held after a restore")
+    if view.problem:
+        facts.append(view.problem)
+    return [
+        *verdict_lines(summary.verdict, facts, options),
+        *join_to_width(_describe_counts(summary), " · ", 0, options),
+    ]
+
+
+def _describe_nodes(summary: HealthSummary) -> list[str]:
+    text = pluralize(summary.nodes, "node")
+    if summary.down:
+        text += f", {len(summary.down)} down"
+    if databases := len(summary.databases_down):
+        text += f" ({pluralize(databases, 'database')})"
+    if not summary.unreported:
+        return [text]
+    if len(summary.unreported) == summary.nodes:
+        return [text, "liveness not reported"]
+    return [text, "liveness not reported by " + ", ".join(f"n{node}" for node in summary.unreported)]
+
+
+def _describe_counts(summary: HealthSummary) -> list[str]:
+    """``12 shards: 10 ok, 2 degraded``, ``1 copying (43 %, 12 MiB/s, 4 min left)``."""
+    text = pluralize(summary.shards, "shard")
+    counts = [f"{n:,} {health}" for health in reversed(Health) if (n := summary.by_health.get(health))]
+    if counts:
+        text += f": {', '.join(counts)}"
+    facts = [text]
+    if summary.copying:
+        details = describe_copy(summary.copies)
+        facts.append(f"{summary.copying} copying" + (f" ({', '.join(details)})" if details else ""))
+    if summary.deleted:
+        facts.append(f"{summary.deleted} deleted")
+    return facts
+
+
+def _overview_lines(view: StatusView, options: RenderOptions) -> list[str]:
+    """Return lines about all shards, for a table that may not fit on one page."""
+    brief = _is_small_terminal(options) and not _lists_all_shards(view, options)
+    plans = _plan_lines(view, max_plans=1 if brief else 2)
+    copies = [] if brief and plans else running_copy_lines(view.statuses, after_plans=bool(plans))
+    return [*problem_lines(view.statuses, brief=brief), *plans, *copies]
+
+
+def _plan_lines(view: StatusView, *, max_plans: int = 2) -> list[str]:
+    """With a filter, there are no lines about plans: they may move other shards than the selected ones."""
+    return [] if view.filtered else active_plan_lines(view.snapshot, max_plans=max_plans)
+
+
+def _fit_labelled_lines(lines: Sequence[str], options: RenderOptions) -> list[str]:
+    """Cut the lines to the width of the terminal, and print their labels in bold."""
+    fitted = []
+    for line in map(escape_unprintable, lines):
+        text = line if options.width is None else options.shorten(line, options.width)
+        label = text[:LABEL_WIDTH].rstrip()
+        fitted.append(options.paint(label, "1") + text[len(label) :] if label else text)
+    return fitted
+
+
+# --- Below the table
+
+
+def _footer(view: StatusView, advice: Sequence[Advice], options: RenderOptions, *, many: bool = False) -> list[str]:
+    """Return the legend and the suggested commands. ``many``: the table does not show all shards."""
+    lines = []
+    if options.marks and view.statuses:
+        legend = _legend(view, only_used=many and _is_small_terminal(options))
+        lines += join_to_width(legend, "  ", 0, options)
+    lines += next_lines(advice, options)
+    return ["", *lines] if lines else []
+
+
+def _legend(view: StatusView, *, only_used: bool) -> list[str]:
+    used = {owner.condition for status in view.statuses for owner in status.owners}
+    return [
+        f"{OWNER_SYMBOLS[condition].mark} {CONDITION_NAMES.get(condition, condition)}"
+        for condition in legend_conditions(used)
+        if condition in used or not only_used
+    ]
+
+
+# --- The table
+
+
+def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> list[str]:
+    """Return the lines of the table, the first with the column titles."""
+    separator = COLUMN_GAP if options.marks else ","
+
+    def format_owners(status: ShardStatus) -> str:
+        return separator.join(map(_format_owner_mark if options.marks else format_owner_words, status.owners)) or "-"
+
+    columns: tuple[Column[ShardStatus], ...] = (
+        Column("SHARD", lambda s: s.shard_id, right=True),
+        Column("DB.POLICY", lambda s: format_policy(s.database, s.policy), can_shorten=True),
+        Column("GROUP", lambda s: s.group_id, right=True, drop_priority=5),
+        Column("SPAN", lambda s: format_period(s.start, s.end), drop_priority=4, instead=_START),
+        Column("HEAT", lambda s: f"({s.heat})" if s.is_deleted else s.heat, drop_priority=3),
+        Column("READY", lambda s: "-" if s.is_deleted else f"{s.ready}/{s.wanted}"),
+        Column("OWNERS", format_owners, style=lambda _: MARK_COLOURS, drop_priority=2, below=format_owners),
+        Column("HEALTH", lambda s: s.health, style=lambda s: HEALTH_COLOURS[s.health]),
+        Column("START", lambda s: format_time(s.start), wide=True),
+        Column("END", lambda s: format_time(s.end), wide=True),
+        Column("EXPIRES", lambda s: format_optional_time(s.expires) or "never", wide=True),
+        Column("TRUNCATED", lambda s: s.truncated_at and format_time(s.truncated_at), wide=True),
+        _copy_column("SIZE", lambda owner: owner.progress and format_size(owner.progress.bytes_total)),
+        _copy_column("SOURCE", lambda owner: owner.record.source and f"n{owner.record.source}"),
+        _copy_column("ATTEMPT", lambda owner: owner.record.attempt),
+        _copy_column("SINCE", lambda owner: format_optional_time(owner.record.since)),
+        _copy_column("UPDATED", lambda owner: owner.progress and format_time(owner.progress.updated)),
+        _copy_column("RATE", lambda owner: owner.progress and format_rate(owner.progress.bytes_per_second)),
+        _copy_column("ETA", _format_time_left),
+        Column("REVISION", lambda s: s.revision, right=True, wide=True),
+        Column("REASON", lambda s: s.reason, drop_priority=6, min_width=MIN_REASON_WIDTH, below=_reason_below_owners),
+    )
+    return render_table(columns, statuses, options)
+
+
+def _format_owner_mark(owner: OwnerDetails) -> str:
+    """``● n1``, ``◐ n3 43 %``."""
+    return " ".join([f"{OWNER_SYMBOLS[owner.condition].mark} n{owner.node_id}", *describe_copy(owner.progress)[:1]])
+
+
+def _copy_column(title: str, text: Callable[[OwnerDetails], object]) -> Column[ShardStatus]:
+    """Return a column with one value for each owner that is not active, in the order of the column OWNERS."""
+
+    def format_cell(status: ShardStatus) -> str:
+        values = (text(owner) for owner in status.owners if owner.status != OwnerStatus.ACTIVE)
+        return ",".join(str(value) for value in values if value) or "-"
+
+    return Column(title, format_cell, wide=True)
+
+
+def _format_time_left(owner: OwnerDetails) -> str:
+    copy = owner.progress
+    return "" if copy is None or copy.seconds_left is None else format_seconds(copy.seconds_left)
+
+
+_START: Column[ShardStatus] = Column("START", lambda status: format_period_start(status.start), drop_priority=1)
+
+
+def _reason_below_owners(status: ShardStatus) -> str:
+    """Return "" if the reason only repeats what the column OWNERS shows, so that it needs no line of its own."""
+    if status.is_deleted or status.health is Health.UNKNOWN or len(status.owners) < status.wanted:
+        return status.reason
+    unusual = [owner for owner in status.owners if owner.condition != "active"]
+    repeats = all(
+        owner.condition in ("leaving", "gone")
+        or (owner.condition == "down" and owner.down_since is None)  # otherwise the reason says for how long
+        for owner in unusual
+    )
+    return "" if unusual and repeats else status.reason
+
+
+# --- Tables with more rows than the terminal has lines
+
+MIN_ROWS = 5
+MIN_ROWS_SMALL_TERMINAL = 1
+"""At least this many shards are shown, even if the terminal then has to scroll."""
+
+
+def _is_too_long(view: StatusView, options: RenderOptions, other_lines: int) -> bool:
+    """Whether the table must be shortened. ``other_lines``: number of lines above and below it."""
+    if options.height is None or _lists_all_shards(view, options):
+        return False
+    return len(view.statuses) + other_lines + 1 > options.height
+
+
+def _shortened_table(view: StatusView, options: RenderOptions, other_lines: int) -> list[str]:
+    """Return a table with as many of the worst shards as fit, and a line that counts the others."""
+    assert options.height is not None  # `_is_too_long` has checked this
+    available = options.height - other_lines - 3  # an empty line, the line about the others, the shell's prompt
+    least = MIN_ROWS_SMALL_TERMINAL if _is_small_terminal(options) else MIN_ROWS
+    most = max(least, min(available - 1, len(view.statuses)))
+    # A row can take several lines, because of its reason. Search for the highest number of rows that still fits.
+    fitting = bisect_right(
+        range(least, most + 1), available, key=lambda rows: len(status_table(view.statuses[:rows], options))
+    )
+    rows = min(most, least + max(0, fitting - 1))
+    table = status_table(view.statuses[:rows], options)
+    hidden = view.statuses[rows:]
+    return [*table, "", _describe_hidden_shards(hidden, options)] if hidden else table
+
+
+def _describe_hidden_shards(hidden: Sequence[ShardStatus], options: RenderOptions) -> str:
+    counts = Counter(status.health for status in hidden)
+    if set(counts) == {Health.OK}:
+        text = f"{pluralize(len(hidden), 'more shard is', 'more shards are')} ok"
+    else:
+        text = f"{len(hidden):,} more: {', '.join(f'{counts[h]:,} {h}' for h in Health if counts[h])}"
+    hint = " (to list them, use -o wide or a filter such as --health ok)"
+    if options.width is None or len(text + hint) <= options.width:
+        return text + hint
+    return f"{text} (list them with -o wide)"

@@ -1,0 +1,1 @@
+"""What every command needs: options, settings, the session, questions and exit codes."""

@@ -1,0 +1,156 @@
+"""The JSON documents below ``/api/v1/``, made from the listings of the command line.
+
+All functions block, for up to seconds in large clusters. ``flags`` are the connection flags for suggested commands.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import groupby
+from typing import Any
+
+from etcdmeta.cli.commands import history
+from etcdmeta.cli.commands.node import make_node_listing
+from etcdmeta.cli.display.output import Listing, SnapshotInfo, make_envelope
+from etcdmeta.cli.display.shard_screen import CONDITION_NAMES, OWNER_SYMBOLS
+from etcdmeta.cli.display.text import list_some
+from etcdmeta.model.health import Health, HealthSummary
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, find_snapshot_warnings
+from etcdmeta.report.items import Id, Item
+from etcdmeta.report.plan_view import describe_plan, make_plan_listing
+from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.shard_explain import explain_from_store, make_explanation_listing
+from etcdmeta.report.shard_json import make_status_listing
+from etcdmeta.report.shard_overview import PROBLEM_NAMES, ShardProblem, describe_problem, find_problems
+from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards
+from etcdmeta.store import MetaStore
+
+STATE_DOCUMENTS = ("summary", "nodes", "copies", "map", "plans")
+"""The names of the documents that `read_state` returns."""
+MAX_LISTED = 10
+"""Shards and warnings in the summary, and operations in the history."""
+
+
+class PolicyMapItem(Item, kind="PolicyMapList", plural="policies"):
+    """The shards of one retention policy, in a compact form for drawing: ``/api/v1/map`` of an agent.
+
+    - ``shardIds``: oldest first. The numbers in the other fields are positions in this list, from 0.
+    - ``health``: the shards of each health except ok.
+    - ``owners``: for each node id, its shards by the condition of the owner: its status, catching-up, down, gone, or
+      unknown.
+    """
+
+    database: str
+    policy: str
+    shard_ids: list[Id]
+    health: Mapping[str, list[int]]
+    owners: Mapping[str, Mapping[str, list[int]]]
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    """An envelope as one line of JSON. Documents are equal if they differ only in their time and revision."""
+
+    body: bytes = field(compare=False)
+    content_hash: int
+
+    @classmethod
+    def of(cls, listing: Listing[Any], info: SnapshotInfo) -> Document:
+        items = [item.to_dict() for item in listing.items]
+        envelope = make_envelope(listing.model.KIND, items, info, listing.summary, listing.warnings)
+        content = json.dumps([items, listing.summary, listing.warnings])
+        return cls(json.dumps(envelope, separators=(",", ":")).encode(), hash(content))
+
+
+def read_state(store: MetaStore, flags: Mapping[str, str]) -> dict[str, Document]:
+    """Return the `STATE_DOCUMENTS`, all from one snapshot. Does not need etcd."""
+    snapshot = store.snapshot()
+    view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
+    copies = [s for s in view.statuses if any(owner.status == OwnerStatus.COPYING for owner in s.owners)]
+    legend = [
+        {"condition": condition, "name": CONDITION_NAMES.get(condition, condition), "mark": symbol.mark}
+        for condition, symbol in sorted(OWNER_SYMBOLS.items(), key=lambda entry: entry[1].severity)
+    ]
+    listings: dict[str, Listing[Any]] = {
+        "summary": _summarise(view, store.cluster_name, flags),
+        "nodes": make_node_listing(snapshot, snapshot.nodes()),
+        "copies": make_status_listing(view, copies),
+        "map": Listing(PolicyMapItem, list(_map_policies(view)), summary={"legend": legend}),
+        "plans": make_plan_listing([describe_plan(snapshot, plan) for plan in snapshot.plans() if not plan.has_ended]),
+    }
+    return {name: Document.of(listing, view.snapshot_info) for name, listing in listings.items()}
+
+
+def read_history(store: MetaStore) -> dict[str, Document]:
+    """Return the document ``history``: the last operations, newest first. Raises `Unavailable`."""
+    info = SnapshotInfo.of(store.snapshot(), store.freshness().age)
+    return {"history": Document.of(history.make_listing(store.history(limit=MAX_LISTED)[::-1]), info)}
+
+
+def read_explanation(store: MetaStore, shard_id: int, flags: Mapping[str, str]) -> Document:
+    """Return what `shard explain` prints as JSON. Raises `ShardNotFound`."""
+    only = ShardFilter(shards=[shard_id])
+    view = evaluate_current_shards(store, store.snapshot(), only, max_age=MAX_CACHE_AGE_SECONDS)
+    explanations = [explain_from_store(store, view, status) for status in view.statuses]
+    return Document.of(make_explanation_listing(view, explanations, flags), view.snapshot_info)
+
+
+def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str]) -> Listing[Any]:
+    """The size of the result does not depend on the number of shards."""
+    worst = [status for status in view.statuses[:MAX_LISTED] if status.health not in (Health.OK, Health.UNKNOWN)]
+    listing, problems = make_status_listing(view, worst), find_problems(view.statuses)
+    warnings = [*find_snapshot_warnings(view.snapshot), *view.warnings]
+    if len(warnings) > MAX_LISTED:
+        warnings[MAX_LISTED:] = [f"{len(warnings) - MAX_LISTED:,} more: `etcdmeta shard status`"]
+    summary = {
+        **listing.summary,
+        "cluster": cluster,
+        "cause": ("held after a restore · " if view.snapshot.is_held else "") + _describe_cause(view.summary, problems),
+        "problems": [describe_problem(problem) for problem in problems],
+        "advice": [
+            {"command": add_connection_flags(command, flags), "remark": add_connection_flags(remark, flags)}
+            for command, remark in view.advise()
+        ],
+        "cacheProblem": view.problem or None,
+    }
+    return replace(listing, summary=summary, warnings=[add_connection_flags(text, flags) for text in warnings])
+
+
+def _describe_cause(summary: HealthSummary, problems: list[ShardProblem]) -> str:
+    """``11 of 10,000 shards · node down: n7, n31 · failed: n40``."""
+    if summary.verdict is Health.UNKNOWN:
+        return "the agent's data is too old"
+    shards = pluralize(summary.shards, "shard")
+    silent = tuple(node for node in summary.down if node not in summary.databases_down)
+    down = {"down": silent, "database down": summary.databases_down}  # also nodes without shards
+    causes = {kind: nodes for kind, nodes in down.items() if nodes}
+    for problem in problems:
+        if problem.kind != "zone":  # it does not affect the verdict
+            causes.setdefault(problem.kind, tuple(sorted(problem.nodes)))
+    if summary.verdict is Health.OK or summary.verdict not in summary.by_health:
+        parts = [f"{shards} on {pluralize(summary.nodes, 'node')}"]
+    else:
+        parts = [f"{summary.by_health[summary.verdict]:,} of {shards}"]
+    for kind, nodes in list(causes.items())[:2]:
+        parts.append(PROBLEM_NAMES[kind] + (f": {list_some([f'n{node}' for node in nodes], 3)}" if nodes else ""))
+    return " · ".join(parts)
+
+
+def _map_policies(view: StatusView) -> Iterator[PolicyMapItem]:
+    ordered = sorted(view.statuses, key=lambda s: (s.database, s.policy, s.start, s.shard_id))
+    for (database, policy), statuses in groupby(ordered, lambda status: (status.database, status.policy)):
+        ids = []
+        health: dict[str, list[int]] = defaultdict(list)
+        owners: dict[str, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
+        for position, status in enumerate(statuses):
+            ids.append(status.shard_id)
+            if status.health is not Health.OK:
+                health[status.health].append(position)
+            for owner in status.owners:
+                owners[str(owner.node_id)][owner.condition].append(position)
+        yield PolicyMapItem(database=database, policy=policy, shard_ids=ids, health=health, owners=owners)

@@ -1,0 +1,208 @@
+"""Serves the status page, its documents and its server-sent events, on the agent's event loop.
+
+The loop only sends finished bytes. Threads make the documents, once for all viewers, and only while there is a viewer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from importlib import resources
+
+from aiohttp import web
+
+from etcdmeta import __version__
+from etcdmeta.agent import Agent
+from etcdmeta.agent.http.auth import Authenticator
+from etcdmeta.agent.http.server import MAX_CONNECTIONS, Handler, error_response
+from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.errors import EtcdMetaError, TooManyRequests
+from etcdmeta.page.documents import STATE_DOCUMENTS, Document, read_explanation, read_history, read_state
+from etcdmeta.report.parse import parse_id
+
+MAX_STREAMS = MAX_CONNECTIONS // 2
+"""The other connections remain for monitoring and queries."""
+PING_SECONDS = 2.0
+"""Interval of the event ``ping``, and of the check that the viewer is still allowed to see the events."""
+REFRESH_SECONDS = 10.0
+"""The state is evaluated this often even without a change, because a copy stalls and data ages without one."""
+SEND_TIMEOUT_SECONDS = 30.0
+_POLL_SECONDS = 0.2
+_MIN_REST_SECONDS = 0.5  # longer than the above, so that streams see a result before the next reading replaces it
+_MAX_REST_SECONDS = 30.0  # a reading also takes long if the machine was frozen
+
+_HEADERS = {
+    # With Trusted Types, the browser refuses to parse any string as HTML.
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
+    "img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cache-Control": "no-store",
+}
+_FILES = {"page.css": "text/css", "page.js": "text/javascript", "map.js": "text/javascript"}
+
+
+def page_routes(agent: Agent, authenticator: Authenticator) -> list[web.RouteDef]:
+    """The routes of the status page, for the argument ``routes`` of `Agent`."""
+    api = _Api(agent, authenticator)
+
+    def for_admins(handler: Handler) -> Handler:
+        async def respond(request: web.Request) -> web.StreamResponse:
+            await authenticator.authenticate(request, admin=True)
+            return await handler(request)
+
+        return respond
+
+    return [
+        web.get("/", for_admins(_file("index.html", "text/html"))),
+        *(web.get(f"/page/{name}", _file(name, kind)) for name, kind in _FILES.items()),
+        web.get(f"/api/v1/{{name:{'|'.join(STATE_DOCUMENTS)}|history}}", for_admins(api.send_document)),
+        web.get("/api/v1/shards/{id}", for_admins(api.send_explanation)),
+        web.get("/api/v1/events", for_admins(api.send_events), allow_head=False),
+    ]
+
+
+class _SharedReading:
+    """Reads documents in a thread, and gives the same result to all callers until ``version`` returns another value.
+
+    After each reading it rests ``rest_factor`` times as long as the reading took, whatever changes. This limits what
+    viewers cost the machine of a database node.
+    """
+
+    def __init__(
+        self, read: Callable[[], dict[str, Document]], version: Callable[[], object], rest_factor: int
+    ) -> None:
+        self._read = read
+        self._version = version
+        self._rest_factor = rest_factor
+        self._task: asyncio.Task[dict[str, Document] | EtcdMetaError] | None = None
+        self._read_version: object = None
+        self._rest_until = 0.0
+
+    def current(self) -> asyncio.Task[dict[str, Document] | EtcdMetaError]:
+        """The latest reading, which may still be running. Callers must not cancel it."""
+        version = self._version()
+        is_due = version != self._read_version and time.monotonic() >= self._rest_until
+        if self._task is None or (is_due and self._task.done()):
+            self._read_version = version
+            self._task = asyncio.create_task(self._run())
+        return self._task
+
+    async def _run(self) -> dict[str, Document] | EtcdMetaError:
+        started = time.monotonic()
+        try:
+            documents = await run_in_daemon_thread(self._read)
+        except EtcdMetaError as error:
+            self._read_version, self._rest_until = None, time.monotonic() + REFRESH_SECONDS
+            return error
+        now = time.monotonic()
+        self._rest_until = now + min(max(_MIN_REST_SECONDS, (now - started) * self._rest_factor), _MAX_REST_SECONDS)
+        return documents
+
+
+class _Api:
+    """The handlers below ``/api/v1/``."""
+
+    def __init__(self, agent: Agent, authenticator: Authenticator) -> None:
+        self._agent = agent
+        self._authenticator = authenticator
+        self._state = _SharedReading(lambda: read_state(agent.store, self._flags()), self._state_version, rest_factor=4)
+        # The history and each explanation read the whole ledger from etcd.
+        self._history = _SharedReading(lambda: read_history(agent.store), self._history_version, rest_factor=19)
+        self._explaining = asyncio.Lock()
+        self._streams = 0
+
+    def _flags(self) -> dict[str, str]:
+        return {"endpoints": self._agent.client_endpoints, "cluster": self._agent.config.cluster}
+
+    def _state_version(self) -> object:
+        store = self._agent.store
+        return store.snapshot().position, store.freshness().state, time.monotonic() // REFRESH_SECONDS
+
+    def _history_version(self) -> object:
+        snapshot = self._agent.store.snapshot()
+        return snapshot.position.epoch, snapshot.generation
+
+    async def send_document(self, request: web.Request) -> web.Response:
+        name = request.match_info["name"]
+        result = await asyncio.shield((self._state if name in STATE_DOCUMENTS else self._history).current())
+        if isinstance(result, EtcdMetaError):
+            return error_response(result)
+        return _response(result[name].body)
+
+    async def send_explanation(self, request: web.Request) -> web.Response:
+        shard_id = parse_id(request.match_info["id"], "shard")
+        async with self._explaining:
+            if request.transport is None:  # the client has left while it waited
+                raise web.HTTPRequestTimeout
+            document = await run_in_daemon_thread(read_explanation, self._agent.store, shard_id, self._flags())
+        return _response(document.body)
+
+    async def send_events(self, request: web.Request) -> web.StreamResponse:
+        if self._streams >= MAX_STREAMS:
+            raise TooManyRequests(
+                f"this agent already has {MAX_STREAMS} viewers", remedy="close a page, or use another agent"
+            )
+        # X-Accel-Buffering keeps nginx from holding events back.
+        response = web.StreamResponse(headers={**_HEADERS, "X-Accel-Buffering": "no"})
+        response.content_type = "text/event-stream"
+        response.force_close()
+        self._streams += 1
+        try:
+            with suppress(ConnectionError):  # the viewer has left
+                await response.prepare(request)
+                async for name, data in self._events(request):
+                    async with asyncio.timeout(SEND_TIMEOUT_SECONDS):
+                        await response.write(b"event: %b\ndata: %b\n\n" % (name.encode(), data))
+        except TimeoutError:
+            if request.transport is not None:
+                request.transport.abort()  # closing would wait until the viewer has read everything
+        finally:
+            self._streams -= 1
+        return response
+
+    async def _events(self, request: web.Request) -> AsyncIterator[tuple[str, bytes]]:
+        """Yields each document, and again whenever it has changed. A slow viewer skips versions; nothing is queued."""
+        sent: dict[str, Document] = {}
+        next_ping = 0.0
+        try:
+            while request.transport is not None:
+                if time.monotonic() >= next_ping:
+                    await self._authenticator.authenticate(request, admin=True)
+                    next_ping = time.monotonic() + PING_SECONDS
+                    yield "ping", json.dumps({"version": __version__}).encode()
+                for name, document in self._finished_documents().items():
+                    if sent.get(name) != document:
+                        sent[name] = document
+                        yield name, document.body
+                await asyncio.sleep(_POLL_SECONDS)
+        except EtcdMetaError as error:
+            yield "end", _error_document(error).body
+
+    def _finished_documents(self) -> dict[str, Document]:
+        """Does not wait, so that the state is shown while the history waits for an etcd that does not answer."""
+        tasks = self._state.current(), self._history.current()
+        state, history = (task.result() if task.done() else {} for task in tasks)
+        if isinstance(state, EtcdMetaError):
+            raise state
+        return state | ({"history": _error_document(history)} if isinstance(history, EtcdMetaError) else history)
+
+
+def _error_document(error: EtcdMetaError) -> Document:
+    return Document(json.dumps({"error": error.message}).encode(), hash(error.message))
+
+
+def _file(name: str, content_type: str) -> Handler:
+    body = resources.files(__package__).joinpath(name).read_bytes()
+
+    async def respond(_: web.Request) -> web.Response:
+        return _response(body, content_type)
+
+    return respond
+
+
+def _response(body: bytes, content_type: str = "application/json") -> web.Response:
+    return web.Response(body=body, content_type=content_type, charset="utf-8", headers=_HEADERS)

@@ -1,0 +1,65 @@
+"""What screens say about a cluster that is held after a restore, and about the files that its nodes keep."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from etcdmeta.cli.display.text import list_some
+from etcdmeta.model.advice import Advice
+from etcdmeta.model.kept_files import kept_files, merge_status, nodes_ignoring_hold
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.plans import PlanState
+from etcdmeta.model.snapshot import Snapshot
+
+HELD = "held after a restore: owners may lack points; plans, repair and retention wait"
+
+
+def advise_on_hold(snapshot: Snapshot) -> list[Advice]:
+    """Return the steps that are left until the release; none if the cluster is not held."""
+    if not snapshot.is_held or snapshot.has_unaccepted_restore:
+        return []
+    if not any(node.uses_gate for node in snapshot.nodes()):
+        return [Advice("etcdmeta cluster release", "when the owners have all points")]
+    if merge_status(snapshot).is_complete:
+        return [Advice("etcdmeta cluster release", "all copies are merged")]
+    return [Advice("etcdmeta cluster merge", "gives owners the points they lack"), Advice("etcdmeta cluster release")]
+
+
+def find_file_warnings(snapshot: Snapshot) -> Iterator[str]:
+    """Nodes without a report are no warning of their own after the release, because some never report."""
+    if snapshot.has_unaccepted_restore:
+        return
+    by_node = kept_files(snapshot)
+    if kept := {node_id: shard_ids for node_id, shard_ids in by_node.items() if shard_ids}:
+        yield f"files from before a restore are kept: {describe_kept_files(kept)}; see `etcdmeta cluster files`"
+    if (kept or snapshot.is_held) and (unknown := [f"n{n}" for n, shard_ids in by_node.items() if shard_ids is None]):
+        yield f"it is unknown which files from before the restore are on {list_some(unknown)}: not reported"
+    if old := [f"n{node_id}" for node_id in nodes_ignoring_hold(snapshot)]:
+        yield f"older agents ignore the hold, and may run plans and retention: upgrade or stop {list_some(old)}"
+
+
+def describe_kept_files(kept: Mapping[int, Collection[int]]) -> str:
+    """``3 shards on n1, 1 shard on n2``."""
+    return list_some([f"{pluralize(len(shard_ids), 'shard')} on n{node_id}" for node_id, shard_ids in kept.items()])
+
+
+def describe_release(snapshot: Snapshot) -> list[str]:
+    """Return what the operator should know before the release."""
+    from etcdmeta.commands.group_maintenance import expired_groups
+
+    risks = list(find_file_warnings(snapshot))
+    if not merge_status(snapshot).is_complete:
+        risks.append("not all copies were merged: a move may keep one that lacks points, and remove a complete one")
+    if plans := [plan.id for plan in snapshot.plans() if plan.state in {PlanState.RUNNING, PlanState.ABORTING}]:
+        risks.append(f"{pluralize(len(plans), 'plan')} will continue: {list_some(plans)}")
+    if expired := sum(1 for _ in expired_groups(snapshot, time.time_ns())):
+        risks.append(f"retention will delete {pluralize(expired, 'shard group')}, by the restored policies")
+    return risks
+
+
+def summarise_hold(snapshot: Snapshot) -> dict[str, Any]:
+    """Return keys for the summary of a JSON output. ``keptFiles``: the number of shards by node, null if unknown."""
+    counts = {str(node_id): None if kept is None else len(kept) for node_id, kept in kept_files(snapshot).items()}
+    return {"held": snapshot.is_held, "keptFiles": counts}

@@ -1,0 +1,55 @@
+"""Counts the moves of a plan by their state, for the screens of plans and of shards."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from etcdmeta.cli.display.text import describe_copy
+from etcdmeta.model.health import TotalCopyProgress
+from etcdmeta.model.moves import MoveState, move_state
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.plans import MovePlan
+from etcdmeta.model.snapshot import Snapshot
+
+MOVE_STATE_ORDER = (
+    MoveState.DONE,
+    MoveState.VOID,
+    MoveState.LEAVING,
+    MoveState.COPIED,
+    MoveState.COPYING,
+    MoveState.FAILED,
+    MoveState.WAITING,
+)
+"""The order in which the counts are shown: from done to not begun."""
+
+
+class PlanProgress:
+    """How far a plan is: the state of each of its moves in one snapshot."""
+
+    def __init__(self, snapshot: Snapshot, plan: MovePlan) -> None:
+        self.plan = plan
+        self.moves = snapshot.plan_moves(plan.id)
+        self.states = [move_state(snapshot, move) for move in self.moves]
+        self.counts = Counter(self.states)
+        copying = (self.moves[number] for number in self.moves_in_state(MoveState.COPYING))
+        copies = (snapshot.progress(move.shard_id, move.to_node) for move in copying)
+        self.copies = TotalCopyProgress.of(copy for copy in copies if copy is not None)
+
+    @property
+    def settled_count(self) -> int:
+        """Number of moves that are done or void."""
+        return self.counts[MoveState.DONE] + self.counts[MoveState.VOID]
+
+    def moves_in_state(self, *states: MoveState) -> list[int]:
+        """Return the numbers of the moves that are in one of these states."""
+        return [number for number, state in enumerate(self.states) if state in states]
+
+    def describe(self) -> str:
+        """``12 of 40 moves done, 4 copying (43 %, 12 MiB/s), 24 waiting``."""
+        parts = [f"{self.counts[MoveState.DONE]:,} of {pluralize(len(self.moves), 'move')} done"]
+        for state in MOVE_STATE_ORDER[1:]:
+            if self.counts[state]:
+                parts.append(f"{self.counts[state]:,} {state}")
+                if state is MoveState.COPYING and (details := describe_copy(self.copies._replace(seconds_left=None))):
+                    parts[-1] += f" ({', '.join(details)})"
+        return ", ".join(parts)

@@ -1,0 +1,514 @@
+"""Explains the health of a shard and the history of its owners, for ``etcdmeta shard explain``.
+
+`read_shard_history` reads what the ledger and etcd still know about the shard. `explain_shard` computes the explanation
+without any I/O, and `explanation_lines` formats it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from etcdmeta.cli.commands.shard import ShardIds, app
+from etcdmeta.cli.display.next_steps import next_lines
+from etcdmeta.cli.display.output import Listing
+from etcdmeta.cli.display.table import HEALTH_COLOURS, RenderOptions
+from etcdmeta.cli.display.text import (
+    describe_copy,
+    escape_unprintable,
+    format_period,
+    format_time_to_second,
+    to_ascii,
+    wrap_text,
+)
+from etcdmeta.cli.runtime.app import subcommand
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.terminal import print_screens
+from etcdmeta.commands.plan import AdvanceMove
+from etcdmeta.commands.replication import MarkMissedWrites
+from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy, RemoveOwner, SetOwnerStatus
+from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.advice import Advice, advise_on_shard
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.entities import DataLoss, ShardOwner
+from etcdmeta.model.health import (
+    Health,
+    NodeAvailability,
+    OwnerDetails,
+    ShardStatus,
+    format_seconds,
+    shown_status,
+)
+from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.plans import PlanState
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
+from etcdmeta.report.items import Id, Item, Time
+from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.shard_json import summary_json
+from etcdmeta.report.shard_status import ShardFilter, StatusView, make_status_view
+
+if TYPE_CHECKING:
+    from etcdmeta.store import HistoryEntry, MetaStore
+
+
+class OwnerHistoryItem(Item):
+    """One change of one owner. ``time``: by the clock of the process that made the change."""
+
+    time: Time
+    actor: str
+    what: str
+
+
+class OwnerExplanationItem(Item):
+    """An owner of the shard.
+
+    - ``now``: its current state, in words.
+    - ``waitsFor``: what keeps its copy from continuing.
+    - ``history``: its changes, oldest first.
+    """
+
+    node_id: Id
+    host: str
+    now: str
+    waits_for: list[str]
+    history: list[OwnerHistoryItem]
+
+
+class AdviceItem(Item):
+    """A command, and when or why to run it. If ``command`` is "", ``remark`` says what to do by hand."""
+
+    command: str
+    remark: str
+
+
+class DataLossItem(Item):
+    """The node began to serve the shard without a complete copy. Points written before ``time`` may be missing."""
+
+    time: Time
+    node_id: Id
+    cause: str
+
+
+class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
+    """Why a shard has its health, and what to do.
+
+    - ``why``: the health of the shard, and the rule behind it.
+    - ``formerOwners``: nodes that once owned the shard.
+    - ``plans``: the active plans that move the shard.
+    - ``next``: suggested commands, the most helpful first.
+    - ``advice``: the same commands with their conditions, and what must be done by hand.
+    - ``gap``: which part of the history is not known any more, and why; "" if it is complete.
+    - ``dataLosses``: the latest ones, oldest first. ``why`` has them as sentences.
+    """
+
+    shard_id: Id
+    health: str
+    reason: str
+    why: list[str]
+    owners: list[OwnerExplanationItem]
+    former_owners: list[OwnerExplanationItem]
+    plans: list[str]
+    next: list[str]
+    gap: str
+    advice: list[AdviceItem]
+    data_losses: tuple[DataLossItem, ...] = ()
+
+
+def make_explanation_listing(
+    view: StatusView, explanations: Iterable[ShardExplanationItem], flags: Mapping[str, Any]
+) -> Listing[ShardExplanationItem]:
+    """Return the listing for all formats except tables. Its commands have the connection flags among ``flags``."""
+
+    def with_flags(item: ShardExplanationItem) -> ShardExplanationItem:
+        advice = [AdviceItem.of(step, command=add_connection_flags(step.command, flags)) for step in item.advice]
+        return item.model_copy(update={"advice": advice, "next": [step.command for step in advice if step.command]})
+
+    return Listing(
+        ShardExplanationItem,
+        [with_flags(item) for item in explanations],
+        name=lambda item: str(item.shard_id),
+        summary=summary_json(view.summary),
+        warnings=view.warnings,
+    )
+
+
+# --- The screen
+
+MAX_TEXT_WIDTH = 100
+"""Lines are not longer than this on a wide terminal, because short lines are easier to read."""
+
+
+def explanation_lines(explanation: ShardExplanationItem, options: RenderOptions) -> list[str]:
+    """Return the lines of the screen. On a terminal, long sentences are wrapped."""
+    width = None if options.width is None else min(options.width, MAX_TEXT_WIDTH)
+
+    def wrap(indent: str, sentences: Iterable[str]) -> list[str]:
+        texts = map(escape_unprintable, sentences)
+        if options.ascii:
+            texts = map(to_ascii, texts)
+        return [line for text in texts for line in wrap_text(text, width, indent)]
+
+    health = explanation.health
+    painted_health = options.paint(health, HEALTH_COLOURS[Health(health)])
+    lines = [line.replace(f" is {health}.", f" is {painted_health}.") for line in wrap("", explanation.why)]
+    for title, owners in (("Owners", explanation.owners), ("Former owners", explanation.former_owners)):
+        if owners:
+            lines += ["", options.paint(title, "1")]
+        for owner in owners:
+            lines += wrap("  ", [f"n{owner.node_id} {owner.host}: {owner.now}"])
+            for change in owner.history:
+                lines += wrap("    ", [f"{format_time_to_second(change.time)}  {change.what}, by {change.actor}"])
+            lines += wrap("    ", owner.waits_for)
+    if explanation.gap:
+        lines += ["", *wrap("", [f"The history is incomplete: {explanation.gap}."])]
+    if explanation.plans:
+        lines += ["", options.paint("Plans", "1"), *wrap("  ", explanation.plans)]
+    advice = [Advice(step.command, step.remark) for step in explanation.advice] or [Advice(remark="nothing to do")]
+    return [*lines, "", options.paint("Next", "1"), *next_lines(advice, options, label="  ")]
+
+
+# --- The explanation
+
+
+def explain_from_store(
+    store: MetaStore, view: StatusView, status: ShardStatus, timeout: float | None = None
+) -> ShardExplanationItem:
+    """Read the history of one shard of the view, and explain the shard. ``timeout`` is in seconds."""
+    history = read_shard_history(store, status.shard_id, timeout)
+    return explain_shard(status, history, view.snapshot, find_active_moves(view.snapshot, status.shard_id), view.now)
+
+
+def explain_shard(
+    status: ShardStatus, history: ShardHistory, snapshot: Snapshot, plans: Sequence[PlannedMove], now: int
+) -> ShardExplanationItem:
+    """Explain one shard.
+
+    ``plans`` are the shard's moves in active plans; ``now`` is in nanoseconds.
+    """
+    nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
+    advice = advise_on_shard(snapshot, status, plans, now)
+
+    def explain_owner(node_id: int, state: str, waits_for: Sequence[str] = ()) -> OwnerExplanationItem:
+        return OwnerExplanationItem(
+            node_id=node_id,
+            host=nodes[node_id].host if node_id in nodes else "unknown node",
+            now=state,
+            waits_for=list(waits_for),
+            history=make_owner_history(history.events, node_id),
+        )
+
+    owner_ids = {owner.node_id for owner in status.owners}
+    all_owner_ids = {owner.node_id for event in history.events for owner in event.owners or ()}
+    losses = snapshot.shard(status.shard_id).data_losses
+    return ShardExplanationItem.of(
+        status,
+        why=[_describe_shard(status), *_explain_health(status), *map(_describe_data_loss, losses)],
+        data_losses=losses,
+        owners=[
+            explain_owner(owner.node_id, _describe_owner(owner, now), _find_copy_obstacles(owner, status, now))
+            for owner in status.owners
+        ],
+        former_owners=[
+            explain_owner(node_id, "not an owner any more") for node_id in sorted(all_owner_ids - owner_ids)
+        ],
+        plans=[_describe_planned_move(planned) for planned in plans],
+        next=[step.command for step in advice if step.command],
+        advice=[AdviceItem(command=command, remark=remark) for command, remark in advice],
+        gap=history.gap,
+    )
+
+
+def _describe_shard(status: ShardStatus) -> str:
+    facts = (
+        f"{format_policy(status.database, status.policy)}, group {status.group_id}, "
+        f"{format_period(status.start, status.end)}, {status.heat}"
+    )
+    if status.is_deleted:
+        return f"Shard {status.shard_id} ({facts}) is deleted. Its record will be removed after the grace period."
+    return f"Shard {status.shard_id} ({facts}) is {status.health}."
+
+
+def _describe_data_loss(loss: DataLoss) -> str:
+    return f"Points written before {format_time_to_second(loss.time)} may be missing: n{loss.node_id} {loss.cause}."
+
+
+def _explain_health(status: ShardStatus) -> tuple[str, ...]:
+    """Return the rule of `etcdmeta.model.health` that determines the health, with the numbers of this shard."""
+    if status.is_deleted:
+        return ()
+    policy_wants = f"the policy wants {status.wanted}"
+    if not status.owners:
+        return (
+            f"It has no owners, but {policy_wants}. There is no copy of its data in this cluster.",
+            "New points for it have no place until a repair gives it an empty owner.",
+        )
+    owners = pluralize(len(status.owners), "owner")
+    serving = f"{status.ready} of its {owners} {'serve' if status.ready > 1 else 'serves'} it; {policy_wants}."
+    used = {owner.condition for owner in status.owners}
+    conditions = [name for name, info in OWNER_STATUSES.items() if info.symbol.common or name in used]
+    serving_statuses = " or ".join(condition for condition in conditions if condition in SERVING_STATUSES)
+    serving_rule = f"An owner serves a shard when it is {serving_statuses} and its node is live."
+    match status.health:
+        case Health.UNAVAILABLE:
+            none = "Its only owner does not serve it" if len(status.owners) == 1 else f"None of its {owners} serves it"
+            return (f"{none}; {policy_wants}.", serving_rule)
+        case Health.UNKNOWN:
+            return (f"The data is too old to know its health: {status.reason}.",)
+        case Health.DEGRADED:
+            return (serving, serving_rule)
+        case Health.ORPHAN:
+            removed = ", ".join(f"n{o.node_id}" for o in status.owners if o.availability is NodeAvailability.GONE)
+            return (serving, f"It is an orphan because the node of an owner was removed: {removed}.")
+        case Health.SURPLUS:
+            return (serving, "More owners serve it than the policy wants, and none of them is leaving.")
+        case Health.OK:
+            return (serving,)
+
+
+def _describe_owner(owner: OwnerDetails, now: int) -> str:
+    """``copying from n1, attempt 2, 43 %, 12 MiB/s, 4 min left, for 5 min``."""
+    record, info = owner.record, OWNER_STATUSES.get(owner.status)
+    if info is None:
+        facts = [f"status {record.status!r}, which this version does not know"]
+    else:
+        facts = [_describe_status(record, owner.shown_status)]
+        if info.serves_reads and record.status != OwnerStatus.ACTIVE:
+            facts.append(info.meaning)
+    facts += describe_copy(owner.progress)
+    if record.since is not None and record.status != OwnerStatus.ACTIVE:
+        facts.append(f"for {format_seconds((now - record.since) / SECOND)}")
+    if owner.availability is NodeAvailability.UNREPORTED:
+        facts.append("its node never reported")
+    elif owner.availability is not NodeAvailability.LIVE:
+        facts.append(owner.node_state)
+    return ", ".join(facts)
+
+
+def _describe_status(owner: ShardOwner, status: str = "") -> str:
+    """``copying from n1, attempt 2``, ``failed (disk full)``."""
+    text = status or shown_status(owner)
+    if owner.status == OwnerStatus.COPYING:
+        text += f" from n{owner.source}, attempt {owner.attempt}" if owner.source else f", attempt {owner.attempt}"
+    return f"{text} ({owner.reason})" if owner.reason else text
+
+
+def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> tuple[str, ...]:
+    """Return sentences that say why the owner's copy does not continue."""
+    if owner.catching_up and not status.ready:
+        return ("It cannot catch up until an owner with a complete copy is back.",)
+    if owner.status != OwnerStatus.COPYING:
+        return ()
+    found = []
+    if owner.availability in (NodeAvailability.DOWN, NodeAvailability.GONE):
+        found.append(f"n{owner.node_id} is {owner.availability}: the copy cannot continue until it is back.")
+    elif owner.availability is NodeAvailability.UNREPORTED and not (owner.progress and owner.progress.bytes_done):
+        found.append(f"n{owner.node_id} never reported: perhaps no process that could copy is running there.")
+        found.append("Start the agent and the database on that machine.")
+    source = next((other for other in status.owners if other.node_id == owner.record.source), None)
+    if source is None or not source.serves:
+        problem = (
+            "does not own the shard any more"
+            if source is None
+            else f"does not serve it ({_describe_owner(source, now)})"
+        )
+        others = [f"n{other.node_id}" for other in status.owners if other.serves]
+        alternative = f"{' and '.join(others)} could be the source instead" if others else "no other owner serves it"
+        found.append(f"Its source n{owner.record.source} {problem}; {alternative}.")
+    if owner.progress is None:
+        found.append("It has not reported any progress.")
+    elif owner.stalled:
+        found.append(f"It has reported no progress for {format_seconds((now - owner.progress.updated) / SECOND)}.")
+    return tuple(found)
+
+
+def _describe_planned_move(planned: PlannedMove) -> str:
+    """``Plan 3 (repair, running) adds n2 as an owner; n2 is copying.``"""
+    plan, move = planned.plan, planned.move
+    if not move.from_node and not move.to_node:
+        action = "does not move it any more"
+    elif not move.from_node:
+        action = f"adds n{move.to_node} as an owner"
+    elif not move.to_node:
+        action = f"removes it from n{move.from_node}"
+    else:
+        action = f"moves it from n{move.from_node} to n{move.to_node}"
+    match plan.state:
+        case PlanState.RUNNING:
+            progress = _describe_next_step(planned)
+        case PlanState.PAUSED:
+            note = f" ({plan.note})" if plan.note else ""
+            progress = f"the plan is paused{note}, and this move is {planned.state}"
+        case _:
+            progress = f"the plan is being aborted, and this move is {planned.state}"
+    return f"Plan {plan.id} ({plan.kind}, {plan.state}) {action}; {progress}."
+
+
+def _describe_next_step(planned: PlannedMove) -> str:
+    """Say how far a move of a running plan is, and what it waits for."""
+    move, limits = planned.move, planned.plan.limits
+    match planned.state:
+        case MoveState.DONE:
+            return "this is done"
+        case MoveState.VOID:
+            return "there is nothing left to do"
+        case _ if planned.blocked:
+            return f"it cannot continue now: {planned.blocked}"
+        case MoveState.COPYING:
+            return f"n{move.to_node} is copying"
+        case MoveState.COPIED | MoveState.LEAVING:
+            return f"n{move.from_node} will be removed as an owner next"
+        case MoveState.FAILED:
+            return "the copy failed and will be repeated"
+    return (
+        f"it may have to wait, because the plan allows {limits.at_once} copies at a time, {limits.per_target} to a "
+        f"node and {limits.per_source} from a node"
+    )
+
+
+# --- The history of an owner
+
+
+def make_owner_history(events: Sequence[HistoryEntry], node_id: int) -> list[OwnerHistoryItem]:
+    """Return how the node's ownership of the shard has changed, oldest first.
+
+    The owners after an event may be unknown. A change in such a gap is reported with the next event whose owners are
+    known, and marked ``(or earlier)``.
+    """
+    history: list[OwnerHistoryItem] = []
+    after_gap, before = False, None
+    for number, event in enumerate(events):
+        if event.owners is None:
+            after_gap = True
+            continue
+        after = next((owner for owner in event.owners if owner.node_id == node_id), None)
+        # If several operations were committed together, all show the same owners. Find the one about this node.
+        cause = next((e for e in events[number:] if e.revision == event.revision and e.node_id == node_id), event)
+        if change := _describe_change(before, after, cause):
+            what = f"{change} (or earlier)" if after_gap else change
+            history.append(OwnerHistoryItem(time=cause.time, actor=cause.actor, what=what))
+        after_gap, before = False, after
+    return history
+
+
+def _describe_change(before: ShardOwner | None, after: ShardOwner | None, cause: HistoryEntry) -> str:
+    """Return "" if nothing has changed."""
+    if after is None:
+        if before is None:
+            return ""
+        return f"removed (forced: {cause.forced_reason})" if cause.forced_reason else "removed"
+    if before is None:
+        return f"added, {_describe_status(after)}"
+    if before.status != after.status:
+        if before.is_catching_up and after.is_catching_up:
+            return _describe_status(after, "could not catch up" if after.status == OwnerStatus.FAILED else "")
+        is_forced = cause.forced_reason and cause.node_id == after.node_id
+        forced = f" (forced: {cause.forced_reason})" if is_forced else ""
+        return f"{shown_status(before)} → {_describe_status(after)}{forced}"
+    if before.attempt != after.attempt:
+        return f"again {_describe_status(after)}"
+    return ""
+
+
+# --- The history of a shard, as far as the ledger and etcd still know it
+
+
+@dataclass(frozen=True, slots=True)
+class ShardHistory:
+    """The operations that changed a shard, oldest first.
+
+    ``gap``: a sentence that says what is missing, and why; "" if the history is complete.
+    """
+
+    events: Sequence[HistoryEntry]
+    gap: str = ""
+
+
+def read_shard_history(store: MetaStore, shard_id: int, timeout: float | None = None) -> ShardHistory:
+    """Read the history of a shard from the ledger. ``timeout`` is in seconds.
+
+    If this fails, the history has a gap, and no error is raised: the current state can still be explained.
+    """
+    if (problem := store.freshness().problem) is not None:
+        return ShardHistory((), f"the history of shard {shard_id} cannot be read: {problem.message}")
+    try:
+        events = store.owner_history(shard_id, timeout=timeout)
+        events = select_shard_events(events, shard_id)
+    except EtcdMetaError as error:
+        return ShardHistory((), f"the history of shard {shard_id} cannot be read: {error.message}")
+    if not events:
+        return ShardHistory((), f"the ledger has no entries about shard {shard_id} any more")
+    unknown = [number for number, event in enumerate(events) if event.owners is None]
+    if not unknown:
+        return ShardHistory(events)
+    # Name the first event after the gap, if there is one. It may have removed the last owners; the ledger keeps such
+    # entries longer than others.
+    event = events[min(unknown[-1] + 1, len(events) - 1)]
+    return ShardHistory(
+        events,
+        f"the owners after {len(unknown)} of {len(events)} changes are not known, because etcd has compacted them; "
+        f"the change at the end of this gap was made at {format_time_to_second(event.time)} by {event.actor}: "
+        f"{event.summary} (for all changes: `etcdmeta history --shard {shard_id}`)",
+    )
+
+
+_SINGLE_SHARD_COMMANDS: Final = frozenset(
+    command.NAME
+    for command in (
+        AdvanceMove,
+        BeginCopy,
+        CancelCopy,
+        FailOwner,
+        FinishCopy,
+        MarkMissedWrites,
+        RemoveOwner,
+        SetOwnerStatus,
+    )
+)
+"""Commands that change single shards. All others change a whole group."""
+
+
+def select_shard_events(events: Iterable[HistoryEntry], shard_id: int) -> list[HistoryEntry]:
+    """Leave out the operations that changed only another shard of the group.
+
+    Marks, and operations of earlier versions, do not name one shard. They are left out if this shard has the same
+    owners afterwards; if that is not known, they stay.
+    """
+    found: list[HistoryEntry] = []
+    previous_owners: tuple[ShardOwner, ...] | None = None
+    for event in events:
+        same_owners = event.owners is not None and event.owners == previous_owners
+        if event.shard_id:
+            selected = event.shard_id == shard_id
+        else:
+            selected = not (same_owners and event.command in _SINGLE_SHARD_COMMANDS)
+        if selected:
+            found.append(event)
+        previous_owners = event.owners
+    return found
+
+
+# --- The command
+
+
+@subcommand(
+    app,
+    "explain",
+    epilog="The history goes back as far as the ledger is kept and etcd is not compacted.",
+)
+def explain_shards(session: CliSession, ids: ShardIds) -> None:
+    """Explain the health of shards, and what to do.
+
+    Shows the rule behind the health, the history of each owner, what a copy waits for, and the commands that help.
+    """
+    session.store(or_agents=True)
+    view = make_status_view(session, ShardFilter(shards=ids))
+    explanations = [
+        explain_from_store(session.store(), view, status, session.remaining_seconds()) for status in view.select(ids)
+    ]
+    listing = make_explanation_listing(view, explanations, session.flags)
+    options = session.output.render_options()
+    screens = (explanation_lines(explanation, options) for explanation in explanations)
+    print_screens(session, screens, listing, view.snapshot_info)

@@ -1,0 +1,269 @@
+"""Summarises what is wrong with many shards, where, and which plans and copies run.
+
+`shard status` shows this above its table if the table may not fit on one page: a node that is down becomes one line,
+not 400. The same facts, without any cuts, are in the summary of its JSON.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from etcdmeta.model.health import CATCHING_UP, Health, ShardStatus
+from etcdmeta.model.names import pluralize, quote_name
+from etcdmeta.model.plans import MovePlan
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.report.plan_progress import MOVE_STATE_ORDER, PlanProgress
+from etcdmeta.report.shard_status import StatusView
+
+LABEL_WIDTH = 9
+"""Width of the labels ``wrong:``, ``where:`` and ``moving:``, with the gap after them."""
+
+
+def add_label(label: str, lines: Sequence[str]) -> list[str]:
+    """Put the label in front of the first line, and indent the others."""
+    return [f"{label if number == 0 else '':<{LABEL_WIDTH}}{text}" for number, text in enumerate(lines)]
+
+
+# --- What is wrong, and where
+
+PROBLEM_NAMES = {
+    "down": "node down",
+    "database down": "database down",
+    CATCHING_UP: "catching up",
+    "gone": "node removed",
+    "failed": "failed",
+    "unknown": "status unknown to this version",
+    "no owners": "no owners",
+    "stalled": "copy makes no progress",
+    "too few nodes": "too few nodes for the policy",
+    "few": "fewer owners than wanted",
+    "copying": "copy in progress",
+    "surplus": "more owners than wanted",
+    "zone": "several owners in the same zone",
+}
+"""Kinds of problems, as they are shown. The keys are also in the JSON."""
+
+_MINOR_PROBLEMS = frozenset({"copying", "zone"})
+_OWNER_PROBLEMS = frozenset({"down", "gone", "failed", "unknown", CATCHING_UP})
+_MAX_NAMES = 4
+_MAX_BRIEF_LINES = 3
+
+
+@dataclass(slots=True)
+class ShardProblem:
+    """One kind of problem, and how often it occurs.
+
+    - ``shards``: number of shards with this problem.
+    - ``nodes``: number of owners with this problem, per node.
+    - ``reasons``: number of failed owners, or of failed tries to catch up, per reason.
+    """
+
+    kind: str
+    shards: int = 0
+    nodes: Counter[int] = field(default_factory=Counter)
+    reasons: Counter[str] = field(default_factory=Counter)
+
+
+def find_problems(statuses: Iterable[ShardStatus]) -> list[ShardProblem]:
+    """Find the problems of all shards, most frequent first, minor ones last.
+
+    Stalled copies come before all others, because nothing else on a full screen may show them.
+
+    A shard can have several kinds of problems.
+    """
+    found: dict[str, ShardProblem] = {}
+    for status in statuses:
+        kinds = set()
+        for kind, node_id, reason in _find_causes(status):
+            problem = found.setdefault(kind, ShardProblem(kind))
+            kinds.add(kind)
+            if node_id:
+                problem.nodes[node_id] += 1
+            if reason:
+                problem.reasons[reason] += 1
+        for kind in kinds:
+            found[kind].shards += 1
+    return sorted(found.values(), key=lambda p: (p.kind != "stalled", p.kind in _MINOR_PROBLEMS, -p.shards, p.kind))
+
+
+def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
+    """Return (kind, node id or 0, reason or "") for each problem. Problems of owners hide those of the whole shard."""
+    if status.shared_zone:
+        yield "zone", 0, ""
+    for owner in status.owners:
+        if owner.stalled and not status.is_deleted:
+            yield "stalled", owner.node_id, ""
+    if status.health is Health.OK:
+        return
+    conditions = [(owner.condition, owner) for owner in status.owners]
+    bad_owners = [(condition, owner) for condition, owner in conditions if condition in _OWNER_PROBLEMS]
+    for condition, owner in bad_owners:
+        if condition == "down":
+            yield "database down" if owner.database_problem else "down", owner.node_id, ""
+        else:
+            yield condition, owner.node_id, owner.record.reason if condition == "failed" else owner.catch_up_failure
+    staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
+    if not status.owners:
+        yield "no owners", 0, ""
+    elif bad_owners:
+        return
+    elif status.health is Health.SURPLUS:
+        yield "surplus", 0, ""
+    elif len(staying) < status.wanted:
+        yield "too few nodes" if status.missing_nodes else "few", 0, ""
+    elif status.health is not Health.UNKNOWN:
+        for owner in status.owners:
+            if owner.status == OwnerStatus.COPYING and not owner.stalled:
+                yield "copying", owner.node_id, ""
+
+
+def count_unhealthy_by_database(statuses: Iterable[ShardStatus]) -> Counter[str]:
+    """Count the shards that are not ok, per database. Unknown ones do not count: with a stale snapshot, all are."""
+    return Counter(status.database for status in statuses if status.health not in (Health.OK, Health.UNKNOWN))
+
+
+def problem_lines(statuses: Sequence[ShardStatus], *, brief: bool) -> list[str]:
+    """Return the lines ``wrong:`` and ``where:``; none if all shards are ok.
+
+    With ``brief`` there are at most `_MAX_BRIEF_LINES` lines.
+    """
+    problems = find_problems(statuses)
+    shown = problems[:2] if brief and len(problems) > _MAX_BRIEF_LINES else problems
+    lines = [describe_problem(problem) for problem in shown]
+    if hidden := problems[len(shown) :]:
+        lines.append(f"{len(hidden)} more kinds of problems")
+    lines = add_label("wrong:", lines)
+    databases = Counter({quote_name(name): shards for name, shards in count_unhealthy_by_database(statuses).items()})
+    if databases and not brief:
+        lines += add_label("where:", [_list_most_frequent(databases, "database")])
+    return lines
+
+
+def describe_problem(problem: ShardProblem) -> str:
+    """``769 shards, node down: n7 (390), n31 (389)``."""
+    text = f"{pluralize(problem.shards, 'shard')}, {PROBLEM_NAMES[problem.kind]}"
+    if problem.nodes:
+        nodes = Counter({f"n{node_id}": owners for node_id, owners in problem.nodes.items()})
+        text += f": {_list_most_frequent(nodes, 'node')}"
+    if problem.reasons:
+        ((reason, _),) = problem.reasons.most_common(1)
+        others = len(problem.reasons) - 1
+        text += f" – {reason}" + (f" (and {pluralize(others, 'other reason')})" if others else "")
+    return text
+
+
+def _list_most_frequent(counts: Counter[str], noun: str) -> str:
+    """``n7 (390), n31 (389), 2 more nodes``."""
+    named = [f"{name} ({number:,})" for name, number in counts.most_common(_MAX_NAMES)]
+    more = len(counts) - len(named)
+    return ", ".join(named) + (f", {pluralize(more, f'more {noun}')}" if more > 0 else "")
+
+
+# --- What is moving
+
+_MAX_COPYING_NODES = 4
+_MAX_SOURCES = 3
+
+
+def active_plan_lines(snapshot: Snapshot, *, max_plans: int) -> list[str]:
+    """Return lines with the progress of the active plans; none if there are no active plans."""
+    plans = [plan for plan in snapshot.plans() if plan.is_active]
+    lines = [
+        f"plan {plan.id} ({plan.kind}, {plan.state}): {PlanProgress(snapshot, plan).describe()}"
+        for plan in plans[:max_plans]
+    ]
+    if more := len(plans) - len(lines):
+        hint = f"{pluralize(more, 'more plan')} (`etcdmeta plan list --active`)"
+        lines = [*lines, hint] if max_plans > 1 else [f"{lines[0]}; {hint}"]
+    return add_label("moving:", lines)
+
+
+def running_copy_lines(statuses: Sequence[ShardStatus], *, after_plans: bool) -> list[str]:
+    """Return a line with the running copies, for the nodes that receive most of them; none if nothing is copied.
+
+    ``after_plans``: the line follows those of `active_plan_lines`, so it needs no label.
+    """
+    copies = count_copies_by_node(statuses)
+    if not copies:
+        return []
+    shown = list(copies)[:_MAX_COPYING_NODES]
+    parts = [_describe_copies(node_id, copies[node_id]) for node_id in shown]
+    if more := len(copies) - len(shown):
+        parts.append(f"copies to {pluralize(more, 'more node')}")
+    return add_label("" if after_plans else "moving:", ["; ".join(parts)])
+
+
+def count_copies_by_node(statuses: Sequence[ShardStatus]) -> dict[int, Counter[int]]:
+    """Count the running copies, per target node and source node; the source is 0 if it is not known.
+
+    The target nodes with most copies come first.
+    """
+    copies: dict[int, Counter[int]] = {}
+    for status in statuses:
+        for owner in status.owners:
+            if owner.status == OwnerStatus.COPYING:
+                copies.setdefault(owner.node_id, Counter())[owner.record.source or 0] += 1
+    return dict(sorted(copies.items(), key=lambda item: (-item[1].total(), item[0])))
+
+
+def _describe_copies(node_id: int, sources: Counter[int]) -> str:
+    """``3 shards from n1, n2 to n4``."""
+    named = [f"n{source}" if source else "?" for source, _ in sources.most_common(_MAX_SOURCES)]
+    if len(sources) > _MAX_SOURCES:
+        named.append("…")
+    return f"{pluralize(sources.total(), 'shard')} from {', '.join(named)} to n{node_id}"
+
+
+# --- The same facts as JSON
+
+
+def overview_json(view: StatusView) -> dict[str, Any]:
+    """Return the part of the JSON summary that says what is wrong, where, and what is moving.
+
+    - ``wrong``: the kinds of problems (keys of `PROBLEM_NAMES`), with the nodes and reasons of the owners concerned.
+    - ``where``: the databases with shards that are not ok.
+    - ``moving.plans``: the active plans; null with a filter, because they may move other shards than the selected ones.
+    - ``moving.copies``: the running copies per target node; the ``nodeId`` of a source is null if it is not known.
+    """
+    plans = [plan for plan in view.snapshot.plans() if plan.is_active]
+    return {
+        "wrong": [
+            {
+                "kind": problem.kind,
+                "shards": problem.shards,
+                "nodes": [{"nodeId": str(node), "owners": n} for node, n in problem.nodes.most_common()],
+                "reasons": [{"reason": reason, "owners": n} for reason, n in problem.reasons.most_common()],
+            }
+            for problem in find_problems(view.statuses)
+        ],
+        "where": [
+            {"database": name, "shards": shards}
+            for name, shards in count_unhealthy_by_database(view.statuses).most_common()
+        ],
+        "moving": {
+            "plans": None if view.filtered else [_plan_json(view.snapshot, plan) for plan in plans],
+            "copies": [
+                {
+                    "nodeId": str(node),
+                    "copies": sources.total(),
+                    "sources": [{"nodeId": str(s) if s else None, "copies": n} for s, n in sources.most_common()],
+                }
+                for node, sources in count_copies_by_node(view.statuses).items()
+            ],
+        },
+    }
+
+
+def _plan_json(snapshot: Snapshot, plan: MovePlan) -> dict[str, Any]:
+    counts = PlanProgress(snapshot, plan).counts
+    return {
+        "id": str(plan.id),
+        "kind": str(plan.kind),
+        "state": str(plan.state),
+        "moves": plan.moves,
+        "moveStates": {str(state): counts[state] for state in MOVE_STATE_ORDER if counts[state]},
+    }

@@ -1,0 +1,293 @@
+"""``etcdmeta health``: the rules of the verdict, and the command on a real etcd."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from etcdmeta.cache.state import FollowerState
+from etcdmeta.cli.display.text import parse_size
+from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, NotInitialised, Unavailable
+from etcdmeta.model.entities import Liveness, Node
+from etcdmeta.records import keys
+from etcdmeta.report.cluster_health import (
+    ClusterHealth,
+    NodeCounts,
+    count_nodes,
+    find_known_defects,
+    find_member_warnings,
+    judge_health,
+)
+from etcdmeta.store import Freshness, MemberStatus
+from etcdmeta.testing.plugin import ClusterFactory
+from tests.cli.conftest import Cli
+from tests.report.snapshots import ClusterBuilder
+from tests.store.worlds import wait_until
+
+
+@dataclass(frozen=True)
+class Member(MemberStatus):
+    """The status of a member, or of an agent."""
+
+    endpoint: str
+    version: str = "3.6.14"
+    member_id: int = 1
+    is_leader: bool = False
+    leader: int = 7
+    revision: int = 100_000
+    db_size: int = 1 << 20
+    alarms: tuple[str, ...] = ()
+
+
+def cache(state: FollowerState = FollowerState.LIVE, age: float = 0.1, problem: Exception | None = None) -> Freshness:
+    return Freshness(state, age, 10, 100, "a:1", 7, problem)  # type: ignore[arg-type]
+
+
+def answers(*members: Member, unreachable: str = "") -> dict[str, MemberStatus | EtcdMetaError]:
+    """``unreachable``: endpoints of one character each."""
+    found: dict[str, MemberStatus | EtcdMetaError] = {member.endpoint: member for member in members}
+    return found | {name: Unavailable("connection refused") for name in unreachable}
+
+
+CURRENT = cache()
+ONE = answers(Member("a"))
+CASES = [
+    (answers(Member("a"), Member("b"), Member("c")), CURRENT, "ok", ""),
+    (answers(Member("a"), Member("b"), unreachable="c"), CURRENT, "degraded", "c: connection refused"),
+    (answers(unreachable="ab"), CURRENT, "unavailable", "no endpoint answers: a: connection refused; b"),
+    (answers(Member("a", leader=0), unreachable="b"), CURRENT, "unavailable", "etcd has no leader"),
+    (answers(Member("a", leader=0), Member("b")), CURRENT, "degraded", "a has no leader"),
+    (answers(Member("a", leader=1), Member("b", leader=2)), CURRENT, "degraded", "disagree"),
+    (answers(Member("a", alarms=("NOSPACE",)), Member("b")), CURRENT, "unavailable", "alarm NOSPACE at a"),
+    (answers(Member("a", alarms=("CORRUPT",)), Member("b")), CURRENT, "unavailable", "alarm CORRUPT at a"),
+    (answers(Member("a"), Member("b", revision=90_000)), CURRENT, "degraded", "b is 10000 revisions behind"),
+    (answers(Member("a"), Member("b", revision=99_000)), CURRENT, "ok", ""),
+    (ONE, cache(FollowerState.STALE, 3.0, Unavailable("gone")), "degraded", "the local cache is stale: gone"),
+    (ONE, cache(FollowerState.STALE, 31.0), "unknown", "too old"),
+    (
+        ONE,
+        cache(FollowerState.STALE, 3.0, ClusterDestroyed("the cluster record is gone")),
+        "unavailable",
+        "the cluster record is gone",
+    ),
+    (ONE, cache(FollowerState.LIVE, 0.1, NotInitialised("none")), "ok", ""),
+]
+AGENTS = (Member("a", leader=1, version="0.1.0", db_size=0), Member("b", leader=1))
+AGENT_CASES = [
+    (answers(*AGENTS), "ok", ""),
+    (answers(*AGENTS, unreachable="c"), "degraded", "c: connection refused"),
+    (answers(Member("a", leader=0), Member("b", leader=0)), "degraded", "no agent is connected to etcd"),
+    (answers(Member("a", leader=1, alarms=("etcd was restored",)), AGENTS[1]), "degraded", "a: etcd was restored"),
+]
+NODE_CASES = [
+    (NodeCounts(total=2, live=1), "ok", ""),
+    (NodeCounts(total=1), "ok", ""),
+    (NodeCounts(total=3, live=1, down=[2]), "degraded", "down: n2"),
+    (NodeCounts(total=2, down=[2]), "unavailable", "all nodes that report their liveness are down: n2"),
+    (NodeCounts(total=2, live=2, flapping=[4]), "degraded", "flapping: n4"),
+    (
+        NodeCounts(total=8, live=1, down=range(10, 17)),
+        "degraded",
+        "down: n10, n11, n12, n13, n14 and 2 more",
+    ),
+]
+
+
+def check_verdict(found: ClusterHealth, verdict: str, reason: str) -> None:
+    actual, reasons = judge_health(found)
+    assert str(actual) == verdict
+    assert reason in "; ".join(reasons)
+    assert bool(reasons) == (verdict != "ok")
+
+
+@pytest.mark.parametrize(("members", "freshness", "verdict", "reason"), CASES)
+def test_judge_members_and_cache(members: Any, freshness: Freshness, verdict: str, reason: str) -> None:
+    check_verdict(ClusterHealth(members, freshness), verdict, reason)
+
+
+@pytest.mark.parametrize(("members", "verdict", "reason"), AGENT_CASES)
+def test_judge_agents(members: Any, verdict: str, reason: str) -> None:
+    check_verdict(ClusterHealth(members, CURRENT, are_agents=True), verdict, reason)
+
+
+@pytest.mark.parametrize(("nodes", "verdict", "reason"), NODE_CASES)
+def test_judge_nodes(nodes: NodeCounts, verdict: str, reason: str) -> None:
+    check_verdict(ClusterHealth(ONE, CURRENT, nodes), verdict, reason)
+
+
+def test_judge_unreadable_records() -> None:
+    reason = "2 records cannot be decoded; `etcdmeta shard status` lists them"
+    check_verdict(ClusterHealth(ONE, CURRENT, quarantined=2), "degraded", reason)
+
+
+@pytest.mark.parametrize(
+    ("version", "count"),
+    [
+        ("3.4.23", 1),
+        ("3.5.1", 7),
+        ("3.5.3", 6),
+        ("3.5.12", 5),
+        ("3.5.16", 4),
+        ("3.5.17", 3),
+        ("3.5.18", 2),
+        ("3.5.28", 1),
+        ("3.5.33", 0),
+        ("3.6.0", 1),
+        ("3.6.14", 0),
+        ("3.7.0", 1),
+        ("3.7.1", 0),
+        ("4.0.0", 0),
+        ("3.6.0-rc.1", 1),
+        ("unknown", 0),
+    ],
+)
+def test_known_defects_of_etcd_releases(version: str, count: int) -> None:
+    assert len(find_known_defects(version)) == count
+
+
+def test_warnings() -> None:
+    assert find_member_warnings(answers(Member("a"), Member("b"))) == []
+    (warning,) = find_member_warnings(answers(Member("a"), Member("b", version="3.5.33")))
+    assert "different versions: 3.5.33, 3.6.14" in warning
+    large = answers(Member("a", db_size=1843 << 20))
+    assert "1843 MiB; etcd stops accepting writes at 2048 MiB (etcd's default" in find_member_warnings(large)[0]
+    assert find_member_warnings(large, quota=8 << 30) == []
+    larger = answers(Member("a", db_size=6554 << 20))
+    assert "6554 MiB; etcd stops accepting writes at 8192 MiB" in find_member_warnings(larger, quota=8 << 30)[0]
+    old = answers(Member("a", version="3.5.7"))
+    assert "back in time" in find_member_warnings(old)[0]
+    assert find_member_warnings(old, any_version=True) == []
+
+
+def test_reported_quota_and_size_in_use() -> None:
+    assert find_member_warnings(answers(Member("a", db_size=3 << 30, quota=8 << 30))) == []
+    full = Member("a", db_size=2000 << 20, db_size_in_use=1990 << 20, quota=2 << 30)
+    assert find_member_warnings(answers(full), quota=8 << 30)[0].endswith("stops accepting writes at 2048 MiB")
+    fragmented = Member("a", db_size=2000 << 20, db_size_in_use=90 << 20)
+    assert "only 90 MiB are in use, and `etcdctl defrag`" in find_member_warnings(answers(fragmented))[0]
+
+
+def test_downgrade_is_reported_once() -> None:
+    (warning,) = find_member_warnings(answers(Member("a", downgrade_to="3.5.0"), Member("b", downgrade_to="3.5.0")))
+    assert "a downgrade of etcd to 3.5.0 is in progress" in warning
+
+
+def test_agent_versions_are_not_checked_for_etcd_defects() -> None:
+    (warning,) = find_member_warnings(answers(*AGENTS), are_agents=True)
+    assert warning == "agents of different versions: 0.1.0, 3.6.14"
+
+
+@pytest.mark.parametrize(
+    ("text", "size"), [("1", 1), ("8GiB", 8 << 30), ("2 gib", 2 << 30), ("512MiB", 512 << 20), ("1TiB", 1 << 40)]
+)
+def test_parse_size(text: str, size: int) -> None:
+    assert parse_size(text) == size
+
+
+@pytest.mark.parametrize("text", ["", "0", "-1", "8GB", "1.5GiB", "x", "9" * 30])
+def test_parse_size_rejects(text: str) -> None:
+    with pytest.raises(InvalidInput, match="is not a valid size"):
+        parse_size(text)
+
+
+def test_count_nodes() -> None:
+    """A node that is being removed is left out, and one that is still starting is not down."""
+    now = time.time_ns()
+    builder = ClusterBuilder()
+    builder.node(1)
+    builder.node(2, live=False)
+    builder.node(3, live=None)
+    builder.node(4, live=False, state="removing")
+    builder.put(keys.node(5), Node(id=5, host="h5:8088", labels={}, reports_liveness=True, joined_at=now))
+    builder.node(6)
+    interruptions = tuple(now - n * 10**9 for n in range(3))
+    builder.put(keys.liveness(6), Liveness(node_id=6, instance=1, since=now, interruptions=interruptions))
+    assert count_nodes(builder.snapshot()) == NodeCounts(total=5, live=2, down=[2], flapping=[6])
+
+
+def test_cluster_with_a_learner(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
+    etcd = etcd_cluster_factory(1)
+    assert cli("cluster", "init", "--endpoints", etcd.endpoints[0]).code == 0
+    # The learner has its own loopback address, so it can use the ports that are reserved for the first member.
+    urls = re.findall(r"http://[\d.:]+", etcd.etcdctl("member", "list"))
+    peer, client = (url.replace("127.0.0.1", "127.0.0.2") for url in urls)
+    added = etcd.etcdctl("member", "add", "new", "--learner", f"--peer-urls={peer}")
+    settings = dict(re.findall(r'(ETCD_\w+)="(.*)"', added))
+    flags = [f"--listen-peer-urls={peer}", f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
+    at = ("--endpoints", f"{etcd.endpoints[0]},{client}")
+    with subprocess.Popen([etcd.binaries.etcd, *flags], env=settings, cwd=tmp_path) as process:
+        try:
+            wait_until(lambda: cli("health", *at).code == 0, "the learner has joined")
+            items = cli("health", *at, "-o", "json").items
+            assert [(item["leader"], item["learner"]) for item in items] == [(True, False), (False, True)]
+            assert all(item["dbSizeInUse"] > 0 for item in items)
+            assert " learner " in cli("health", *at).out
+            assert "is a learner" in cli("check", "--any-version", *at).out
+        finally:
+            process.kill()
+
+
+def test_healthy_cluster(etcd_cli: Cli) -> None:
+    assert etcd_cli("cluster", "init").code == 0
+    result = etcd_cli("health", "-o", "json")
+    assert (result.code, result.json["summary"]["verdict"]) == (0, "ok")
+    assert [item["leader"] for item in result.items].count(True) == 1
+    assert {item["problem"] for item in result.items} == {None}
+    assert result.json["summary"]["cache"]["state"] == "live"
+    assert result.json["summary"]["cache"]["quarantined"] == 0
+    assert result.json["summary"]["nodes"] == {
+        "total": 0,
+        "reporting": 0,
+        "live": 0,
+        "down": [],
+        "flapping": [],
+        "databasesDown": [],
+    }
+    table = etcd_cli("health")
+    assert table.lines[0].startswith("OK         cluster ")
+    assert "1 of 1 endpoints answer" in table.lines[0]
+
+
+def test_missing_cluster_is_a_warning(etcd_cli: Cli) -> None:
+    result = etcd_cli("health")
+    assert result.code == 0
+    assert "there is no cluster" in result.err
+
+
+def test_read_only_cluster_is_reported(etcd_cli: Cli) -> None:
+    """A read-only cluster looks healthy, but nothing can be repaired."""
+    assert etcd_cli("cluster", "init").code == 0
+    assert "read-only" not in etcd_cli("health").err + etcd_cli("shard", "status").out
+    assert etcd_cli("cluster", "read-only", "on", "--yes").code == 0
+    assert "the cluster is read-only" in etcd_cli("health").err
+    assert "read-only" in etcd_cli("check").out
+    assert " · read-only" in etcd_cli("shard", "status").out
+    refused = etcd_cli("db", "create", "metrics", "--dry-run")
+    assert (refused.code, "cluster read-only off" in refused.err) == (4, True)
+    assert etcd_cli("cluster", "read-only", "off", "--yes", "--dry-run").code == 0
+
+
+def test_unreachable_member(etcd_cli: Cli, etcd_cluster: object) -> None:
+    assert etcd_cli("cluster", "init").code == 0
+    endpoints = ",".join([*etcd_cluster.endpoints, "127.0.0.1:1"])  # type: ignore[attr-defined]
+    result = etcd_cli("health", "--endpoints", endpoints)
+    assert result.code == 10
+    assert result.lines[0].startswith("DEGRADED")
+    assert "127.0.0.1:1" in result.lines[1]
+
+
+@pytest.mark.parametrize("command", [("health",), ("check",), ("agent", "status", "127.0.0.1:1")])
+def test_used_up_timeout_does_not_wait(cli: Cli, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server never answers. With the default timeout, the command would outlast the test."""
+    for module in ("cluster_health", "agent_status", "session"):
+        monkeypatch.setattr(f"etcdmeta.cli.{module}.CONNECT_SECONDS", 3600)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        result = cli(*command, "--timeout", "1ns", "--endpoints", f"127.0.0.1:{silent.getsockname()[1]}")
+    assert result.code == (2 if command == ("check",) else 11)

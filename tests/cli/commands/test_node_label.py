@@ -1,0 +1,77 @@
+"""`node label` on a real etcd."""
+
+from __future__ import annotations
+
+import pytest
+
+from etcdmeta.cli.commands.node import parse_label_changes
+from etcdmeta.errors import InvalidInput
+from tests.cli.conftest import Cli
+
+
+@pytest.fixture
+def node(etcd_cli: Cli) -> Cli:
+    assert etcd_cli("node", "join", "--host", "a:8088", "--label", "zone=a", "--label", "disk=ssd").code == 0
+    return etcd_cli
+
+
+def labels(cli: Cli) -> dict[str, str]:
+    return dict(cli("node", "show", "1", "-o", "json").items[0]["labels"])
+
+
+def test_labels_are_set_and_removed(node: Cli) -> None:
+    result = node("node", "label", "a:8088", "zone=b", "rack=7", "disk-")
+    assert (result.code, result.err) == (0, "")
+    assert result.out.startswith("labelled node 1 (a:8088): zone=b rack=7 disk- (generation ")
+    assert labels(node) == {"zone": "b", "rack": "7"}
+
+
+def test_no_change_is_reported(node: Cli) -> None:
+    result = node("node", "label", "n1", "zone=a", "gpu-")
+    assert (result.code, "already has these labels; nothing changed" in result.out) == (0, True)
+
+
+def test_json_has_the_new_record(node: Cli) -> None:
+    result = node("node", "label", "1", "zone=b", "-o", "json")
+    assert (result.json["kind"], result.items[0]["labels"]) == ("NodeList", {"zone": "b", "disk": "ssd"})
+    assert [operation["changed"] for operation in result.json["summary"]["operations"]] == [True]
+
+
+def test_a_dry_run_changes_nothing(node: Cli) -> None:
+    before = node("cluster", "revision").out
+    result = node("node", "label", "1", "zone=b", "--dry-run", "-o", "json")
+    assert (result.json["kind"], result.items[0]["command"], result.items[0]["changed"]) == (
+        "PlanList",
+        "label node",
+        True,
+    )
+    assert (node("cluster", "revision").out, labels(node)["zone"]) == (before, "a")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [
+        (("9", "zone=b"), 3),
+        (("1",), 2),
+        (("1", "zone"), 2),
+        (("1", "=b"), 2),
+        (("1", "-"), 2),
+        (("1", "zone=b", "zone-"), 2),
+        (("1", "zone=b", "zone=c"), 2),
+        (("1", "zone=" + "x" * 256), 2),
+    ],
+)
+def test_errors(node: Cli, arguments: tuple[str, ...], code: int) -> None:
+    result = node("node", "label", *arguments)
+    assert (result.code, result.out) == (code, "")
+    assert labels(node) == {"zone": "a", "disk": "ssd"}
+
+
+def test_parse_label_changes() -> None:
+    assert parse_label_changes(["zone=a=b", "rack=", "gpu-", "a-b-", "x=y-"]) == (
+        {"zone": "a=b", "rack": "", "x": "y-"},
+        ("gpu", "a-b"),
+    )
+    for text in ("", "zone", "=a", "-"):
+        with pytest.raises(InvalidInput):
+            parse_label_changes([text])
