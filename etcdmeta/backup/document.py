@@ -31,7 +31,6 @@ from pydantic import BeforeValidator, Field, PlainSerializer, ValidationError, W
 from pydantic.dataclasses import dataclass
 
 from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
-from etcdmeta.cli.display.output import API_VERSION
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import (
     ClusterRecord,
@@ -55,6 +54,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_entity, encode_id_counter, encode_record, encode_secret
 from etcdmeta.records.transaction import KeyValue
 from etcdmeta.report.items import GoDuration, Id, Item, Time
+from etcdmeta.report.listing import API_VERSION
 
 
 def _name_to_json(name: str) -> str | dict[str, str]:

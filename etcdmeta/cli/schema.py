@@ -14,10 +14,10 @@ from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema
 
 from etcdmeta.backup.document import ClusterDocument
-from etcdmeta.cli.display.output import API_VERSION
 from etcdmeta.cli.tree import COMMANDS
 from etcdmeta.page import documents  # noqa: F401 - defines an item that no command prints
 from etcdmeta.report.items import Item
+from etcdmeta.report.listing import API_VERSION
 
 for _command in COMMANDS:
     _command.load()

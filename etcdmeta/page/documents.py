@@ -12,22 +12,28 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any
 
-from etcdmeta.cli.commands import history
-from etcdmeta.cli.commands.node import make_node_listing
-from etcdmeta.cli.display.output import Listing, SnapshotInfo, make_envelope
-from etcdmeta.cli.display.shard_screen import CONDITION_NAMES, OWNER_SYMBOLS
-from etcdmeta.cli.display.text import list_some
 from etcdmeta.model.health import Health, HealthSummary
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, find_snapshot_warnings
+from etcdmeta.report.history import make_history_listing
 from etcdmeta.report.items import Id, Item
+from etcdmeta.report.listing import Listing, SnapshotInfo, make_envelope
+from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.report.plan_view import describe_plan, make_plan_listing
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_explain import explain_from_store, make_explanation_listing
 from etcdmeta.report.shard_json import make_status_listing
-from etcdmeta.report.shard_overview import PROBLEM_NAMES, ShardProblem, describe_problem, find_problems
+from etcdmeta.report.shard_overview import (
+    CONDITION_NAMES,
+    OWNER_SYMBOLS,
+    PROBLEM_NAMES,
+    ShardProblem,
+    describe_problem,
+    find_problems,
+)
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards
+from etcdmeta.report.text import list_some
 from etcdmeta.store import MetaStore
 
 STATE_DOCUMENTS = ("summary", "nodes", "copies", "map", "plans")
@@ -89,7 +95,7 @@ def read_state(store: MetaStore, flags: Mapping[str, str]) -> dict[str, Document
 def read_history(store: MetaStore) -> dict[str, Document]:
     """Return the document ``history``: the last operations, newest first. Raises `Unavailable`."""
     info = SnapshotInfo.of(store.snapshot(), store.freshness().age)
-    return {"history": Document.of(history.make_listing(store.history(limit=MAX_LISTED)[::-1]), info)}
+    return {"history": Document.of(make_history_listing(store.history(limit=MAX_LISTED)[::-1]), info)}
 
 
 def read_explanation(store: MetaStore, shard_id: int, flags: Mapping[str, str]) -> Document:

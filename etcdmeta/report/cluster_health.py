@@ -15,13 +15,12 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.cache.continuity import find_emptied_cluster
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.cli.display.text import format_age, list_some
-from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, SchemaTooNew, Unavailable
 from etcdmeta.model.health import Health, NodeCondition, condition_of
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.states import SERVING_STATUSES
 from etcdmeta.report.hold_notices import HELD, find_file_warnings, summarise_hold
+from etcdmeta.report.text import format_age, list_some
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
@@ -105,17 +104,18 @@ class ClusterHealth:
 # --- Collecting
 
 
-def collect_health(session: CliSession, *, quota: int, any_version: bool = False) -> ClusterHealth:
+def collect_health(
+    store: MetaStore, *, are_agents: bool, timeout: float, quota: int, any_version: bool = False
+) -> ClusterHealth:
     """Ask the endpoints, and read the cache. Works without a quorum, as far as possible.
 
     ``quota``: etcd's quota in bytes, for members that do not report theirs.
     ``any_version``: do not warn about etcd releases with known defects.
     Raises `AccessRefused` and `SchemaTooNew`, because nothing can be judged then.
     """
-    are_agents = session.settings.uses_agents
-    store = session.store(wait=False, sync=False)
-    members = store.members(timeout=min(ENDPOINT_TIMEOUT_SECONDS, session.remaining_seconds(CONNECT_SECONDS)))
-    _wait_for_cache(store, session.remaining_seconds(CONNECT_SECONDS))
+    deadline = time.monotonic() + timeout
+    members = store.members(timeout=min(ENDPOINT_TIMEOUT_SECONDS, timeout))
+    _wait_for_cache(store, max(0.0, deadline - time.monotonic()))
     cache = store.freshness()
     if isinstance(cache.problem, (AccessRefused, SchemaTooNew)):
         raise cache.problem
@@ -124,7 +124,7 @@ def collect_health(session: CliSession, *, quota: int, any_version: bool = False
         raise refusals[0]
     warnings = find_member_warnings(members, are_agents=are_agents, quota=quota, any_version=any_version)
     if cache.cluster_id is None and cache.problem is None and math.isfinite(cache.age):
-        warnings.append(f"there is no cluster named {session.settings.cluster!r}")
+        warnings.append(f"there is no cluster named {store.cluster_name!r}")
         cache = replace(cache, problem=find_emptied_cluster(store.latest()))
     try:
         snapshot = store.snapshot()

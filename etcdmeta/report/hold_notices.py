@@ -6,12 +6,12 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from etcdmeta.cli.display.text import list_some
 from etcdmeta.model.advice import Advice
 from etcdmeta.model.kept_files import kept_files, merge_status, nodes_ignoring_hold
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.text import list_some
 
 HELD = "held after a restore: owners may lack points; plans, repair and retention wait"
 

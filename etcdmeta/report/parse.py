@@ -1,19 +1,12 @@
-"""Parses arguments that several commands accept: ``DB.POLICY``, ``key=value`` labels, ids and time ranges."""
+"""Parses arguments of commands, filters and routes: ``DB.POLICY``, ids and time ranges."""
 
 from __future__ import annotations
 
 import re
-import secrets
 import time
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from etcdmeta.errors import InvalidInput, InvalidName
-from etcdmeta.model.names import quote_name
 from etcdmeta.model.times import format_time, parse_time, to_time
-
-if TYPE_CHECKING:
-    from etcdmeta.model.snapshot import PolicyView, Snapshot
 
 _NAME_PART = r'("(?:[^"\\]|\\.)*"|[^."]+)'
 _POLICY = re.compile(rf"{_NAME_PART}(?:\.{_NAME_PART})?")
@@ -38,38 +31,6 @@ def parse_policy(text: str) -> tuple[str, str]:
     return database, policy
 
 
-def parse_full_policy(text: str) -> tuple[str, str]:
-    """Like `parse_policy`, but raises InvalidName if the policy is missing."""
-    database, policy = parse_policy(text)
-    if not policy:
-        raise InvalidName(
-            f"the policy is missing in {text!r}", value=text, remedy=f"write {quote_name(database)}.POLICY"
-        )
-    return database, policy
-
-
-def select_policies(snapshot: Snapshot, texts: Sequence[str]) -> Iterator[PolicyView]:
-    """Yield each policy ``DB.POLICY`` and all policies of each ``DB``; without ``texts``, all policies."""
-    if not texts:
-        for database in snapshot.databases():
-            yield from database.policies()
-    for text in texts:
-        name, policy = parse_policy(text)
-        found = snapshot.database(name)
-        yield from [found.policy(policy)] if policy else found.policies()
-
-
-def parse_labels(labels: Sequence[str]) -> dict[str, str]:
-    """Parse labels such as ``zone=a``. Raises InvalidInput."""
-    parsed: dict[str, str] = {}
-    for label in labels:
-        key, equals, value = label.partition("=")
-        if not equals or not key:
-            raise InvalidInput(f"{label!r} is not a valid label", value=label, remedy="write --label zone=a")
-        parsed[key] = value
-    return parsed
-
-
 def parse_id(text: str, what: str) -> int:
     """Parse an id: a decimal number of at most 64 bits. ``what`` names the kind of object. Raises InvalidInput."""
     if text.isascii() and text.isdigit() and int(text) < 2**64:
@@ -91,8 +52,3 @@ def check_time_range(since: int | None, until: int | None) -> None:
             value=since,
             remedy=f"--since {format_time(until)} --until {format_time(since)}",
         )
-
-
-def new_random_id() -> int:
-    """Return a random id for a new cluster or epoch. It has 63 bits, so that Go programs can read it as signed."""
-    return secrets.randbelow(2**63 - 1) + 1

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 
-from etcdmeta.cli.display.text import describe_copy
 from etcdmeta.model.health import TotalCopyProgress
 from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.text import describe_copy
 
 MOVE_STATE_ORDER = (
     MoveState.DONE,

@@ -2,60 +2,22 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-from etcdmeta.cli.display.plan_screen import resume_command
-from etcdmeta.cli.display.text import format_period, format_size, list_some
-from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession, confirm
-from etcdmeta.errors import EtcdMetaError, Unavailable
 from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
-from etcdmeta.model.moves import find_silent_targets, needs_new_target
+from etcdmeta.model.moves import MoveState, find_silent_targets, move_state, needs_new_target
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
-from etcdmeta.model.ungated import find_ungated_copies
-from etcdmeta.placement import PlanDraft, choose_new_targets
+from etcdmeta.placement import LeftOutShard, PlanDraft, choose_new_targets
+from etcdmeta.report.text import format_period, format_size, list_some
 
 SHORT_DOWNTIME = HOUR
 """Nanoseconds. A node that has been down for less time is probably restarting, and will be back with its data."""
-
-# --- Before a plan starts
-
-
-def confirm_plan(session: CliSession, snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = "") -> None:
-    """Show extent and cause of a plan, and ask whether to start it; see `confirm`. A dry run only shows them.
-
-    Without a terminal it shows them and continues, because moves give up no data. But a plan that removes nodes needs
-    ``--yes`` there, and so does a ``question``: what else the command does.
-    Warnings are shown with ``--yes``, too.
-    """
-    moves = plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
-    for warning in describe_short_downtimes(snapshot, {move.from_node for move in moves}, time.time_ns()):
-        session.note(warning, level="warning")
-    warn_of_ungated_copies(session, snapshot, moves)
-    question = question or removal_question(snapshot, plan)
-    sentences = [question]
-    if moves:
-        sentences.append(f"the plan {_describe_extent(moves)}; cause: {_describe_cause(snapshot, plan, moves)}")
-        sentences += describe_missing_agents(snapshot, {move.to_node for move in moves})
-    if text := "; ".join(filter(None, sentences)):
-        if session.dry_run:
-            session.note(f"without --dry-run {text}")
-        elif question or session.can_confirm:
-            confirm(session, text)
-        else:
-            session.note(text)
-
-
-def warn_of_ungated_copies(session: CliSession, snapshot: Snapshot, moves: Iterable[Move]) -> None:
-    """Warn if these moves can lose points that are written meanwhile."""
-    for warning in find_ungated_copies(snapshot, moves, time.time_ns()).warnings:
-        session.note(warning, level="warning")
 
 
 def removal_question(snapshot: Snapshot, plan: PlanDraft | MovePlan) -> str:
@@ -69,7 +31,7 @@ def removal_question(snapshot: Snapshot, plan: PlanDraft | MovePlan) -> str:
     return f"this removes {named} for good, after {pluralize(moves, 'move')} to other nodes"
 
 
-def _describe_extent(moves: Sequence[Move]) -> str:
+def describe_extent(moves: Sequence[Move]) -> str:
     """``makes 40 copies of shards (3.1 GiB) on n4, n5 and deletes 40 copies on n2``."""
     parts = []
     if added := [move for move in moves if move.to_node]:
@@ -82,7 +44,7 @@ def _describe_extent(moves: Sequence[Move]) -> str:
     return " and ".join(parts)
 
 
-def _describe_cause(snapshot: Snapshot, plan: PlanDraft | MovePlan, moves: Sequence[Move]) -> str:
+def describe_cause(snapshot: Snapshot, plan: PlanDraft | MovePlan, moves: Sequence[Move]) -> str:
     match plan.kind:
         case PlanKind.REPAIR:
             causes = Counter(_describe_loss(snapshot, move) for move in moves)
@@ -162,29 +124,6 @@ def describe_missing_agents(snapshot: Snapshot, targets: Collection[int]) -> lis
     return [sentences[part].format(list_some(nodes)) for part, nodes in named.items()]
 
 
-def describe_missing_service(session: CliSession, plan: MovePlan) -> str:
-    """Return a warning if no process runs the service ``plans``, or if etcd cannot be asked; otherwise ""."""
-    from etcdmeta.cli.commands.agent_status import find_agent_nodes
-    from etcdmeta.services.election import has_leader
-    from etcdmeta.store.agent_status import read_agent_statuses
-
-    store, timeout = session.store(), max(1.0, min(CONNECT_SECONDS, session.remaining_seconds(CONNECT_SECONDS)))
-    warning = f"no agent runs the service 'plans', so nothing carries out plan {plan.id}: start one, or"
-    if session.settings.uses_agents:  # they do not forward leader locks; one that does not answer may be the leader
-        ca, cert, key = map(session.settings.get, ("cacert", "cert", "key"))
-        answers = read_agent_statuses(
-            list(find_agent_nodes(store.latest())), timeout=timeout, ca=ca, cert=cert, key=key
-        )
-        for answer in answers.values():
-            if isinstance(answer, EtcdMetaError) or any(service.name == "plans" for service in answer.services):
-                return ""
-        return f"{warning} apply the plan with the endpoints of etcd"
-    try:
-        return "" if has_leader(store, "plans", timeout) else f"{warning} run `{resume_command(plan)}`"
-    except Unavailable as error:  # the plan has started all the same
-        return f"cannot check whether an agent carries out plan {plan.id}: {error.message}"
-
-
 def find_plan_obstacles(snapshot: Snapshot, plan: MovePlan) -> list[str]:
     """Return what a running plan waits for until an operator acts, each with the way out."""
     if plan.is_active and snapshot.is_held:
@@ -216,3 +155,31 @@ def describe_stalled_copy(snapshot: Snapshot, moves: Iterable[Move], now: int) -
                 f"`etcdmeta shard explain {move.shard_id}`"
             ]
     return []
+
+
+MAX_NAMED_SHARDS = 5
+"""Maximum number of shards that a message names with their reasons."""
+
+
+def abort_question(snapshot: Snapshot, plan: MovePlan) -> str:
+    """Return a sentence about what an abort does, for `confirm`.
+
+    ``this aborts plan 3 (decommission of node 1): 12 of 40 moves done, 2 copies will be cancelled``.
+    """
+    kind = str(plan.kind)
+    if plan.subjects:
+        kind += f" of {'node' if len(plan.subjects) == 1 else 'nodes'} {', '.join(map(str, plan.subjects))}"
+    if not plan.is_active:
+        return f"this aborts plan {plan.id} ({kind}, {pluralize(plan.moves, 'move')}), which has not started"
+    states = [move_state(snapshot, move) for move in snapshot.plan_moves(plan.id)]
+    facts = f"{states.count(MoveState.DONE)} of {pluralize(plan.moves, 'move')} done"
+    if copies := states.count(MoveState.COPYING):
+        facts += f", {pluralize(copies, 'copy', 'copies')} will be cancelled"
+    return f"this aborts plan {plan.id} ({kind}): {facts}"
+
+
+def describe_left_out(left_out: Sequence[LeftOutShard]) -> str:
+    """``2 shards cannot be moved: shard 5: …; shard 9: …``."""
+    reasons = "; ".join(f"shard {shard_id}: {why}" for shard_id, why in left_out[:MAX_NAMED_SHARDS])
+    more = f"; and {len(left_out) - MAX_NAMED_SHARDS} more" if len(left_out) > MAX_NAMED_SHARDS else ""
+    return f"{pluralize(len(left_out), 'shard')} cannot be moved: {reasons}{more}"

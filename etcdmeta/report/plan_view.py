@@ -12,10 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from typing import Any
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column
-from etcdmeta.cli.display.text import format_time_to_second
 from etcdmeta.model.entities import ZONE_LABEL, Shard
+from etcdmeta.model.health import Health
 from etcdmeta.model.moves import (
     SETTLED_MOVE_STATES,
     CopyLoad,
@@ -27,11 +25,13 @@ from etcdmeta.model.moves import (
     move_state,
 )
 from etcdmeta.model.names import format_policy, pluralize
-from etcdmeta.model.plans import Move, MovePlan, PlanLimits, PlanState
+from etcdmeta.model.plans import ENDED_PLAN_STATES, Move, MovePlan, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import LeftOutShard, PlanDraft, measure_balance
 from etcdmeta.report.items import Id, Item, OptionalId, OptionalTime
+from etcdmeta.report.listing import Column, Listing, SnapshotInfo
 from etcdmeta.report.plan_progress import MOVE_STATE_ORDER
+from etcdmeta.report.text import format_time_to_second
 
 
 class MoveItem(Item, kind="MoveList", plural="moves"):
@@ -470,3 +470,29 @@ def describe_move_counts(plan: MovePlan | MovePlanItem, counts: Mapping[str, int
     texts = [f"{counts[state]:,} {state}" for state in (MoveState.DONE, MoveState.VOID) if counts.get(state)]
     left = sum(count for state, count in counts.items() if state not in SETTLED_MOVE_STATES)
     return [*texts, f"{left:,} {MoveCondition.LEFT}"] if left else texts
+
+
+def resume_command(plan: MovePlan | MovePlanItem) -> str:
+    """Return the command that continues a plan that has not ended."""
+    verb = "abort" if plan.state in {PlanState.ABORTING, PlanState.DRAFTING} else "apply"
+    return f"etcdmeta plan {verb} {plan.id}"
+
+
+def find_unserved_shards(snapshot: Snapshot, plan: MovePlanItem) -> list[int]:
+    """Return the ids of the plan's shards that no owner serves now."""
+    found = set()
+    for move in plan.move_list or ():
+        live = find_live_shard(snapshot, move.shard_id)
+        if live is not None and not live[1].serving_owners(snapshot):
+            found.add(move.shard_id)
+    return sorted(found)
+
+
+def plan_verdict(plan: MovePlanItem, unserved: list[int], info: SnapshotInfo, max_age: float) -> Health:
+    """Return the verdict of `plan verify`. ``max_age``: maximum age of the snapshot in seconds."""
+    if info.age > max_age:
+        return Health.UNKNOWN
+    if unserved:
+        return Health.UNAVAILABLE
+    finished = all(move.agreement in FINISHED_CONDITIONS for move in plan.move_list or ())
+    return Health.OK if finished and plan.state in ENDED_PLAN_STATES else Health.DEGRADED

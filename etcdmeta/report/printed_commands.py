@@ -17,14 +17,17 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from etcdmeta.cli.tree import COMMANDS
-
+COMMAND_NAMES = (
+    "health", "check", "watch", "history", "query", "export", "import", "backup", "restore", "demo", "cluster",
+    "node", "agent", "db", "rp", "group", "shard", "plan", "cq", "sub", "user", "etcd", "help", "config", "version",
+    "completion",
+)  # fmt: skip
 _CLUSTER_FLAGS = ("config", "context", "endpoints", "cluster")
 _TLS_FLAGS = ("cacert", "cert", "key")
 _CREDENTIALS = re.compile(r"(^|,|//)(?:(?!//)[^,])*@")
 _COMMAND = re.compile(
     r"(?P<before>`|^ *(?:\S+: +)?)etcdmeta "
-    rf"(?P<arguments>(?:-|(?:{'|'.join(command.name for command in COMMANDS)})\b)[^`\n]*)",
+    rf"(?P<arguments>(?:-|(?:{'|'.join(COMMAND_NAMES)})\b)[^`\n]*)",
     re.MULTILINE,
 )
 

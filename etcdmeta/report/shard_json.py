@@ -7,13 +7,13 @@ from typing import Annotated, Any
 
 from pydantic import AliasPath, Field, PlainSerializer
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.text import format_owner_words
 from etcdmeta.model.health import Health, HealthSummary, ShardStatus
 from etcdmeta.report.hold_notices import summarise_hold
 from etcdmeta.report.items import Id, Item, OptionalText, OptionalTime, Time
+from etcdmeta.report.listing import Listing
 from etcdmeta.report.shard_overview import overview_json
 from etcdmeta.report.shard_status import StatusView
+from etcdmeta.report.text import format_owner_words
 
 Rounded = Annotated[float, PlainSerializer(lambda number: round(number, 3), return_type=float)]
 

@@ -7,7 +7,7 @@ not 400. The same facts, without any cuts, are in the summary of its JSON.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,7 +15,7 @@ from etcdmeta.model.health import CATCHING_UP, Health, ShardStatus
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import OwnerStatus
+from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
 from etcdmeta.report.plan_progress import MOVE_STATE_ORDER, PlanProgress
 from etcdmeta.report.shard_status import StatusView
 
@@ -267,3 +267,20 @@ def _plan_json(snapshot: Snapshot, plan: MovePlan) -> dict[str, Any]:
         "moves": plan.moves,
         "moveStates": {str(state): counts[state] for state in MOVE_STATE_ORDER if counts[state]},
     }
+
+
+OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
+    **{status: info.symbol for status, info in OWNER_STATUSES.items()},
+    CATCHING_UP: OwnerSymbol("◕", "u", "35", severity=2),
+    "down": OwnerSymbol("○", "D", "31", severity=4, common=True),
+    "unknown": UNKNOWN_STATUS.symbol,
+    "gone": OwnerSymbol("⊘", "G", "31", severity=6),
+}
+"""How each `OwnerDetails.condition` is shown."""
+CONDITION_NAMES = {
+    CATCHING_UP: "catching up",
+    "down": "node down",
+    "gone": "node gone",
+    "unknown": UNKNOWN_STATUS.meaning,
+}
+"""What legends call the conditions that are not a status."""

@@ -1,22 +1,17 @@
 """Selects shards and evaluates their health: the data behind `shard status` and the other verbs that show shards.
 
-`make_status_view` returns a `StatusView`. All output is made from it: the screen (`etcdmeta.cli.display.shard_screen`), the map
-(`etcdmeta.cli.commands.shard_map`) and the JSON (`etcdmeta.report.shard_json`).
+`evaluate_shards` returns a `StatusView`. All output is made from it: the screen (`etcdmeta.cli.display.shard_screen`),
+the map (`etcdmeta.cli.commands.shard_map`) and the JSON (`etcdmeta.report.shard_json`).
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
-from typing import TYPE_CHECKING, Annotated, NamedTuple
-
-import typer
+from dataclasses import astuple, dataclass
+from typing import TYPE_CHECKING, NamedTuple
 
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.cli.display.output import SnapshotInfo
-from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.errors import InvalidInput, PlanConflict, PolicyNotFound
 from etcdmeta.model.advice import AFTER_RESTORE, CHECK_ETCD, Advice, advise_on_shards
 from etcdmeta.model.entities import ShardGroup
@@ -35,16 +30,11 @@ from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.hold_notices import advise_on_hold, find_file_warnings
-from etcdmeta.report.parse import check_time_range, parse_id, parse_policy, parse_time_argument
+from etcdmeta.report.listing import SnapshotInfo
+from etcdmeta.report.parse import check_time_range, parse_policy
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
-
-parse_shard_id = partial(parse_id, what="shard")
-OptionalShardIds = Annotated[
-    list[int] | None,
-    typer.Argument(metavar="[ID]...", parser=parse_shard_id, help="Only these shards; default: all."),
-]
 
 
 class StatusView(NamedTuple):
@@ -84,25 +74,6 @@ class StatusView(NamedTuple):
             return [CHECK_ETCD]
         advice = advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
         return [*advise_on_hold(self.snapshot), *advice]
-
-
-def make_status_view(
-    session: CliSession,
-    shard_filter: ShardFilter,
-    snapshot: Snapshot | None = None,
-    *,
-    max_age: float | None = None,
-) -> StatusView:
-    """Evaluate the selected shards as they are now, or as they were at the time of ``--at-generation``.
-
-    ``snapshot``: the current one, if the caller has it. For ``max_age`` and the errors, see `evaluate_shards`.
-    """
-    if snapshot is None:
-        snapshot, info = session.read_snapshot()
-        if session.at_generation is not None:
-            now = info.as_of or time.time_ns()
-            return evaluate_shards(snapshot, info, shard_filter, now=now, problem="past snapshot", past=True)
-    return evaluate_current_shards(session.store(), snapshot, shard_filter, max_age=max_age)
 
 
 def evaluate_current_shards(
@@ -156,7 +127,7 @@ def evaluate_shards(
         availability=builder.availability,
         now=now,
         problem=problem,
-        filtered=shard_filter != ShardFilter(),
+        filtered=astuple(shard_filter) != astuple(ShardFilter()),
         past=past,
         warnings=[
             f"{key.decode('ascii', 'backslashreplace')} cannot be decoded and is left out: {reason}"
@@ -174,65 +145,25 @@ NODE_STATE_FILTERS = (NodeAvailability.DOWN, NodeAvailability.GONE)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardFilter:
-    """Which shards to show: the options of `shard status` and `shard map`; see `etcdmeta.cli.runtime.app.subcommand`.
+    """Which shards to show.
 
     A shard must match all fields; several values in one field are alternatives. A name that does not exist is an error,
     not an empty result: a misspelled name must not look like a healthy cluster.
     """
 
-    ids: OptionalShardIds = None
-    databases: Annotated[
-        list[str] | None, typer.Option("--db", metavar="NAME", help="Only shards of this database.")
-    ] = None
-    policies: Annotated[
-        list[str] | None,
-        typer.Option("--rp", metavar="[DB.]POLICY", help="Only shards of this retention policy."),
-    ] = None
-    groups: Annotated[
-        list[int] | None,
-        typer.Option(
-            "--group",
-            metavar="ID",
-            parser=partial(parse_id, what="shard group"),
-            help="Only shards of this shard group.",
-        ),
-    ] = None
-    shards: Annotated[
-        list[int] | None, typer.Option("--shard", metavar="ID", parser=parse_shard_id, help="Only this shard.")
-    ] = None
-    nodes: Annotated[
-        list[str] | None, typer.Option("--node", metavar="NODE", help="Only shards that this node owns (id or host).")
-    ] = None
-    states: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--state",
-            metavar="STATE",
-            help="Only shards with an owner that is active, copying, leaving, failed or catching-up, or whose node is "
-            "down or gone.",
-        ),
-    ] = None
-    healths: Annotated[list[Health] | None, typer.Option("--health", help="Only shards with this health.")] = None
-    at: Annotated[
-        list[int] | None,
-        typer.Option(
-            metavar="TIME",
-            parser=parse_time_argument,
-            help="Only shards whose group contains this time: RFC 3339, now, now-2h, or nanoseconds.",
-        ),
-    ] = None
-    since: Annotated[
-        int | None,
-        typer.Option(metavar="TIME", parser=parse_time_argument, help="Only shards whose group ends after this time."),
-    ] = None
-    until: Annotated[
-        int | None,
-        typer.Option(
-            metavar="TIME", parser=parse_time_argument, help="Only shards whose group begins at or before this time."
-        ),
-    ] = None
-    copying: Annotated[bool, typer.Option("--copying", help="Only shards that are being copied.")] = False
-    deleted: Annotated[bool, typer.Option("--all", help="Include the shards of deleted groups.")] = False
+    ids: list[int] | None = None
+    databases: list[str] | None = None
+    policies: list[str] | None = None
+    groups: list[int] | None = None
+    shards: list[int] | None = None
+    nodes: list[str] | None = None
+    states: list[str] | None = None
+    healths: list[Health] | None = None
+    at: list[int] | None = None
+    since: int | None = None
+    until: int | None = None
+    copying: bool = False
+    deleted: bool = False
 
     def __post_init__(self) -> None:
         """Raise `InvalidInput` if the time range is reversed."""

@@ -18,28 +18,24 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
-from enum import StrEnum
 from typing import TYPE_CHECKING, TypeVar
 
 from etcdmeta.commands.base import Command
 from etcdmeta.consensus.interrupts import LazyModule
 from etcdmeta.errors import (
-    InvalidDuration,
-    InvalidInput,
     NodeOwnsShards,
     OwnerExists,
     OwnerNotFound,
     ShardNotFound,
     UserExists,
 )
-from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Record, Shard, ShardGroup, Subscription, User
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, Move, MovePlan, PlanLimits
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import NodeState, Privilege, StoredOwnerStatus, SubscriptionMode
 from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.records.codec import encode_moves
+from etcdmeta.store.arguments import AnyDuration, parse_enum, to_duration, to_optional_duration
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.passwords import hash_password
 
@@ -48,8 +44,6 @@ if TYPE_CHECKING:
     from etcdmeta.placement.layout import PlanDraft
 else:
     commands = LazyModule("etcdmeta.commands.catalog")  # defining all commands takes 30 ms; many processes only read
-
-AnyDuration = str | int | Duration | timedelta
 R = TypeVar("R", bound=Record | DatabaseView | PolicyView)
 
 
@@ -682,34 +676,3 @@ _MOVES_PER_STEP = MAX_PAGES_PER_STEP * MOVES_PER_PAGE
 def _encode_step(moves: Sequence[Move], begin: int) -> bytes:
     """Encode as many moves as fit into one transaction."""
     return encode_moves(moves[begin : begin + _MOVES_PER_STEP])
-
-
-# --- Arguments as people write them.
-
-E = TypeVar("E", bound=StrEnum)
-
-
-def to_duration(value: AnyDuration) -> Duration:
-    """``value``: text as in InfluxQL or Go, nanoseconds, or a timedelta. Raises `InvalidDuration`."""
-    if isinstance(value, str):
-        return Duration.parse(value)
-    if isinstance(value, timedelta):
-        microseconds = value.days * 86_400_000_000 + value.seconds * 1_000_000 + value.microseconds
-        value = microseconds * 1000
-    if not 0 <= value < 2**63:
-        raise InvalidDuration(
-            f"invalid duration: {value} ns", value=value, rule="a duration is 0 (forever) to 2^63-1 nanoseconds"
-        )
-    return Duration(value)
-
-
-def to_optional_duration(value: AnyDuration | None) -> Duration | None:
-    return None if value is None else to_duration(value)
-
-
-def parse_enum(enum: type[E], text: str) -> E:
-    """The member of an enumeration with this value, ignoring case. Raises `InvalidInput`."""
-    for member in enum:
-        if member.value.lower() == text.lower():
-            return member
-    raise InvalidInput(f"invalid value {text!r}", value=text, rule=f"allowed values are {', '.join(enum)}")

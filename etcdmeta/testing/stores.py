@@ -121,8 +121,8 @@ def serve_agent(
 ) -> Iterator[InProcessAgent]:
     """Run an agent for a store until the end of the ``with`` block. The store is not closed.
 
-    The options are those of `etcdmeta.agent.service.server.AgentServer`. Without ``listen``, the agent gets a reserved port,
-    which no other test can take while the agent is stopped.
+    The options are those of `etcdmeta.agent.service.server.AgentServer`. Without ``listen``, the agent gets a reserved
+    port, which no other test can take while the agent is stopped.
     """
     info = facts or AgentInfo(version="test")
     info.store = store

@@ -11,7 +11,6 @@ import pytest
 
 from etcdmeta.agent.heartbeat import LEASE_EXPIRY_GRACE_SECONDS, Heartbeat, lease_seconds
 from etcdmeta.agent.status import AgentInfo
-from etcdmeta.cli.display.output import SnapshotInfo
 from etcdmeta.cli.display.shard_screen import status_screen
 from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
@@ -31,6 +30,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import Delete, Header, Put, Transaction, Write
+from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_shards
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.ledger import encode_generation

@@ -14,6 +14,7 @@ import typer
 from etcdmeta.cli.runtime.app import make_root_command
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.tree import COMMAND_SUGGESTIONS, COMMANDS
+from etcdmeta.report.printed_commands import COMMAND_NAMES
 
 GOLDEN = Path(__file__).parent / "golden" / "tree.txt"
 
@@ -62,6 +63,10 @@ def test_every_command_and_option_has_help() -> None:
             for name, subcommand in getattr(command, "commands", {group: command}).items():
                 assert subcommand.help, (group, name)
                 assert all(param.help for param in subcommand.params), (group, name)
+
+
+def test_every_command_gets_connection_flags_when_it_is_suggested() -> None:
+    assert set(COMMAND_NAMES) == {command.name for command in COMMANDS}
 
 
 def test_help_does_not_import_the_store() -> None:

@@ -17,12 +17,12 @@ import pytest
 
 from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig
-from etcdmeta.cli.commands.watch import describe_change
 from etcdmeta.cli.runtime.known_agents import KnownAgents
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import NodeExists
 from etcdmeta.model import health
+from etcdmeta.report.changes import describe_change
 from etcdmeta.services.copying import Copying, CopyJob, ShardTransfer
 from etcdmeta.store import SystemClock
 from etcdmeta.testing.plugin import ClusterFactory

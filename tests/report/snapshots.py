@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from etcdmeta.cache.builder import SnapshotLoader
-from etcdmeta.cli.display.output import SnapshotInfo
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import (
     ClusterRecord,
@@ -25,6 +24,7 @@ from etcdmeta.model.times import parse_time
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_name_ref, encode_record
 from etcdmeta.records.transaction import KeyValue
+from etcdmeta.report.listing import SnapshotInfo
 
 DAY = 86_400 * 10**9
 WEEK = 7 * DAY

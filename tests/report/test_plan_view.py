@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from etcdmeta.cli.commands.plan import find_unserved_shards, plan_verdict
-from etcdmeta.cli.display.output import make_envelope
 from etcdmeta.model.health import Health
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.listing import make_envelope
 from etcdmeta.report.plan_progress import PlanProgress
 from etcdmeta.report.plan_view import (
     FINISHED_CONDITIONS,
@@ -17,6 +16,8 @@ from etcdmeta.report.plan_view import (
     describe_plan,
     describe_stored_plan,
     evaluate_moves,
+    find_unserved_shards,
+    plan_verdict,
 )
 from tests.cli.conftest import validate
 from tests.report.plan_snapshots import MOVES, large_plan, plan_record, plan_with_all_move_states, put_plan

@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from etcdmeta.cli.commands.shard import format_shard_details
-from etcdmeta.cli.display.output import Output, make_envelope
+from etcdmeta.cli.display.output import Output
 from etcdmeta.model.moves import move_state
+from etcdmeta.report.listing import make_envelope
 from etcdmeta.report.shard_json import ShardStatusChangeItem, ShardStatusItem, make_status_listing
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_shards
 from tests.cli.conftest import validate

@@ -173,8 +173,8 @@ def run(session: CliSession, options: AgentOptions) -> None:
     from etcdmeta.agent.config import REPAIR_SERVICE, parse_services
     from etcdmeta.agent.logs import logging_to
     from etcdmeta.agent.process import run as run_process
+    from etcdmeta.cli.runtime.parse import parse_labels
     from etcdmeta.page import page_routes
-    from etcdmeta.report.parse import parse_labels
 
     settings = session.settings
     if options.delegate:

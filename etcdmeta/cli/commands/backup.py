@@ -11,14 +11,14 @@ import typer
 
 from etcdmeta.backup.create import write_backup
 from etcdmeta.backup.file import Backup, parse_backup
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.text import format_size
 from etcdmeta.cli.runtime.app import YES, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import format_time
 from etcdmeta.report.items import Id, Item, Time
+from etcdmeta.report.listing import Listing
+from etcdmeta.report.text import format_size
 
 
 class BackupItem(Item, kind="BackupList", plural="backups"):

@@ -14,9 +14,10 @@ import typer
 from typer.exceptions import TyperException
 
 from etcdmeta.cli.commands.health import Quota
-from etcdmeta.cli.display.text import escape_unprintable, format_age, parse_size, to_ascii
+from etcdmeta.cli.display.text import escape_unprintable, to_ascii
 from etcdmeta.cli.runtime.app import Subcommand, single_command, subcommand
-from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.parse import parse_size
+from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.errors import EtcdMetaError, Unavailable
 from etcdmeta.model.health import Health
 from etcdmeta.report.cluster_health import (
@@ -27,6 +28,7 @@ from etcdmeta.report.cluster_health import (
     judge_health,
 )
 from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.text import format_age
 
 app = single_command()
 
@@ -69,7 +71,13 @@ def check(
     """Check etcd, the local cache and the nodes, for a monitoring system."""
     try:
         size = parse_size(quota)
-        found = collect_health(session, quota=size, any_version=any_version)
+        found = collect_health(
+            session.store(wait=False, sync=False),
+            are_agents=session.settings.uses_agents,
+            timeout=session.remaining_seconds(CONNECT_SECONDS),
+            quota=size,
+            any_version=any_version,
+        )
     except EtcdMetaError as error:
         status = _CRITICAL if isinstance(error, Unavailable) else _UNKNOWN
         _print_status_line(session, status, str(error))

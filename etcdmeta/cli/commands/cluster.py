@@ -8,11 +8,10 @@ from typing import Annotated, Literal
 
 import typer
 
-from etcdmeta.cli.commands.node import NodeItem, make_node_item
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column, format_fields
+from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.parse import new_random_id
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.cluster import InitCluster, SetReadOnly, UpgradeSchema
@@ -21,7 +20,8 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.report.items import Id, Item
-from etcdmeta.report.parse import new_random_id
+from etcdmeta.report.listing import Column, Listing
+from etcdmeta.report.nodes import NodeItem, make_node_item
 
 
 class ClusterItem(Item, kind="ClusterList", plural="cluster"):

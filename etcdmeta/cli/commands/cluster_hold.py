@@ -11,9 +11,6 @@ import typer
 
 from etcdmeta.cli.commands.cluster import app, make_listing
 from etcdmeta.cli.display.next_steps import next_lines
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column
-from etcdmeta.cli.display.text import list_some
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
@@ -21,27 +18,13 @@ from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.hold import ReleaseCluster, file_releases
 from etcdmeta.errors import NodeUnavailable
 from etcdmeta.model.advice import Advice
-from etcdmeta.model.kept_files import kept_files, merge_status, unmerged_files, was_restored
+from etcdmeta.model.kept_files import merge_status, unmerged_files
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import advise_on_hold, describe_kept_files, describe_release
-from etcdmeta.report.items import Id, Item
+from etcdmeta.report.kept_files import make_files_listing
+from etcdmeta.report.text import list_some
 from etcdmeta.services.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
-
-
-class KeptFilesItem(Item, kind="KeptFilesList", plural="nodes with files from before a restore"):
-    """The files from before a restore that a node keeps. The lists are null if it has not reported its files.
-
-    - ``kept``: shards of which it has files, although it does not serve them.
-    - ``unlisted``: those of them that the metadata does not have. Their points cannot be read.
-    - ``unmerged``: those of them that the metadata has, and whose serving owners may lack points of these files.
-    """
-
-    node: Id
-    host: str
-    kept: list[Id] | None
-    unlisted: list[Id] | None
-    unmerged: list[Id] | None
 
 
 @subcommand(
@@ -147,31 +130,3 @@ def _describe_loss(snapshot: Snapshot, released: Mapping[int, Collection[int]]) 
     if lost:
         return f"{text}; they may have the only copy of points of {pluralize(len(lost), 'shard')}: {list_some(lost)}"
     return f"{text}; all of them were merged into the owners"
-
-
-def make_files_listing(snapshot: Snapshot) -> Listing[KeptFilesItem]:
-    items, unmerged = [], unmerged_files(snapshot)
-    for node_id, kept in kept_files(snapshot).items():
-        lists: dict[str, object] = dict.fromkeys(("kept", "unlisted", "unmerged"))
-        if kept is not None:
-            unlisted = [i for i in kept if snapshot.find_shard(i) is None]
-            lists = {"kept": kept, "unlisted": unlisted, "unmerged": sorted(unmerged[node_id].difference(unlisted))}
-        items.append(KeptFilesItem.of(snapshot.node(node_id), node=node_id, **lists))
-
-    def count(shard_ids: list[int] | None) -> str:
-        return "?" if shard_ids is None else f"{len(shard_ids):,}"
-
-    return Listing(
-        KeptFilesItem,
-        items,
-        columns=(
-            Column("NODE", lambda item: f"n{item.node}", right=True),
-            Column("HOST", lambda item: item.host),
-            Column("KEPT", lambda item: count(item.kept), right=True),
-            Column("UNLISTED", lambda item: count(item.unlisted), right=True),
-            Column("UNMERGED", lambda item: count(item.unmerged), right=True),
-            Column("SHARDS", lambda item: "not reported" if item.kept is None else list_some(item.kept, 3) or "-"),
-        ),
-        name=lambda item: str(item.node),
-        summary={"restored": was_restored(snapshot), "held": snapshot.is_held},
-    )

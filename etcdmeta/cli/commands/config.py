@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column, problem_column
 from etcdmeta.cli.runtime.app import command_group, subcommand
 from etcdmeta.cli.runtime.exit_codes import find_exit_code
 from etcdmeta.cli.runtime.passwords import find_etcd_password
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.report.items import Item
+from etcdmeta.report.listing import Column, Listing, problem_column
 
 
 class SettingItem(Item, kind="SettingList", plural="settings"):

@@ -2,29 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
-from etcdmeta.model.entities import ContinuousQuery
-from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.report.items import Item
-
-
-class QueryItem(Item, kind="ContinuousQueryList", plural="continuous queries"):
-    """A continuous query."""
-
-    database: str
-    name: str
-    query: str
-
+from etcdmeta.report.databases import make_query_listing
 
 app = command_group("cq")
 
@@ -42,7 +28,9 @@ def list_(
     """List continuous queries in order of creation."""
     snapshot, info = session.read_snapshot()
     views = [snapshot.database(name) for name in databases] if databases else snapshot.databases()
-    session.output.print_listing(make_listing(snapshot, (query for view in views for query in view.queries())), info)
+    session.output.print_listing(
+        make_query_listing(snapshot, (query for view in views for query in view.queries())), info
+    )
 
 
 @subcommand(
@@ -60,7 +48,7 @@ def create(
 ) -> None:
     """Create a continuous query."""
     command = CreateContinuousQuery(database=database, name=name, query=query)
-    execute(session, command, show=lambda snap: make_listing(snap, [snap.database(database).query(name)]))
+    execute(session, command, show=lambda snap: make_query_listing(snap, [snap.database(database).query(name)]))
 
 
 @subcommand(app, "drop", YES, DRY_RUN)
@@ -70,17 +58,4 @@ def drop(session: CliSession, database: Database, name: Name) -> None:
     query = snapshot.database(database).query(name)
     question = f"this drops continuous query {name!r} of database {database!r}: {query.query}"
     command = DropContinuousQuery(database=database, name=name)
-    execute(session, command, show=make_listing(snapshot, [query]), question=question)
-
-
-def make_listing(snapshot: Snapshot, queries: Iterable[ContinuousQuery]) -> Listing[QueryItem]:
-    return Listing(
-        QueryItem,
-        [QueryItem.of(query, database=snapshot.database_by_id(query.database_id).name) for query in queries],
-        columns=(
-            Column("DATABASE", lambda item: item.database),
-            Column("NAME", lambda item: item.name),
-            Column("QUERY", lambda item: item.query),
-        ),
-        name=lambda item: item.name,
-    )
+    execute(session, command, show=make_query_listing(snapshot, [query]), question=question)

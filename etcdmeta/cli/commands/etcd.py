@@ -12,11 +12,11 @@ from typing import Annotated
 import typer
 
 from etcdmeta.cli.commands.config import EndpointItem
-from etcdmeta.cli.display.output import Listing
 from etcdmeta.cli.runtime.app import command_group, subcommand
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import InvalidInput
+from etcdmeta.report.listing import Listing
 
 app = command_group("etcd")
 

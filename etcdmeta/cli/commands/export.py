@@ -12,9 +12,7 @@ import typer
 from etcdmeta.backup.create import read_metadata, write_atomically
 from etcdmeta.backup.document import write_document
 from etcdmeta.cache.metadata import select_databases
-from etcdmeta.cli.display.output import Listing, SnapshotInfo
-from etcdmeta.cli.display.table import Column, RenderOptions, render_table
-from etcdmeta.cli.display.text import format_size
+from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import REFUSED
 from etcdmeta.cli.runtime.session import CliSession, confirm
@@ -23,6 +21,8 @@ from etcdmeta.influxdb import Dialect, Loss, export_data
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.items import Item
+from etcdmeta.report.listing import Column, Listing, SnapshotInfo
+from etcdmeta.report.text import format_size
 
 
 class ExportItem(Item, kind="ExportList", plural="exports"):

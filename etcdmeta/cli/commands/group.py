@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column, format_fields
+from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.parse import select_policies
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.base import Command
@@ -26,53 +26,14 @@ from etcdmeta.commands.group_maintenance import (
 )
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import Duration
-from etcdmeta.model.entities import Shard, ShardGroup
-from etcdmeta.model.health import CATCHING_UP, can_catch_up
+from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.health import CATCHING_UP
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
-from etcdmeta.model.times import MAX_TIME, format_time
-from etcdmeta.report.items import Id, Item, Time
-from etcdmeta.report.parse import parse_id, parse_policy, parse_time_argument, select_policies
-
-
-class GroupItem(Item, kind="ShardGroupList", plural="shard groups"):
-    """``expires``: when the retention policy allows the data to be deleted; null: never."""
-
-    id: Id
-    database: str
-    policy: str
-    start: Time
-    end: Time
-    expires: Time | None
-    truncated_at: Time | None
-    deleted_at: Time | None
-    shards: list[GroupShardItem]
-    revision: int
-
-
-class GroupOwnerItem(Item):
-    """A node that holds a shard. ``host`` is null if the node no longer exists.
-
-    ``catchingUp``: the owner is failed or copying only because it missed writes, and fetches them by itself.
-    """
-
-    node_id: Id
-    host: str | None
-    status: str
-    source: Id | None
-    attempt: int
-    since: Time | None
-    reason: str
-    catching_up: bool = False
-
-
-class GroupShardItem(Item):
-    """``lastAttempt``: number of the latest copy attempt."""
-
-    id: Id
-    last_attempt: int
-    owners: list[GroupOwnerItem]
-
+from etcdmeta.model.times import format_time
+from etcdmeta.report.groups import GroupItem, GroupOwnerItem, format_group_state, make_group_listing
+from etcdmeta.report.listing import Listing
+from etcdmeta.report.parse import parse_id, parse_policy, parse_time_argument
 
 app = command_group("group")
 
@@ -100,7 +61,7 @@ def list_(
         for policy in select_policies(snapshot, policies or ())
         for group in policy.groups(include_deleted=deleted)
     )
-    session.output.print_listing(make_listing(snapshot, groups), info)
+    session.output.print_listing(make_group_listing(snapshot, groups), info)
 
 
 @subcommand(app, "show")
@@ -110,7 +71,7 @@ def show(
 ) -> None:
     """Show shard groups with their shards and owners."""
     snapshot, info = session.read_snapshot()
-    shown = make_listing(snapshot, map(snapshot.group, ids))
+    shown = make_group_listing(snapshot, map(snapshot.group, ids))
     print_screens(session, map(format_details, shown.items), shown, info)
 
 
@@ -127,7 +88,7 @@ def create(
 
     def show(snapshot: Snapshot) -> Listing[GroupItem]:
         group = snapshot.policy(database, name).group_at(at)
-        return make_listing(snapshot, [] if group is None else [group])
+        return make_group_listing(snapshot, [] if group is None else [group])
 
     execute(session, CreateShardGroup(database=database, policy=name, at=at), show=show)
 
@@ -165,7 +126,7 @@ def delete(
         raise InvalidInput("no shard groups given", remedy="give their ids, or --expired")
     numbers = list(map(_parse_group_id, ids))
     snapshot, _ = session.read_snapshot()
-    question = _describe_deletion(make_listing(snapshot, map(snapshot.group, numbers)).items)
+    question = _describe_deletion(make_group_listing(snapshot, map(snapshot.group, numbers)).items)
     _change_groups(session, [DeleteShardGroup(group_id=number) for number in numbers], numbers, question)
 
 
@@ -186,7 +147,7 @@ def precreate(
     execute(
         session,
         command,
-        show=lambda snap: make_listing(snap, (group for group in snap.groups() if group.id not in before)),
+        show=lambda snap: make_group_listing(snap, (group for group in snap.groups() if group.id not in before)),
     )
 
 
@@ -239,51 +200,9 @@ def _change_groups(session: CliSession, commands: Sequence[Command], ids: Collec
     execute(
         session,
         *commands,
-        show=lambda snap: make_listing(snap, map(snap.group, ids)),
+        show=lambda snap: make_group_listing(snap, map(snap.group, ids)),
         question=question if ids else "",
     )
-
-
-def make_listing(snapshot: Snapshot, groups: Iterable[ShardGroup]) -> Listing[GroupItem]:
-    return Listing(
-        GroupItem,
-        [make_item(snapshot, group) for group in groups],
-        columns=(
-            Column("GROUP", lambda item: item.id, right=True),
-            Column("POLICY", lambda item: format_policy(item.database, item.policy)),
-            Column("START", lambda item: format_time(item.start)),
-            Column("END", lambda item: format_time(item.end), drop_priority=1),
-            Column("SHARDS", lambda item: len(item.shards), right=True),
-            Column("STATE", _format_state),
-            Column("EXPIRES", lambda item: item.expires and format_time(item.expires), wide=True),
-            Column("SHARD IDS", lambda item: ",".join(str(shard.id) for shard in item.shards), wide=True),
-            Column("REVISION", lambda item: item.revision, wide=True, right=True),
-        ),
-        csv_cells={"shards": lambda item: ",".join(str(shard.id) for shard in item.shards)},
-    )
-
-
-def make_item(snapshot: Snapshot, group: ShardGroup) -> GroupItem:
-    database = snapshot.database_by_id(group.database_id)
-    policy = database.policy_by_id(group.policy_id)
-    return GroupItem.of(
-        group,
-        database=database.name,
-        policy=policy.name,
-        expires=min(group.end + policy.duration, MAX_TIME) if policy.duration else None,
-        shards=[_make_shard_item(snapshot, shard) for shard in group.shards],
-        revision=group.mod_revision,
-    )
-
-
-def _make_shard_item(snapshot: Snapshot, shard: Shard) -> GroupShardItem:
-    owners = []
-    for owner in shard.owners:
-        node = snapshot.find_node(owner.node_id)
-        owners.append(
-            GroupOwnerItem.of(owner, host=node.host if node else None, catching_up=can_catch_up(shard, owner))
-        )
-    return GroupShardItem.of(shard, owners=owners)
 
 
 def format_details(item: GroupItem) -> list[str]:
@@ -293,7 +212,7 @@ def format_details(item: GroupItem) -> list[str]:
         ("Policy", format_policy(item.database, item.policy)),
         ("Start", format_time(item.start)),
         ("End", format_time(item.end)),
-        ("State", _format_state(item)),
+        ("State", format_group_state(item)),
         ("Expires", "never" if item.expires is None else format_time(item.expires)),
     ]
     for shard in item.shards:
@@ -305,14 +224,6 @@ def format_details(item: GroupItem) -> list[str]:
 def _format_owner(owner: GroupOwnerItem) -> str:
     reason = f" ({owner.reason})" if owner.reason else ""
     return f"n{owner.node_id}:{CATCHING_UP if owner.catching_up else owner.status}{reason}"
-
-
-def _format_state(item: GroupItem) -> str:
-    if item.deleted_at is not None:
-        return f"deleted {format_time(item.deleted_at)}"
-    if item.truncated_at is not None:
-        return f"truncated {format_time(item.truncated_at)}"
-    return "live"
 
 
 def _describe_deletion(items: Sequence[GroupItem]) -> str:

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from etcdmeta.cli.display.next_steps import next_lines
-from etcdmeta.cli.display.output import Listing, SnapshotInfo
-from etcdmeta.cli.display.table import Column, problem_column, verdict_lines
-from etcdmeta.cli.display.text import format_age, format_size, parse_size, to_ascii
+from etcdmeta.cli.display.table import verdict_lines
+from etcdmeta.cli.display.text import to_ascii
 from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
-from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.parse import parse_size
+from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
 from etcdmeta.model.advice import AFTER_RESTORE, Advice, advise_on_down_nodes
 from etcdmeta.model.health import Health
@@ -23,6 +23,8 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.report.cluster_health import ClusterHealth, collect_health, judge_health
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.items import Id, Item
+from etcdmeta.report.listing import Column, Listing, SnapshotInfo, problem_column
+from etcdmeta.report.text import format_age, format_size
 
 if TYPE_CHECKING:
     from etcdmeta.store import MemberStatus
@@ -68,7 +70,12 @@ Quota = Annotated[
 @subcommand(app, "health", epilog="Exit code: 0 ok, 10 degraded, 11 unavailable, 12 unknown.")
 def health(session: CliSession, quota: Quota = "2GiB") -> int:
     """Check etcd, the local cache and the nodes. Also works while etcd has no quorum."""
-    found = collect_health(session, quota=parse_size(quota))
+    found = collect_health(
+        session.store(wait=False, sync=False),
+        are_agents=session.settings.uses_agents,
+        timeout=session.remaining_seconds(CONNECT_SECONDS),
+        quota=parse_size(quota),
+    )
     verdict, reasons = judge_health(found)
     output, cache = session.output, found.cache
     if output.is_table and not session.quiet:

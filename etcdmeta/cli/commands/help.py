@@ -12,10 +12,10 @@ import typer
 
 from etcdmeta.api.offered import find_offered
 from etcdmeta.api.reference import TITLE, format_reference
-from etcdmeta.cli.display.table import GREEN
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_via_pager
+from etcdmeta.report.listing import GREEN
 
 app = single_command()
 

@@ -9,39 +9,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from etcdmeta.cli.display.output import Listing, check_streaming_format, print_streamed_item
+from etcdmeta.cli.display.output import check_streaming_format, print_streamed_item
 from etcdmeta.cli.display.pipes import has_reader
-from etcdmeta.cli.display.table import Column
-from etcdmeta.cli.display.text import format_time_to_second
 from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.errors import InvalidInput
-from etcdmeta.report.items import Item, Time
+from etcdmeta.report.history import HistoryItem, describe_entry, make_history_listing
 from etcdmeta.report.parse import check_time_range, parse_id, parse_policy, parse_time_argument
+from etcdmeta.report.text import format_time_to_second
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
-    from etcdmeta.store import HistoryEntry, TouchedKey
-
-
-class HistoryItem(Item, kind="HistoryList", plural="operations"):
-    """An operation from the ledger.
-
-    ``generation`` is null if the operation is void, or if etcd has compacted its revision. ``time`` is by the clock of
-    the ``actor``. ``touched``: keys that the operation changed; the list may be cut, ``touchedCount`` is their number.
-    ``void``: the result was unknown at first, and it is proven that the operation did not happen.
-    """
-
-    operation_id: str
-    generation: int | None
-    revision: int
-    time: Time
-    actor: str
-    command: str
-    summary: str
-    touched: list[str]
-    touched_count: int
-    void: bool
+    from etcdmeta.store import TouchedKey
 
 
 app = single_command()
@@ -150,7 +129,7 @@ def history(
         timeout=session.remaining_seconds(),
     )
     if not follow:
-        session.output.print_listing(make_listing(entries[::-1]), info)
+        session.output.print_listing(make_history_listing(entries[::-1]), info)
         return
     new_entries = store.follow_history(
         after=max((entry.revision for entry in entries), default=snapshot.revision),
@@ -163,29 +142,7 @@ def history(
     for entry in chain(entries, new_entries):
         item = HistoryItem.model_validate(entry)
         generation = "-" if item.generation is None else item.generation
-        line = f"{format_time_to_second(item.time)}  {generation}  {item.actor}  {_describe(item)}"
+        line = f"{format_time_to_second(item.time)}  {generation}  {item.actor}  {describe_entry(item)}"
         print_streamed_item(session.output, item, info, line)
         if not has_reader(session.stdout):
             return
-
-
-def make_listing(entries: list[HistoryEntry]) -> Listing[HistoryItem]:
-    return Listing(
-        HistoryItem,
-        [HistoryItem.model_validate(entry) for entry in entries],
-        columns=(
-            Column("GENERATION", lambda item: item.generation, right=True),
-            Column("TIME", lambda item: format_time_to_second(item.time)),
-            Column("ACTOR", lambda item: item.actor),
-            Column("WHAT", _describe),
-            Column("COMMAND", lambda item: item.command, wide=True),
-            Column("OPERATION", lambda item: item.operation_id, wide=True),
-            Column("REVISION", lambda item: item.revision, wide=True, right=True),
-            Column("TOUCHED", lambda item: item.touched_count, wide=True, right=True),
-        ),
-        name=lambda item: item.operation_id,
-    )
-
-
-def _describe(item: HistoryItem) -> str:
-    return f"void: {item.command}" if item.void else item.summary

@@ -1,6 +1,7 @@
 """``etcdmeta node drain``, ``undrain``, ``replace``, ``remove`` and ``leave``: empties and removes nodes.
 
-The shards are moved by a plan (see `etcdmeta.cli.commands.plan_run`). If the same command is run again, it continues that plan.
+The shards are moved by a plan (see `etcdmeta.cli.commands.plan_run`). If the same command is run again, it continues
+that plan.
 """
 
 from __future__ import annotations
@@ -12,12 +13,10 @@ from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.commands.node import app, list_nodes
+from etcdmeta.cli.commands.node import app
 from etcdmeta.cli.commands.plan_run import (
     ImmediatePlanOptions,
     PlanOptions,
-    abort_question,
-    describe_left_out,
     process_draft,
     read_current_snapshot,
     resume_plan,
@@ -39,7 +38,8 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission, plan_replacement
 from etcdmeta.placement.layout import PlanDraft
-from etcdmeta.report.plan_review import describe_shard_data, describe_short_downtimes
+from etcdmeta.report.nodes import list_nodes
+from etcdmeta.report.plan_review import abort_question, describe_left_out, describe_shard_data, describe_short_downtimes
 
 _CONTINUABLE_STATES = frozenset({PlanState.RUNNING, PlanState.PAUSED})
 

@@ -20,15 +20,15 @@ from etcdmeta.cli.commands.plan_run import (
     PauseOnInterrupt,
     PlanOptions,
     ZoneLabel,
-    abort_question,
+    confirm_plan,
     process_draft,
     read_current_snapshot,
     run_plan,
+    warn_of_ungated_copies,
 )
-from etcdmeta.cli.display.output import Listing, SnapshotInfo
 from etcdmeta.cli.display.plan_screen import move_lines, plan_lines
 from etcdmeta.cli.display.table import HEALTH_COLOURS, RenderOptions
-from etcdmeta.cli.display.text import list_some, to_ascii, wrap_text
+from etcdmeta.cli.display.text import to_ascii, wrap_text
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, Reason, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
@@ -39,22 +39,25 @@ from etcdmeta.errors import PlanConflict
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import Health, format_seconds
-from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import ENDED_PLAN_STATES, PlanState
+from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication, plan_undo
+from etcdmeta.report.listing import Listing, SnapshotInfo
 from etcdmeta.report.parse import parse_id, parse_policy
-from etcdmeta.report.plan_review import confirm_plan, find_plan_obstacles, removal_question, warn_of_ungated_copies
+from etcdmeta.report.plan_review import abort_question, find_plan_obstacles, removal_question
 from etcdmeta.report.plan_view import (
     FINISHED_CONDITIONS,
     MoveCondition,
     MovePlanItem,
     describe_plan,
     describe_stored_plan,
+    find_unserved_shards,
     make_move_listing,
     make_plan_listing,
+    plan_verdict,
 )
+from etcdmeta.report.text import list_some
 
 app = command_group("plan")
 
@@ -324,26 +327,6 @@ def verify(
     lines = verify_lines(item, verdict, unserved, info, options, show_all=show_all)
     print_screens(session, [lines], make_move_listing(item.move_list or (), summary), info)
     return find_verdict_exit_code(verdict)
-
-
-def find_unserved_shards(snapshot: Snapshot, plan: MovePlanItem) -> list[int]:
-    """Return the ids of the plan's shards that no owner serves now."""
-    found = set()
-    for move in plan.move_list or ():
-        live = find_live_shard(snapshot, move.shard_id)
-        if live is not None and not live[1].serving_owners(snapshot):
-            found.add(move.shard_id)
-    return sorted(found)
-
-
-def plan_verdict(plan: MovePlanItem, unserved: list[int], info: SnapshotInfo, max_age: float) -> Health:
-    """Return the verdict of `plan verify`. ``max_age``: maximum age of the snapshot in seconds."""
-    if info.age > max_age:
-        return Health.UNKNOWN
-    if unserved:
-        return Health.UNAVAILABLE
-    finished = all(move.agreement in FINISHED_CONDITIONS for move in plan.move_list or ())
-    return Health.OK if finished and plan.state in ENDED_PLAN_STATES else Health.DEGRADED
 
 
 def verify_lines(

@@ -12,36 +12,37 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.display.plan_screen import plan_lines, resume_command
-from etcdmeta.cli.display.text import list_some
+from etcdmeta.cli.display.plan_screen import plan_lines
 from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import Reason
 from etcdmeta.cli.runtime.execute import format_dry_run, make_item
-from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession, confirm
 from etcdmeta.commands.hold import require_not_held
-from etcdmeta.errors import EtcdMetaError, InvalidInput, Refused, WaitTimedOut
+from etcdmeta.errors import EtcdMetaError, InvalidInput, Refused, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import format_seconds
 from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import MovePlan, PlanKind, PlanLimits, PlanState
+from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.placement import plan_decommission, plan_replacement
-from etcdmeta.placement.layout import LeftOutShard, PlanDraft
+from etcdmeta.model.ungated import find_ungated_copies
+from etcdmeta.placement import PlanDraft, plan_decommission, plan_replacement
 from etcdmeta.report.plan_progress import PlanProgress
 from etcdmeta.report.plan_review import (
-    confirm_plan,
-    describe_missing_service,
+    describe_cause,
+    describe_extent,
+    describe_missing_agents,
+    describe_short_downtimes,
     describe_stalled_copy,
     find_plan_obstacles,
-    warn_of_ungated_copies,
+    removal_question,
 )
 from etcdmeta.report.plan_view import (
     MoveCondition,
@@ -51,11 +52,10 @@ from etcdmeta.report.plan_view import (
     describe_stored_plan,
     evaluate_moves,
     make_plan_listing,
+    resume_command,
 )
+from etcdmeta.report.text import list_some
 from etcdmeta.store.command_methods import proposal_command
-
-MAX_NAMED_SHARDS = 5
-"""Maximum number of shards that a message names with their reasons."""
 
 # --- Options of the commands that create or run plans
 
@@ -186,30 +186,6 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
         summary = {"dryRun": dry_run.to_dict()} if dry_run else {}
         output.print_listing(make_plan_listing([item], summary, notices), session.read_snapshot()[1])
     return None if plan is None else plan.id
-
-
-def abort_question(snapshot: Snapshot, plan: MovePlan) -> str:
-    """Return a sentence about what an abort does, for `confirm`.
-
-    ``this aborts plan 3 (decommission of node 1): 12 of 40 moves done, 2 copies will be cancelled``.
-    """
-    kind = str(plan.kind)
-    if plan.subjects:
-        kind += f" of {'node' if len(plan.subjects) == 1 else 'nodes'} {', '.join(map(str, plan.subjects))}"
-    if not plan.is_active:
-        return f"this aborts plan {plan.id} ({kind}, {pluralize(plan.moves, 'move')}), which has not started"
-    states = [move_state(snapshot, move) for move in snapshot.plan_moves(plan.id)]
-    facts = f"{states.count(MoveState.DONE)} of {pluralize(plan.moves, 'move')} done"
-    if copies := states.count(MoveState.COPYING):
-        facts += f", {pluralize(copies, 'copy', 'copies')} will be cancelled"
-    return f"this aborts plan {plan.id} ({kind}): {facts}"
-
-
-def describe_left_out(left_out: Sequence[LeftOutShard]) -> str:
-    """``2 shards cannot be moved: shard 5: …; shard 9: …``."""
-    reasons = "; ".join(f"shard {shard_id}: {why}" for shard_id, why in left_out[:MAX_NAMED_SHARDS])
-    more = f"; and {len(left_out) - MAX_NAMED_SHARDS} more" if len(left_out) > MAX_NAMED_SHARDS else ""
-    return f"{pluralize(len(left_out), 'shard')} cannot be moved: {reasons}{more}"
 
 
 # --- From a stored plan to its end
@@ -561,3 +537,57 @@ class PlanReporter:
         shown = [f"{why} ({count} moves)" if count > 1 else why for why, count in reasons.most_common(_MAX_REASONS)]
         more = len(reasons) - len(shown)
         return f"plan {plan.id} is waiting: {'; '.join(shown)}" + (f"; and {more} more reasons" if more else "")
+
+
+def confirm_plan(session: CliSession, snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = "") -> None:
+    """Show extent and cause of a plan, and ask whether to start it; see `confirm`. A dry run only shows them.
+
+    Without a terminal it shows them and continues, because moves give up no data. But a plan that removes nodes needs
+    ``--yes`` there, and so does a ``question``: what else the command does.
+    Warnings are shown with ``--yes``, too.
+    """
+    moves = plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
+    for warning in describe_short_downtimes(snapshot, {move.from_node for move in moves}, time.time_ns()):
+        session.note(warning, level="warning")
+    warn_of_ungated_copies(session, snapshot, moves)
+    question = question or removal_question(snapshot, plan)
+    sentences = [question]
+    if moves:
+        sentences.append(f"the plan {describe_extent(moves)}; cause: {describe_cause(snapshot, plan, moves)}")
+        sentences += describe_missing_agents(snapshot, {move.to_node for move in moves})
+    if text := "; ".join(filter(None, sentences)):
+        if session.dry_run:
+            session.note(f"without --dry-run {text}")
+        elif question or session.can_confirm:
+            confirm(session, text)
+        else:
+            session.note(text)
+
+
+def warn_of_ungated_copies(session: CliSession, snapshot: Snapshot, moves: Iterable[Move]) -> None:
+    """Warn if these moves can lose points that are written meanwhile."""
+    for warning in find_ungated_copies(snapshot, moves, time.time_ns()).warnings:
+        session.note(warning, level="warning")
+
+
+def describe_missing_service(session: CliSession, plan: MovePlan) -> str:
+    """Return a warning if no process runs the service ``plans``, or if etcd cannot be asked; otherwise ""."""
+    from etcdmeta.report.nodes import find_agent_nodes
+    from etcdmeta.services.election import has_leader
+    from etcdmeta.store.agent_status import read_agent_statuses
+
+    store, timeout = session.store(), max(1.0, min(CONNECT_SECONDS, session.remaining_seconds(CONNECT_SECONDS)))
+    warning = f"no agent runs the service 'plans', so nothing carries out plan {plan.id}: start one, or"
+    if session.settings.uses_agents:  # they do not forward leader locks; one that does not answer may be the leader
+        ca, cert, key = map(session.settings.get, ("cacert", "cert", "key"))
+        answers = read_agent_statuses(
+            list(find_agent_nodes(store.latest())), timeout=timeout, ca=ca, cert=cert, key=key
+        )
+        for answer in answers.values():
+            if isinstance(answer, EtcdMetaError) or any(service.name == "plans" for service in answer.services):
+                return ""
+        return f"{warning} apply the plan with the endpoints of etcd"
+    try:
+        return "" if has_leader(store, "plans", timeout) else f"{warning} run `{resume_command(plan)}`"
+    except Unavailable as error:  # the plan has started all the same
+        return f"cannot check whether an agent carries out plan {plan.id}: {error.message}"

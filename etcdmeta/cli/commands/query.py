@@ -10,8 +10,6 @@ from typing import Annotated
 import typer
 from pydantic import JsonValue
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column
 from etcdmeta.cli.display.text import escape_unprintable
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.runtime.execute import make_item, print_dry_run
@@ -29,6 +27,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.items import Item
+from etcdmeta.report.listing import Column, Listing
 
 _EPILOG = """\b
   etcdmeta query 'SHOW DATABASES'

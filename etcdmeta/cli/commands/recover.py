@@ -13,14 +13,13 @@ from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery,
 from etcdmeta.backup.sources import read_source
 from etcdmeta.cli.commands.cluster import app
 from etcdmeta.cli.commands.restore import IdMargin, ask_cluster_agents, finish_restore
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column, problem_column
-from etcdmeta.cli.display.text import format_time_to_second
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, subcommand
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.names import check_node_address, pluralize
 from etcdmeta.report.items import Id, Item, OptionalId, OptionalTime
+from etcdmeta.report.listing import Column, Listing, problem_column
+from etcdmeta.report.text import format_time_to_second
 
 
 class RecoverySourceItem(Item, kind="RecoverySourceList", plural="sources"):

@@ -14,7 +14,6 @@ from etcdmeta.backup.restore import abort_restore, check_restorable, read_unfini
 from etcdmeta.backup.sources import FOLLOW_TIMEOUT, RecoverySource, ask_agents, wait_for_agents
 from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.cli.commands.backup import read_backup
-from etcdmeta.cli.display.output import Listing
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import REFUSED
 from etcdmeta.cli.runtime.keep_expired import KeepExpired, find_expired
@@ -25,6 +24,7 @@ from etcdmeta.model.epochs import ID_MARGIN, MAX_ID_MARGIN
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import format_time
 from etcdmeta.report.items import Id, Item
+from etcdmeta.report.listing import Listing
 
 IdMargin = Annotated[
     int,

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
 from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column
-from etcdmeta.cli.display.text import format_period
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.parse import parse_full_policy
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.errors import InvalidInput
@@ -20,25 +17,8 @@ from etcdmeta.model.durations import Duration
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView
-from etcdmeta.report.items import GoDuration, Id, Item
-from etcdmeta.report.parse import parse_full_policy
-
-
-class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
-    """``duration`` 0s: data is kept forever. ``shardGroups`` does not count deleted ones."""
-
-    id: Id
-    database: str
-    name: str
-    default: bool
-    duration: GoDuration
-    duration_ns: int
-    shard_group_duration: GoDuration
-    shard_group_duration_ns: int
-    replicas: int
-    shard_groups: int
-    subscriptions: int
-
+from etcdmeta.report.databases import PolicyItem, make_policy_listing
+from etcdmeta.report.text import format_period
 
 app = command_group("rp")
 
@@ -64,7 +44,7 @@ def list_(
     """List retention policies in order of creation."""
     snapshot, info = session.read_snapshot()
     views = [snapshot.database(name) for name in databases] if databases else snapshot.databases()
-    session.output.print_listing(make_listing(policy for view in views for policy in view.policies()), info)
+    session.output.print_listing(make_policy_listing(policy for view in views for policy in view.policies()), info)
 
 
 @subcommand(
@@ -91,7 +71,7 @@ def create(
         group_duration=shard_duration,
         default=default,
     )
-    execute(session, command, show=lambda snap: make_listing([snap.policy(database, name)]))
+    execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
 
 @subcommand(app, "alter", YES, DRY_RUN)
@@ -130,7 +110,10 @@ def alter(
     if question and session.dry_run:
         session.note(f"without --dry-run {question}")
     execute(
-        session, command, show=lambda snap: make_listing([snap.policy(database, new_name or name)]), question=question
+        session,
+        command,
+        show=lambda snap: make_policy_listing([snap.policy(database, new_name or name)]),
+        question=question,
     )
 
 
@@ -154,7 +137,7 @@ def drop(session: CliSession, policy: Policy) -> None:
     """Drop a retention policy and everything in it. Asks for confirmation."""
     database, name = parse_full_policy(policy)
     snapshot, _ = session.read_snapshot()
-    dropped = make_listing([snapshot.policy(database, name)])
+    dropped = make_policy_listing([snapshot.policy(database, name)])
     command = DropPolicy(database=database, name=name)
     execute(session, command, show=dropped, question=_describe_drop(dropped.items[0]))
 
@@ -167,37 +150,7 @@ def set_default(session: CliSession, policy: Policy) -> None:
     """
     database, name = parse_full_policy(policy)
     command = SetDefaultPolicy(database=database, name=name)
-    execute(session, command, show=lambda snap: make_listing([snap.policy(database, name)]))
-
-
-def make_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
-    return Listing(
-        PolicyItem,
-        [make_item(view) for view in views],
-        columns=(
-            Column("POLICY", lambda item: format_policy(item.database, item.name)),
-            Column("DEFAULT", lambda item: "yes" if item.default else ""),
-            Column("DURATION", lambda item: item.duration.influxql(), right=True),
-            Column("SHARD DURATION", lambda item: item.shard_group_duration.influxql(), right=True),
-            Column("REPLICAS", lambda item: item.replicas, right=True),
-            Column("GROUPS", lambda item: item.shard_groups, right=True),
-            Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
-            Column("ID", lambda item: item.id, right=True, wide=True),
-        ),
-    )
-
-
-def make_item(view: PolicyView) -> PolicyItem:
-    return PolicyItem.of(
-        view,
-        database=view.database.name,
-        default=view.is_default,
-        duration_ns=int(view.duration),
-        shard_group_duration=view.group_duration,
-        shard_group_duration_ns=int(view.group_duration),
-        shard_groups=view.group_count(),
-        subscriptions=len(view.subscriptions()),
-    )
+    execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
 
 def _describe_drop(item: PolicyItem) -> str:

@@ -1,8 +1,8 @@
 """``etcdmeta shard status``, ``show`` and ``wait``: the health of shards.
 
 The other subcommands are in modules of their own: `explain` in `etcdmeta.report.shard_explain`, `map` and `timeline` in
-`etcdmeta.cli.commands.shard_map`, and those that change owners in `etcdmeta.cli.commands.shard_owners`. The models for JSON are
-imported where they are used, so that the screen of `shard status` appears sooner.
+`etcdmeta.cli.commands.shard_map`, and those that change owners in `etcdmeta.cli.commands.shard_owners`. The models for
+JSON are imported where they are used, so that the screen of `shard status` appears sooner.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Annotated, Literal
 import typer
 
 from etcdmeta.cache.changes import Change
+from etcdmeta.cli.commands.shard_options import ShardOptions, make_status_view, parse_shard_id
 from etcdmeta.cli.display.output import Output, check_streaming_format, print_streamed_item
 from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.display.shard_screen import status_screen
 from etcdmeta.cli.display.table import format_fields
-from etcdmeta.cli.display.text import describe_copy, format_optional_time, format_size
 from etcdmeta.cli.runtime.app import command_group, subcommand
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.runtime.session import CliSession
@@ -31,7 +31,8 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.printed_commands import add_connection_flags
-from etcdmeta.report.shard_status import ShardFilter, StatusView, make_status_view, parse_shard_id
+from etcdmeta.report.shard_status import ShardFilter, StatusView
+from etcdmeta.report.text import describe_copy, format_optional_time, format_size
 
 app = command_group("shard")
 
@@ -48,7 +49,7 @@ ShardIds = Annotated[list[int], typer.Argument(metavar="ID...", parser=parse_sha
 )
 def status(
     session: CliSession,
-    shards: ShardFilter,
+    shards: ShardOptions,
     max_age: Annotated[
         str, typer.Option(metavar="DURATION", help="If the data is older than this, the health is unknown.")
     ] = "30s",

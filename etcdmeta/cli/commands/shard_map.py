@@ -12,24 +12,24 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from pydantic import Field
-
 from etcdmeta.cli.commands.shard import ShardIds, app
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.shard_screen import MARK_COLOURS, OWNER_SYMBOLS, legend_conditions
+from etcdmeta.cli.commands.shard_options import ShardOptions, make_status_view
+from etcdmeta.cli.display.shard_screen import MARK_COLOURS, legend_conditions
 from etcdmeta.cli.display.table import COLUMN_GAP as _GAP
 from etcdmeta.cli.display.table import HEALTH_COLOURS, RenderOptions
-from etcdmeta.cli.display.text import display_width, escape_unprintable, format_time_to_second, to_ascii, wrap_text
+from etcdmeta.cli.display.text import display_width, escape_unprintable, to_ascii, wrap_text
 from etcdmeta.cli.runtime.app import subcommand
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import Health, NodeAvailability, ShardStatus, shown_status
 from etcdmeta.model.names import pluralize
-from etcdmeta.report.items import Id, Item, Time
+from etcdmeta.report.listing import Listing
 from etcdmeta.report.shard_explain import ShardHistory, read_shard_history
 from etcdmeta.report.shard_json import summary_json
-from etcdmeta.report.shard_status import ShardFilter, StatusView, make_status_view
+from etcdmeta.report.shard_map import ShardEventItem, ShardMapItem, make_map
+from etcdmeta.report.shard_overview import OWNER_SYMBOLS
+from etcdmeta.report.text import format_time_to_second
 
 if TYPE_CHECKING:
     from etcdmeta.store import HistoryEntry
@@ -46,34 +46,8 @@ def _worst_first(conditions: Iterable[str]) -> list[str]:
     return sorted(conditions, key=lambda condition: -OWNER_SYMBOLS[condition].severity)
 
 
-# --- ``shard map``
-
-
-class OwnedShardItem(Item):
-    """A shard and the condition of its owner: active, copying, leaving, failed, catching-up, down, gone, or unknown."""
-
-    shard_id: Id
-    mark: str
-
-
-class ShardMapItem(Item, kind="ShardMapList", plural="nodes"):
-    """One node and the shards that it owns.
-
-    - ``zone``: "" if the node has no such label.
-    - ``node``: state of the node: live, down, gone (removed), or unreported.
-    - ``databaseProblem``: null unless the node is down because the check of its database fails.
-    """
-
-    node_id: Id
-    host: str
-    zone: str
-    node: str
-    shards: list[OwnedShardItem]
-    database_problem: str | None = None
-
-
 @subcommand(app, "map", epilog="If there are more shards than columns, a column shows the worst of several shards.")
-def shard_map(session: CliSession, shards: ShardFilter) -> None:
+def shard_map(session: CliSession, shards: ShardOptions) -> None:
     """Draw which node owns which shard.
 
     The nodes are grouped by zone; the oldest shards are on the left.
@@ -93,29 +67,6 @@ def shard_map(session: CliSession, shards: ShardFilter) -> None:
     )
     screen = map_lines(view.statuses, nodes, session.output.render_options())
     print_screens(session, [screen], listing, view.snapshot_info)
-
-
-def make_map(view: StatusView) -> list[ShardMapItem]:
-    """Return the nodes that own the shards, sorted by zone and id. Without a filter, also those that own none."""
-    owned: dict[int, list[OwnedShardItem]] = {} if view.filtered else {node.id: [] for node in view.snapshot.nodes()}
-    for status in sorted(view.statuses, key=lambda status: status.shard_id):
-        for owner in status.owners:
-            item = OwnedShardItem(shard_id=status.shard_id, mark=owner.condition)
-            owned.setdefault(owner.node_id, []).append(item)
-    nodes = []
-    for node_id, shards in owned.items():
-        node = view.snapshot.find_node(node_id)
-        nodes.append(
-            ShardMapItem(
-                node_id=node_id,
-                host=node.host if node else "unknown node",
-                zone=node.labels.get(ZONE_LABEL, "") if node else "",
-                node=view.availability.get(node_id, NodeAvailability.GONE),
-                shards=shards,
-                database_problem=view.snapshot.database_problem(node_id) or None,
-            )
-        )
-    return sorted(nodes, key=lambda node: (node.zone, node.node_id))
 
 
 # --- Drawing the map
@@ -218,39 +169,6 @@ def _legend(nodes: Sequence[ShardMapItem], per_column: int, shards: int, options
     health = _GAP.join(f"{letter} {health}" for health, letter in _HEALTH_LETTERS.items())
     texts = (about, f"{owners}{_GAP}{not_owner} none", f"health: {health}")
     return [line for text in texts for line in wrap_text(text, options.width)]
-
-
-# --- ``shard timeline``
-
-
-class PastOwnerItem(Item):
-    """An owner after an operation. ``source``: the node that it copied from; null if it was not copying."""
-
-    node_id: Id
-    status: str
-    source: Id | None
-    attempt: int
-    reason: str
-    is_catching_up: bool = Field(default=False, alias="catchingUp")
-
-
-class ShardEventItem(Item, kind="ShardEventList", plural="events"):
-    """One operation that changed the shard or its group.
-
-    - ``time``: by the clock of the process that issued the operation.
-    - ``owners``: the owners of the shard after the operation. Null if etcd has compacted this revision; ``generation``
-      is then null as well.
-    """
-
-    shard_id: Id
-    time: Time
-    generation: int | None
-    revision: int
-    actor: str
-    command: str
-    summary: str
-    operation_id: str
-    owners: list[PastOwnerItem] | None
 
 
 @subcommand(app, "timeline", epilog="The history goes back as far as the ledger is kept and etcd is not compacted.")

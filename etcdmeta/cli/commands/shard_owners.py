@@ -10,14 +10,13 @@ import typer
 
 from etcdmeta.cli.commands.plan_run import (
     ImmediatePlanOptions,
-    describe_left_out,
     process_draft,
     read_current_snapshot,
     resume_plan,
+    warn_of_ungated_copies,
 )
 from etcdmeta.cli.commands.shard import app
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.text import describe_copy, format_time_to_second
+from etcdmeta.cli.commands.shard_options import OptionalShardIds, make_status_view, parse_shard_id
 from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, Force, Reason, subcommand
 from etcdmeta.cli.runtime.execute import execute
@@ -32,15 +31,11 @@ from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.placement import choose_first_owners, plan_repair
-from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data, warn_of_ungated_copies
+from etcdmeta.report.listing import Listing
+from etcdmeta.report.plan_review import describe_left_out, describe_missing_agents, describe_shard_data
 from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
-from etcdmeta.report.shard_status import (
-    OptionalShardIds,
-    ShardFilter,
-    check_no_plan_adds_owner,
-    make_status_view,
-    parse_shard_id,
-)
+from etcdmeta.report.shard_status import ShardFilter, check_no_plan_adds_owner
+from etcdmeta.report.text import describe_copy, format_time_to_second
 
 ShardArgument = Annotated[int, typer.Argument(metavar="SHARD", parser=parse_shard_id, help="Id of the shard.")]
 OwnerArgument = Annotated[str, typer.Argument(metavar="NODE", help="The owner's node, by id or host.")]

@@ -2,35 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.parse import parse_full_policy, select_policies
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.entities import Subscription
 from etcdmeta.model.names import format_policy
-from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SubscriptionMode
-from etcdmeta.report.items import Item
-from etcdmeta.report.parse import parse_full_policy, select_policies
-
-
-class SubscriptionItem(Item, kind="SubscriptionList", plural="subscriptions"):
-    """``mode``: ALL sends each point to every destination, ANY to one of them."""
-
-    database: str
-    policy: str
-    name: str
-    mode: str
-    destinations: list[str]
-
+from etcdmeta.report.databases import make_subscription_listing
 
 app = command_group("sub")
 
@@ -49,7 +33,9 @@ def list_(
     """List subscriptions in order of creation."""
     snapshot, info = session.read_snapshot()
     views = select_policies(snapshot, policies or ())
-    session.output.print_listing(make_listing(snapshot, (sub for view in views for sub in view.subscriptions())), info)
+    session.output.print_listing(
+        make_subscription_listing(snapshot, (sub for view in views for sub in view.subscriptions())), info
+    )
 
 
 @subcommand(app, "create", DRY_RUN)
@@ -79,7 +65,11 @@ def create(
         mode=SubscriptionMode(mode.upper()),
         destinations=tuple(destinations),
     )
-    execute(session, command, show=lambda snap: make_listing(snap, [snap.policy(database, rp).subscription(name)]))
+    execute(
+        session,
+        command,
+        show=lambda snap: make_subscription_listing(snap, [snap.policy(database, rp).subscription(name)]),
+    )
 
 
 @subcommand(app, "drop", YES, DRY_RUN)
@@ -87,28 +77,8 @@ def drop(session: CliSession, policy: Policy, name: Name) -> None:
     """Drop a subscription. Asks for confirmation."""
     database, rp = parse_full_policy(policy)
     snapshot, _ = session.read_snapshot()
-    dropped = make_listing(snapshot, [snapshot.policy(database, rp).subscription(name)])
+    dropped = make_subscription_listing(snapshot, [snapshot.policy(database, rp).subscription(name)])
     destinations = ", ".join(dropped.items[0].destinations)
     question = f"this drops subscription {name!r} of {format_policy(database, rp)} to {destinations}"
     command = DropSubscription(database=database, policy=rp, name=name)
     execute(session, command, show=dropped, question=question)
-
-
-def make_listing(snapshot: Snapshot, subscriptions: Iterable[Subscription]) -> Listing[SubscriptionItem]:
-    return Listing(
-        SubscriptionItem,
-        [_make_item(snapshot, subscription) for subscription in subscriptions],
-        columns=(
-            Column("POLICY", lambda item: format_policy(item.database, item.policy)),
-            Column("NAME", lambda item: item.name),
-            Column("MODE", lambda item: item.mode),
-            Column("DESTINATIONS", lambda item: ",".join(item.destinations)),
-        ),
-        name=lambda item: item.name,
-    )
-
-
-def _make_item(snapshot: Snapshot, subscription: Subscription) -> SubscriptionItem:
-    database = snapshot.database_by_id(subscription.database_id)
-    policy = database.policy_by_id(subscription.policy_id)
-    return SubscriptionItem.of(subscription, database=database.name, policy=policy.name)

@@ -2,44 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
 from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.passwords import read_user_password
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetPassword
 from etcdmeta.errors import InvalidInput, Refused
-from etcdmeta.model.entities import User
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import Privilege
-from etcdmeta.report.items import Id, Item
+from etcdmeta.report.users import make_grant_listing, make_user_listing
 from etcdmeta.store.command_methods import check_same_password
 from etcdmeta.store.passwords import hash_password
-
-
-class GrantItem(Item, kind="GrantList", plural="privileges"):
-    """The privilege of a user on a database."""
-
-    user: str
-    database: str
-    privilege: str
-
-
-class UserItem(Item, kind="UserList", plural="users"):
-    """``privileges``: privilege by database. An admin may do everything without them."""
-
-    id: Id
-    name: str
-    admin: bool
-    privileges: Mapping[str, str]
-
 
 app = command_group("user")
 
@@ -141,37 +118,6 @@ def grants(
         if user.admin:
             session.note(f"{user.name!r} is an administrator and may do everything")
     session.output.print_listing(make_grant_listing(snapshot, users), info)
-
-
-def make_user_listing(snapshot: Snapshot, users: Iterable[User]) -> Listing[UserItem]:
-    return Listing(
-        UserItem,
-        [UserItem.of(user, privileges=snapshot.privileges(user)) for user in users],
-        columns=(
-            Column("NAME", lambda item: item.name),
-            Column("ADMIN", lambda item: "yes" if item.admin else ""),
-            Column("DATABASES", lambda item: len(item.privileges), right=True),
-            Column("ID", lambda item: item.id, right=True, wide=True),
-            Column("PRIVILEGES", lambda item: ",".join(f"{db}={p}" for db, p in item.privileges.items()), wide=True),
-        ),
-    )
-
-
-def make_grant_listing(snapshot: Snapshot, users: Iterable[User]) -> Listing[GrantItem]:
-    return Listing(
-        GrantItem,
-        [
-            GrantItem(user=user.name, database=database, privilege=str(privilege))
-            for user in users
-            for database, privilege in snapshot.privileges(user).items()
-        ],
-        columns=(
-            Column("USER", lambda item: item.user),
-            Column("DATABASE", lambda item: item.database),
-            Column("PRIVILEGE", lambda item: item.privilege),
-        ),
-        name=lambda item: item.database,
-    )
 
 
 def _read_password(session: CliSession, file: str | None, *, repeat: bool) -> str:

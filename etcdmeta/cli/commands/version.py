@@ -9,13 +9,12 @@ from typing import Annotated
 
 import typer
 
-from etcdmeta.cli.display.output import Listing
-from etcdmeta.cli.display.table import Column
 from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.installed import find_versions
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.report.items import Item
+from etcdmeta.report.listing import Column, Listing
 
 
 class VersionItem(Item, kind="VersionList", plural="components"):

@@ -7,90 +7,22 @@ from __future__ import annotations
 
 import csv
 import json
-import math
 import shutil
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, NamedTuple, TextIO, TypeVar
+from typing import Any, TextIO, TypeVar
 
-from etcdmeta.cli.display.table import Column, RenderOptions, render_table
+from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.display.text import escape_unprintable, fit_to_terminal, to_ascii
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.times import format_time
 from etcdmeta.report.items import Item
+from etcdmeta.report.listing import Column, JsonObject, Listing, SnapshotInfo, make_envelope
 from etcdmeta.report.printed_commands import add_connection_flags
 
-API_VERSION = "etcdmeta/v1"
 _TSV_ESCAPES = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
 
 T = TypeVar("T")
 ItemT = TypeVar("ItemT", bound=Item)
-JsonObject = Mapping[str, Any]
-
-
-class SnapshotInfo(NamedTuple):
-    """Which state of the cluster an output shows.
-
-    ``as_of``: when that state was known to be current, in nanoseconds since 1970. ``age``: seconds since then, infinite
-    if the time is unknown.
-    """
-
-    cluster_id: int
-    generation: int
-    revision: int
-    as_of: int
-    age: float
-
-    @classmethod
-    def of(cls, snapshot: Snapshot, age: float) -> SnapshotInfo:
-        """Describe a snapshot that was current ``age`` seconds ago."""
-        return cls(
-            cluster_id=snapshot.cluster.cluster_id if snapshot.cluster else 0,
-            generation=snapshot.generation,
-            revision=snapshot.revision,
-            as_of=time.time_ns() - (int(age * 1e9) if math.isfinite(age) else 0),
-            age=age,
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class Listing(Generic[ItemT]):
-    """The items that a command prints, and how each format shows them.
-
-    - ``model``: describes the JSON of an item. Its fields are also the header of ``csv`` and ``tsv``.
-    - ``columns``: the columns of ``table`` and ``wide``
-    - ``name``: what ``-o name`` prints for an item: its name or id, as commands accept it; default: the first column
-    - ``csv_cells``: functions for the fields whose ``csv`` cell is not simply their value
-    """
-
-    model: type[ItemT]
-    items: Sequence[ItemT]
-    columns: Sequence[Column[ItemT]] = ()
-    name: Callable[[ItemT], str] | None = None
-    csv_cells: Mapping[str, Callable[[ItemT], str]] = field(default_factory=dict)
-    summary: JsonObject = field(default_factory=dict)
-    warnings: Sequence[str] = ()
-
-
-def make_envelope(
-    kind: str, items: Iterable[JsonObject], info: SnapshotInfo | None, summary: JsonObject, warnings: Sequence[str]
-) -> dict[str, Any]:
-    """Return the JSON object that surrounds the items. Without ``info`` the fields about the cluster are null."""
-    dated = info if info is not None and math.isfinite(info.age) else None
-    return {
-        "apiVersion": API_VERSION,
-        "kind": kind,
-        "clusterId": str(info.cluster_id) if info else None,
-        "generation": info.generation if info else None,
-        "revision": info.revision if info else None,
-        "asOf": format_time(dated.as_of) if dated else None,
-        "ageSeconds": round(dated.age, 3) if dated else None,
-        "summary": dict(summary),
-        "items": list(items),
-        "warnings": list(warnings),
-    }
 
 
 @dataclass

@@ -9,19 +9,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from etcdmeta.cli.display.table import MIN_REASON_WIDTH, Column, RenderOptions, render_table
-from etcdmeta.cli.display.text import (
-    escape_unprintable,
-    format_rate,
-    format_size,
-    format_time_to_second,
-    list_some,
-    to_ascii,
-    to_percent,
-    wrap_text,
-)
+from etcdmeta.cli.display.table import RenderOptions, render_table
+from etcdmeta.cli.display.text import escape_unprintable, to_ascii, wrap_text
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import ENDED_PLAN_STATES, MovePlan, PlanKind, PlanState
+from etcdmeta.model.plans import ENDED_PLAN_STATES, PlanKind, PlanState
+from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
 from etcdmeta.report.plan_view import (
     LeftOutItem,
     MoveCondition,
@@ -32,7 +24,9 @@ from etcdmeta.report.plan_view import (
     describe_move_counts,
     format_limits,
     format_policy_of,
+    resume_command,
 )
+from etcdmeta.report.text import format_rate, format_size, format_time_to_second, list_some, to_percent
 
 MAX_ROWS = 20
 """Maximum number of nodes and of moves that are shown, unless the user asks for all."""
@@ -75,12 +69,6 @@ def suggest_next_command(plan: MovePlanItem) -> str:
     if blocked is not None and plan.state == PlanState.RUNNING:
         return f"etcdmeta shard explain {blocked.shard_id}"
     return resume_command(plan)
-
-
-def resume_command(plan: MovePlan | MovePlanItem) -> str:
-    """Return the command that continues a plan that has not ended."""
-    verb = "abort" if plan.state in {PlanState.ABORTING, PlanState.DRAFTING} else "apply"
-    return f"etcdmeta plan {verb} {plan.id}"
 
 
 # --- The plan

@@ -11,23 +11,36 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from math import isfinite
 
 from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.display.table import (
     COLUMN_GAP,
     HEALTH_COLOURS,
-    MIN_REASON_WIDTH,
-    Column,
     RenderOptions,
     join_to_width,
     render_table,
     verdict_lines,
 )
-from etcdmeta.cli.display.text import (
+from etcdmeta.cli.display.text import escape_unprintable, to_ascii
+from etcdmeta.model.advice import Advice
+from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.model.times import format_time
+from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
+from etcdmeta.report.shard_overview import (
+    CONDITION_NAMES,
+    LABEL_WIDTH,
+    OWNER_SYMBOLS,
+    active_plan_lines,
+    problem_lines,
+    running_copy_lines,
+)
+from etcdmeta.report.shard_status import StatusView
+from etcdmeta.report.text import (
     describe_copy,
-    escape_unprintable,
     format_age,
     format_optional_time,
     format_owner_words,
@@ -35,35 +48,10 @@ from etcdmeta.cli.display.text import (
     format_period_start,
     format_rate,
     format_size,
-    to_ascii,
 )
-from etcdmeta.model.advice import Advice
-from etcdmeta.model.health import CATCHING_UP, Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
-from etcdmeta.model.names import format_policy, pluralize
-from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
-from etcdmeta.model.times import format_time
-from etcdmeta.report.shard_overview import LABEL_WIDTH, active_plan_lines, problem_lines, running_copy_lines
-from etcdmeta.report.shard_status import StatusView
 
 _SMALL_TERMINAL_LINES = 32
 """On a terminal with fewer lines, the overview is shorter, so that more shards fit."""
-
-
-OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
-    **{status: info.symbol for status, info in OWNER_STATUSES.items()},
-    CATCHING_UP: OwnerSymbol("◕", "u", "35", severity=2),
-    "down": OwnerSymbol("○", "D", "31", severity=4, common=True),
-    "unknown": UNKNOWN_STATUS.symbol,
-    "gone": OwnerSymbol("⊘", "G", "31", severity=6),
-}
-"""How each `OwnerDetails.condition` is shown."""
-CONDITION_NAMES = {
-    CATCHING_UP: "catching up",
-    "down": "node down",
-    "gone": "node gone",
-    "unknown": UNKNOWN_STATUS.meaning,
-}
-"""What legends call the conditions that are not a status."""
 
 MARK_COLOURS = {symbol.mark: symbol.colour for symbol in OWNER_SYMBOLS.values() if symbol.colour}
 

@@ -7,21 +7,20 @@ out here and not by rich, because 10,000 rows must be drawn within a second.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import zip_longest
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, TypeVar
 
 from etcdmeta.cli.display.text import count_rows, display_width, escape_unprintable, shorten, to_ascii, wrap_words
 from etcdmeta.model.health import Health
+from etcdmeta.report.listing import Column
 from etcdmeta.report.printed_commands import add_connection_flags, has_command
 
 COLUMN_GAP = "  "
 MIN_NAME_WIDTH = 12
 MIN_TEXT_WIDTH = 20
-MIN_REASON_WIDTH = 24
-"""If a column for reasons would be narrower than this, the reasons are printed below their rows."""
 
 HEALTH_COLOURS = {
     Health.UNAVAILABLE: "1;31",
@@ -35,8 +34,6 @@ HEALTH_COLOURS = {
 
 Red, magenta and green are readable on dark and on light terminals. Yellow, cyan and blue are readable on only one.
 """
-
-RED, GREEN, MAGENTA = "31", "32", "35"
 
 _MAX_INDENT = 9
 _WORD = re.compile(r"(?:`[^`]*`|,(?=[0-9]{3}\b(?!\.))|[^ ,])+,*|,+")
@@ -77,44 +74,6 @@ class RenderOptions:
     def paint(self, text: str, colour: str) -> str:
         """Add the escape sequences for a colour, if colours are enabled. The colour "" changes nothing."""
         return f"\x1b[{colour}m{text}\x1b[0m" if self.colour and colour else text
-
-
-# --- Tables
-
-
-class Column(NamedTuple, Generic[T]):
-    """One column of a table.
-
-    - ``text`` returns the cell of an item; None is shown as ``-``.
-    - ``wide``: show the column only with ``-o wide``.
-    - ``right``: align the cells to the right, as for numbers.
-    - ``style`` returns the colour of an item's cell, or the colours of single words in it.
-
-    If a terminal is too narrow, the columns with the highest ``drop_priority`` are left out first. Those with 0 stay.
-
-    - ``below`` returns a text that is printed below the row if the column is left out.
-    - ``instead``: the column that replaces this one if it is left out.
-    - ``min_width``: before columns are left out, the cells of this one are wrapped to this width.
-    - ``can_shorten``: cut the cells if the table is still too wide. For names. Other cells are wrapped.
-
-    Cells are wrapped only at spaces and commas. If that is not enough, wide columns move below the rows, last first.
-    """
-
-    title: str
-    text: Callable[[T], str | int | None]
-    wide: bool = False
-    right: bool = False
-    style: Callable[[T], str | Mapping[str, str]] | None = None
-    drop_priority: int = 0
-    below: Callable[[T], str] | None = None
-    instead: Column[T] | None = None
-    min_width: int = 0
-    can_shorten: bool = False
-
-
-def problem_column(text: Callable[[T], str]) -> Column[T]:
-    """Return the column PROBLEM. It is the first to move below the rows."""
-    return Column("PROBLEM", text, style=lambda _: RED, drop_priority=9, min_width=MIN_REASON_WIDTH, below=text)
 
 
 def render_table(columns: Sequence[Column[T]], items: Sequence[T], options: RenderOptions) -> list[str]:

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import BeforeValidator, JsonValue
 
-from etcdmeta.cli.display.output import Listing
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.names import pluralize
 from etcdmeta.records.transaction import Compare, CompareTarget, Delete, DeleteRange, Put, Write
 from etcdmeta.report.items import Item
+from etcdmeta.report.listing import Listing
 
 if TYPE_CHECKING:
     from etcdmeta.commands.base import Command, PreparedTransaction

@@ -24,10 +24,11 @@ from etcdmeta.report.printed_commands import add_connection_flags
 
 if TYPE_CHECKING:
     from etcdmeta.cache.changes import Change, Lagged
-    from etcdmeta.cli.display.output import Output, SnapshotInfo
+    from etcdmeta.cli.display.output import Output
     from etcdmeta.cli.display.progress import ProgressMeter, StatusLine
     from etcdmeta.cli.runtime.settings import CliSettings
     from etcdmeta.model.snapshot import Snapshot
+    from etcdmeta.report.listing import SnapshotInfo
     from etcdmeta.store import MetaStore
 
 
@@ -326,8 +327,8 @@ class CliSession:
         Raises NotInitialised if the cluster does not exist, and what `MetaStore.snapshot_at` raises.
         """
         from etcdmeta.cache.continuity import find_emptied_cluster
-        from etcdmeta.cli.display.output import SnapshotInfo
-        from etcdmeta.cli.display.text import format_time_to_second
+        from etcdmeta.report.listing import SnapshotInfo
+        from etcdmeta.report.text import format_time_to_second
 
         store = self.store()
         snapshot, fresh = store.snapshot(), store.freshness()

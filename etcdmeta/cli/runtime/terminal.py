@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TextIO
 
-from etcdmeta.cli.display.output import Listing, SnapshotInfo
 from etcdmeta.cli.display.text import count_rows, display_width
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.report.listing import Listing, SnapshotInfo
 from etcdmeta.report.printed_commands import add_connection_flags, has_command
 
 

@@ -12,13 +12,15 @@ import grpc
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.cli.commands.agent_status import find_agent_nodes, find_cluster_warnings, make_agent_item
+from etcdmeta.cli.commands.agent_status import make_agent_item
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import Defect, TooManyRequests, Unavailable
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put, Transaction
+from etcdmeta.report.agents import find_cluster_warnings
+from etcdmeta.report.nodes import find_agent_nodes
 from etcdmeta.rpc.errors import DETAILS_KEY, error_to_status
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.pb.agent_pb2_grpc import MetadataServicer, add_MetadataServicer_to_server

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from etcdmeta.cli.commands.db import make_listing
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
 from etcdmeta.cli.runtime.session import CliSession
@@ -20,6 +19,7 @@ from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import DatabaseNotFound
 from etcdmeta.model.times import parse_time
+from etcdmeta.report.databases import make_database_listing
 from tests.cli.conftest import Cli
 
 NOW = "2026-11-23T12:00:00Z"
@@ -226,7 +226,7 @@ def test_partly_done_names_finished_commands(environ: dict[str, str]) -> None:
     ]
     with closing(session):
         with pytest.raises(PartlyDone, match="2 operations") as caught:
-            execute(session, *commands, show=lambda snap: make_listing(snap.databases()))
+            execute(session, *commands, show=lambda snap: make_database_listing(snap.databases()))
         assert isinstance(caught.value.cause, DatabaseNotFound)
         assert [view.name for view in session.store().snapshot().databases()] == ["a"]
     assert isinstance(session.stdout, io.StringIO)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.cli.display.text import parse_size
+from etcdmeta.cli.runtime.parse import parse_size
 from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, NotInitialised, Unavailable
 from etcdmeta.model.entities import Liveness, Node
 from etcdmeta.records import keys

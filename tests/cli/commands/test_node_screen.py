@@ -7,11 +7,12 @@ import json
 import time
 from typing import Any
 
-from etcdmeta.cli.commands.node import format_node_details, make_node_listing
+from etcdmeta.cli.commands.node import format_node_details
 from etcdmeta.cli.display.output import Output
 from etcdmeta.model.entities import NEVER_CURRENT, Liveness, Node
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
+from etcdmeta.report.nodes import make_node_listing
 from tests.cli.conftest import Cli, validate
 from tests.report.snapshots import DAY, SNAPSHOT_INFO, ClusterBuilder, at, owner
 

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 import yaml
 
-from etcdmeta.cli.display.output import Listing, Output, SnapshotInfo
-from etcdmeta.cli.display.table import Column, format_fields
+from etcdmeta.cli.display.output import Output
+from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.report.items import Item
+from etcdmeta.report.listing import Column, Listing, SnapshotInfo
 
 SNAPSHOT_INFO = SnapshotInfo(
     cluster_id=5577006791947779410, generation=7, revision=9, as_of=1_700_000_000_000_000_001, age=0.25

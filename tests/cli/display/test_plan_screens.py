@@ -14,14 +14,20 @@ from pathlib import Path
 
 import pytest
 
-from etcdmeta.cli.commands.plan import find_unserved_shards, plan_verdict, verify_lines
+from etcdmeta.cli.commands.plan import verify_lines
 from etcdmeta.cli.display.plan_screen import MAX_ROWS, balance_lines, headline, plan_lines, suggest_next_command
 from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.cli.display.text import display_width
 from etcdmeta.model.plans import PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission
-from etcdmeta.report.plan_view import MovePlanItem, describe_draft, describe_stored_plan
+from etcdmeta.report.plan_view import (
+    MovePlanItem,
+    describe_draft,
+    describe_stored_plan,
+    find_unserved_shards,
+    plan_verdict,
+)
 from tests.report.plan_snapshots import large_plan, plan_with_all_move_states
 from tests.report.snapshots import SNAPSHOT_INFO
 

@@ -18,7 +18,8 @@ from typing import Any
 
 import pytest
 
-from etcdmeta.cli.commands.shard_map import make_map, map_lines, timeline_lines
+from etcdmeta.cli.commands.shard_explain import explanation_lines
+from etcdmeta.cli.commands.shard_map import map_lines, timeline_lines
 from etcdmeta.cli.display.shard_screen import status_screen
 from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.cli.display.text import display_width
@@ -27,7 +28,8 @@ from etcdmeta.model.health import Health
 from etcdmeta.model.moves import MoveState, PlannedMove
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.records import keys
-from etcdmeta.report.shard_explain import ShardHistory, explain_shard, explanation_lines
+from etcdmeta.report.shard_explain import ShardHistory, explain_shard
+from etcdmeta.report.shard_map import make_map
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_shards
 from etcdmeta.store import HistoryEntry
 from tests.report.plan_snapshots import plan_record, put_plan

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from etcdmeta.cli.display.table import Column, RenderOptions, render_table
+from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.display.text import display_width
+from etcdmeta.report.listing import Column
 
 Row = dict[str, str]
 ROWS: list[Row] = [

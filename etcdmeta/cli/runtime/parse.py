@@ -1,0 +1,70 @@
+"""Parses arguments that only commands accept: policies, ``key=value`` labels and sizes."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from etcdmeta.errors import InvalidInput, InvalidName
+from etcdmeta.model.names import quote_name
+from etcdmeta.report.parse import parse_policy
+
+if TYPE_CHECKING:
+    from etcdmeta.model.snapshot import PolicyView, Snapshot
+
+
+def parse_full_policy(text: str) -> tuple[str, str]:
+    """Like `parse_policy`, but raises InvalidName if the policy is missing."""
+    database, policy = parse_policy(text)
+    if not policy:
+        raise InvalidName(
+            f"the policy is missing in {text!r}", value=text, remedy=f"write {quote_name(database)}.POLICY"
+        )
+    return database, policy
+
+
+def select_policies(snapshot: Snapshot, texts: Sequence[str]) -> Iterator[PolicyView]:
+    """Yield each policy ``DB.POLICY`` and all policies of each ``DB``; without ``texts``, all policies."""
+    if not texts:
+        for database in snapshot.databases():
+            yield from database.policies()
+    for text in texts:
+        name, policy = parse_policy(text)
+        found = snapshot.database(name)
+        yield from [found.policy(policy)] if policy else found.policies()
+
+
+def parse_labels(labels: Sequence[str]) -> dict[str, str]:
+    """Parse labels such as ``zone=a``. Raises InvalidInput."""
+    parsed: dict[str, str] = {}
+    for label in labels:
+        key, equals, value = label.partition("=")
+        if not equals or not key:
+            raise InvalidInput(f"{label!r} is not a valid label", value=label, remedy="write --label zone=a")
+        parsed[key] = value
+    return parsed
+
+
+def new_random_id() -> int:
+    """Return a random id for a new cluster or epoch. It has 63 bits, so that Go programs can read it as signed."""
+    return secrets.randbelow(2**63 - 1) + 1
+
+
+_SIZE_PATTERN = re.compile(r"([0-9]{1,19}) ?(B|KiB|MiB|GiB|TiB)?", re.IGNORECASE)
+_SIZE_UNITS = {"": 1, "b": 1, "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40}
+
+
+def parse_size(text: str) -> int:
+    """Parse a number of bytes such as ``8589934592`` or ``8GiB``. Raises `InvalidInput`, also for 0."""
+    match = _SIZE_PATTERN.fullmatch(text.strip())
+    size = int(match[1]) * _SIZE_UNITS[(match[2] or "").lower()] if match else 0
+    if size < 1:
+        raise InvalidInput(
+            f"{text[:60]!r} is not a valid size",
+            value=text[:60],
+            rule="a size is a number of bytes, or a number with KiB, MiB, GiB or TiB",
+            remedy="write it as 8589934592 or 8GiB",
+        )
+    return size

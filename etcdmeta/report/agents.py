@@ -1,0 +1,297 @@
+"""What agents report about themselves and their services, and where they disagree."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from textwrap import shorten
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
+
+from pydantic import BeforeValidator, Field, PlainSerializer
+
+from etcdmeta.model.times import format_time
+from etcdmeta.report.items import NULL_IF_EMPTY, Item, OptionalId, OptionalText, OptionalTime
+from etcdmeta.report.listing import RED, Column, Listing, problem_column
+from etcdmeta.report.text import format_age, format_time_to_second, list_some
+
+if TYPE_CHECKING:
+    from etcdmeta.model.snapshot import Snapshot
+
+
+T = TypeVar("T")
+ListOf = Annotated[list[T], BeforeValidator(list)]
+"""A list that is made of any iterable, such as a repeated field of a protobuf message."""
+
+
+class AgentItem(Item, kind="AgentList", plural="agents"):
+    """The state of an agent.
+
+    - ``answers``: if false, ``problem`` is the reason, and all other fields except ``address`` and ``nodeId`` are null.
+      The exception is an agent that refuses requests because it is overloaded: its ``state`` is "busy".
+    - ``address``: null if the node is down, because only a running agent reports it. Then ``state`` is "down", and
+      ``host`` is that of the node.
+    - ``problem``: if the agent answers, what is wrong with its data.
+    - ``nodeId``: null if the agent does not belong to a node.
+    - ``ageSeconds``: how old the agent's data is; null if it has never been current.
+    - ``live``: whether it receives changes at the moment.
+    - ``source``: where its data comes from: etcd, agent, cache or unknown.
+    - ``participates``: whether it writes to etcd itself, not through other agents.
+    - ``counters``: events since the agent was started.
+    - ``services``: services that the agent runs or could run.
+    - ``history``: generations and revisions of two agents are comparable only if this is equal. A restore changes it.
+    """
+
+    address: Annotated[str, PlainSerializer(lambda address: address or None, return_type=str | None)]
+    answers: bool
+    node_id: OptionalId = None
+    host: OptionalText = None
+    cluster: str | None = None
+    cluster_id: OptionalId = None
+    state: str | None = None
+    generation: int | None = None
+    revision: int | None = None
+    age_seconds: float | None = None
+    live: bool | None = None
+    source: str | None = None
+    source_address: OptionalText = None
+    streams: int | None = None
+    requests: int | None = None
+    quarantined: int | None = None
+    version: str | None = None
+    started: OptionalTime = None
+    participates: bool | None = None
+    etcd_endpoints: ListOf[str] = Field(default_factory=list)
+    agents: ListOf[str] = Field(default_factory=list)
+    counters: Mapping[str, int] = Field(default_factory=dict)
+    problem: OptionalText = None
+    services: ListOf[ServiceItem] = Field(default_factory=list)
+    history: OptionalId = None
+
+
+class ServiceItem(Item):
+    """A service of the cluster, as one of the agents that may run it sees it. One agent, the leader, runs it.
+
+    - ``leads``: whether this agent is the leader.
+    - ``leader``, ``since``: the leader that this agent saw last, and since when; null if there was none.
+    - ``everySeconds``: interval between two runs; null if the service runs all the time.
+
+    The other fields are about the runs on this agent since it was started:
+
+    - ``did``: result of the last run that changed something; ``didAt`` is null while that run is in progress.
+    - ``problem``: why the last failed run failed. ``failing``: whether that was the latest run.
+    - ``notes``: what the latest run left for people to decide.
+    """
+
+    name: str
+    leads: bool
+    leader: OptionalText
+    since: OptionalTime
+    every_seconds: Annotated[float | None, Field(validation_alias="every"), NULL_IF_EMPTY]
+    passes: int
+    failures: int
+    pass_began: OptionalTime
+    pass_ended: OptionalTime
+    did: OptionalText
+    did_at: OptionalTime
+    problem: OptionalText
+    problem_at: OptionalTime
+    failing: bool
+    notes: ListOf[ServiceNoteItem]
+
+
+class ServiceNoteItem(Item):
+    """Something that needs a decision. ``text`` includes the command to run; ``things``: number of objects."""
+
+    text: str
+    things: int
+
+
+_MAX_PROBLEM_LENGTH = 200  # characters in the table
+
+
+def find_dead_agents(snapshot: Snapshot) -> list[AgentItem]:
+    """Return an item for each node that has had an agent, and has none now."""
+    items = []
+    for node in snapshot.nodes():
+        if snapshot.is_live(node.id) is False and snapshot.liveness(node.id) is None:
+            since = f" (down since {format_time_to_second(node.down_since)})" if node.down_since else ""
+            problem = f"start the agent of {node.host}{since}"
+            items.append(
+                AgentItem(address="", answers=False, node_id=node.id, host=node.host, state="down", problem=problem)
+            )
+    return items
+
+
+def make_agent_listing(items: list[AgentItem], cluster_id: int | None = None) -> Listing[AgentItem]:
+    """``cluster_id``: the cluster whose nodes reported these agents; None if the addresses were given by the caller."""
+    clusters = group_by_cluster(items)
+    labels = {agent.address: label for label in clusters for agent in clusters[label]} if len(clusters) > 1 else {}
+    cluster: list[Column[AgentItem]] = [Column("CLUSTER", lambda item: labels.get(item.address, "-"))] if labels else []
+    return Listing(
+        AgentItem,
+        items,
+        columns=(
+            Column("NODE", lambda item: item.node_id and f"n{item.node_id}", right=True),
+            Column("ADDRESS", lambda item: item.address or "?"),
+            *cluster,
+            Column("STATE", _format_state, style=lambda item: "" if item.state == "live" else RED),
+            Column("GENERATION", lambda item: item.generation, right=True, drop_priority=1),
+            Column("AGE", lambda item: None if item.age_seconds is None else format_age(item.age_seconds), right=True),
+            Column("SOURCE", _format_source, drop_priority=2, instead=Column("SOURCE", lambda item: item.source)),
+            Column("STREAMS", lambda item: item.streams, right=True, drop_priority=3),
+            Column("VERSION", lambda item: item.version),
+            problem_column(_format_agent_problem),
+            Column("HOST", lambda item: item.host, wide=True),
+            Column("REVISION", lambda item: item.revision, right=True, wide=True),
+            Column("REQUESTS", lambda item: item.requests, right=True, wide=True),
+            Column("QUARANTINED", lambda item: item.quarantined, right=True, wide=True),
+            Column("STARTED", lambda item: item.started and format_time(item.started), wide=True),
+        ),
+        name=lambda item: item.address or "?",
+        csv_cells={"services": _services_cell},
+        summary={"agents": len(items), "answering": sum(item.answers for item in items)},
+        warnings=[
+            *find_cluster_warnings(items, cluster_id),
+            *find_history_warnings(items),
+            *find_service_warnings(items),
+        ],
+    )
+
+
+def _format_state(item: AgentItem) -> str:
+    return item.state or ("-" if item.answers else "unreachable")
+
+
+def _format_agent_problem(item: AgentItem) -> str:
+    return shorten(item.problem or "", _MAX_PROBLEM_LENGTH, placeholder=" …")
+
+
+def _services_cell(item: AgentItem) -> str:
+    return ",".join(f"{service.name}={'leads' if service.leads else 'stands by'}" for service in item.services)
+
+
+def _format_source(item: AgentItem) -> str:
+    if item.source in (None, "unknown"):
+        return "-"
+    return f"{item.source} {item.source_address}" if item.source_address else str(item.source)
+
+
+# same name.
+
+_MAX_ADDRESSES_SHOWN = 3
+
+
+def group_by_cluster(agents: Sequence[AgentItem]) -> dict[str, list[AgentItem]]:
+    """Group the agents that answered by cluster. The keys are labels such as ``prod (5577006791947779410)``.
+
+    An agent that has just started knows only the name of its cluster. If there is exactly one cluster with that name,
+    it is added to that one.
+    """
+    names = {agent.cluster_id: agent.cluster for agent in agents if agent.cluster_id is not None}
+    clusters: dict[str, list[AgentItem]] = {}
+    for agent in agents:
+        if not agent.answers:
+            continue
+        ids = [agent.cluster_id] if agent.cluster_id else [i for i in names if agent.cluster in ("", names[i])]
+        label = f"{names[ids[0]]} ({ids[0]})" if len(ids) == 1 else f"{agent.cluster} (id unknown)"
+        clusters.setdefault(label, []).append(agent)
+    return clusters
+
+
+def find_cluster_warnings(agents: Sequence[AgentItem], cluster_id: int | None = None) -> list[str]:
+    """Return warnings if agents belong to different clusters, or to another one than the nodes that reported them."""
+    clusters = group_by_cluster(agents)
+    if cluster_id is not None:
+        return [
+            f"{_format_agents(found)} to another cluster, {label}, not to {cluster_id}; the address that the node has "
+            "reported is outdated, or used by something else now"
+            for label, found in clusters.items()
+            if any(agent.cluster_id not in (None, cluster_id) for agent in found)
+        ]
+    if len(clusters) < 2:
+        return []
+    members = "; ".join(f"{label}: {_format_addresses(found)}" for label, found in clusters.items())
+    return [f"these agents belong to {len(clusters)} clusters, each with its own services: {members}"]
+
+
+def find_history_warnings(agents: Sequence[AgentItem]) -> list[str]:
+    """Return a warning for each cluster whose agents are on different sides of a restore."""
+    warnings = []
+    for members in group_by_cluster(agents).values():
+        histories = dict.fromkeys(agent.history for agent in members if agent.history)
+        if len(histories) > 1:
+            sides = (_format_addresses([a for a in members if a.history == history]) for history in histories)
+            warnings.append(f"after a restore, generations are not comparable between {' and '.join(sides)}")
+    return warnings
+
+
+def _format_agents(agents: Sequence[AgentItem]) -> str:
+    return f"agent {agents[0].address} belongs" if len(agents) == 1 else f"agents {_format_addresses(agents)} belong"
+
+
+def _format_addresses(agents: Sequence[AgentItem]) -> str:
+    return list_some([agent.address for agent in agents], _MAX_ADDRESSES_SHOWN)
+
+
+class ServiceRow(NamedTuple):
+    """A service of one cluster.
+
+    ``cluster``: label of the cluster, "" if there is only one. ``leader``: the node or agent that runs the service, ""
+    if there is none. ``report``: what the leader says about the service; None if it did not answer.
+    """
+
+    cluster: str
+    name: str
+    leader: str
+    since: int | None
+    report: ServiceItem | None
+
+
+def make_service_rows(agents: Sequence[AgentItem]) -> list[ServiceRow]:
+    """Return a row for each service of each cluster."""
+    clusters, rows = group_by_cluster(agents), []
+    unreachable = [agent for agent in agents if not agent.answers]
+    for label, found in clusters.items():
+        names = dict.fromkeys(service.name for agent in found for service in agent.services)
+        shown = label if len(clusters) > 1 else ""
+        rows += [_make_service_row(shown, name, [*found, *unreachable]) for name in names]
+    return rows
+
+
+def _make_service_row(cluster: str, name: str, agents: Sequence[AgentItem]) -> ServiceRow:
+    """If the leader does not answer, use what the other agents saw last."""
+    last_seen: tuple[int, str] = (0, "")
+    for agent in agents:
+        for service in agent.services:
+            if service.name != name:
+                continue
+            if service.leads:
+                leader = agent.address if agent.node_id is None else f"n{agent.node_id}"
+                return ServiceRow(cluster, name, leader, service.since, service)
+            last_seen = max(last_seen, (service.since or 0, service.leader or ""))
+    since, leader = last_seen
+    return ServiceRow(cluster, name, _leader_name(leader, agents), since or None, None)
+
+
+def _leader_name(leader: str, agents: Sequence[AgentItem]) -> str:
+    """Return the node of the leader ``agent HOST:PORT``, if it is known.
+
+    Returns "" if that agent answered, because it would have reported that it is the leader.
+    """
+    for agent in agents:
+        if leader == f"agent {agent.address}":
+            return "" if agent.answers else leader if agent.node_id is None else f"n{agent.node_id}"
+    return leader
+
+
+def find_service_warnings(agents: Sequence[AgentItem]) -> list[str]:
+    """Return warnings about services that have no leader, that fail, or that need a decision."""
+    warnings = []
+    for row in make_service_rows(agents):
+        prefix = f"cluster {row.cluster}: " if row.cluster else ""
+        if not row.leader:
+            warnings.append(f"{prefix}no agent runs the service {row.name}")
+        if report := row.report:
+            problems = [report.problem] if report.failing and report.problem else []
+            problems += [note.text for note in report.notes]
+            warnings += [f"{prefix}service {row.name}: {problem}" for problem in problems]
+    return warnings

@@ -1,0 +1,150 @@
+"""Databases with their retention policies, continuous queries and subscriptions, as items."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from etcdmeta.model.entities import ContinuousQuery, Subscription
+from etcdmeta.model.names import format_policy, quote_name
+from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
+from etcdmeta.model.states import Privilege
+from etcdmeta.report.items import GoDuration, Id, Item
+from etcdmeta.report.listing import Column, Listing
+
+
+class DatabaseItem(Item, kind="DatabaseList", plural="databases"):
+    """``defaultPolicy`` is null if there is none; points written without a policy are then rejected."""
+
+    id: Id
+    name: str
+    default_policy: str | None
+    policies: list[str]
+    shard_groups: int
+    continuous_queries: int
+    granted_users: int
+
+
+def make_database_listing(views: Iterable[DatabaseView]) -> Listing[DatabaseItem]:
+    return Listing(
+        DatabaseItem,
+        [make_database_item(view) for view in views],
+        columns=(
+            Column("NAME", lambda item: item.name),
+            Column("DEFAULT POLICY", lambda item: item.default_policy),
+            Column("POLICIES", lambda item: len(item.policies), right=True),
+            Column("GROUPS", lambda item: item.shard_groups, right=True),
+            Column("QUERIES", lambda item: item.continuous_queries, right=True),
+            Column("USERS", lambda item: item.granted_users, right=True),
+            Column("ID", lambda item: item.id, wide=True, right=True),
+            Column("ALL POLICIES", lambda item: ",".join(map(quote_name, item.policies)), wide=True),
+        ),
+    )
+
+
+def make_database_item(view: DatabaseView) -> DatabaseItem:
+    default, policies = view.default_policy, view.policies()
+    return DatabaseItem.of(
+        view,
+        default_policy=default.name if default else None,
+        policies=[policy.name for policy in policies],
+        shard_groups=sum(policy.group_count() for policy in policies),
+        continuous_queries=len(view.queries()),
+        granted_users=sum(grant.privilege != Privilege.NONE for grant in view.grants()),
+    )
+
+
+class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
+    """``duration`` 0s: data is kept forever. ``shardGroups`` does not count deleted ones."""
+
+    id: Id
+    database: str
+    name: str
+    default: bool
+    duration: GoDuration
+    duration_ns: int
+    shard_group_duration: GoDuration
+    shard_group_duration_ns: int
+    replicas: int
+    shard_groups: int
+    subscriptions: int
+
+
+def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
+    return Listing(
+        PolicyItem,
+        [make_policy_item(view) for view in views],
+        columns=(
+            Column("POLICY", lambda item: format_policy(item.database, item.name)),
+            Column("DEFAULT", lambda item: "yes" if item.default else ""),
+            Column("DURATION", lambda item: item.duration.influxql(), right=True),
+            Column("SHARD DURATION", lambda item: item.shard_group_duration.influxql(), right=True),
+            Column("REPLICAS", lambda item: item.replicas, right=True),
+            Column("GROUPS", lambda item: item.shard_groups, right=True),
+            Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
+            Column("ID", lambda item: item.id, right=True, wide=True),
+        ),
+    )
+
+
+def make_policy_item(view: PolicyView) -> PolicyItem:
+    return PolicyItem.of(
+        view,
+        database=view.database.name,
+        default=view.is_default,
+        duration_ns=int(view.duration),
+        shard_group_duration=view.group_duration,
+        shard_group_duration_ns=int(view.group_duration),
+        shard_groups=view.group_count(),
+        subscriptions=len(view.subscriptions()),
+    )
+
+
+class QueryItem(Item, kind="ContinuousQueryList", plural="continuous queries"):
+    """A continuous query."""
+
+    database: str
+    name: str
+    query: str
+
+
+def make_query_listing(snapshot: Snapshot, queries: Iterable[ContinuousQuery]) -> Listing[QueryItem]:
+    return Listing(
+        QueryItem,
+        [QueryItem.of(query, database=snapshot.database_by_id(query.database_id).name) for query in queries],
+        columns=(
+            Column("DATABASE", lambda item: item.database),
+            Column("NAME", lambda item: item.name),
+            Column("QUERY", lambda item: item.query),
+        ),
+        name=lambda item: item.name,
+    )
+
+
+class SubscriptionItem(Item, kind="SubscriptionList", plural="subscriptions"):
+    """``mode``: ALL sends each point to every destination, ANY to one of them."""
+
+    database: str
+    policy: str
+    name: str
+    mode: str
+    destinations: list[str]
+
+
+def make_subscription_listing(snapshot: Snapshot, subscriptions: Iterable[Subscription]) -> Listing[SubscriptionItem]:
+    return Listing(
+        SubscriptionItem,
+        [_make_subscription_item(snapshot, subscription) for subscription in subscriptions],
+        columns=(
+            Column("POLICY", lambda item: format_policy(item.database, item.policy)),
+            Column("NAME", lambda item: item.name),
+            Column("MODE", lambda item: item.mode),
+            Column("DESTINATIONS", lambda item: ",".join(item.destinations)),
+        ),
+        name=lambda item: item.name,
+    )
+
+
+def _make_subscription_item(snapshot: Snapshot, subscription: Subscription) -> SubscriptionItem:
+    database = snapshot.database_by_id(subscription.database_id)
+    policy = database.policy_by_id(subscription.policy_id)
+    return SubscriptionItem.of(subscription, database=database.name, policy=policy.name)

@@ -1,0 +1,165 @@
+"""The nodes of a cluster, as items."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.entities import NEVER_CURRENT, Node
+from etcdmeta.model.epochs import generations_behind
+from etcdmeta.model.health import NodeCondition, condition_of
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
+from etcdmeta.report.items import Id, Item, Time
+from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
+from etcdmeta.report.text import format_time_to_second
+
+if TYPE_CHECKING:
+    from etcdmeta.model.snapshot import Snapshot
+
+
+class NodeItem(Item, kind="NodeList", plural="nodes"):
+    """A database node.
+
+    - ``state``: the state in the node's record: joined, draining, removing, or removed.
+    - ``condition``: the state together with liveness: live, down, draining, joining, unknown, removing, or removed.
+    - ``live``: null if the node never reported.
+    - ``downSince``: when an agent first saw the node down; null if it is live, or if no agent has seen it.
+    - ``owners``: number of shards in live groups that the node owns.
+    - ``generation``: what the node last reported; ``lag``: how many generations that is behind this output, or null
+      if a restore lies between the two.
+    - ``cacheAgeSeconds``: age of the data in the node's cache; null if it was never up to date.
+    - ``schemaVersion``: the newest version of the stored format that the node's agent supports.
+    - ``interruptions``: how often the node lost its lease or was restarted in the last 10 minutes; from 3 on, it is
+      ``flapping``.
+    - ``databaseProblem``: null unless the node is down because the check of its database fails.
+    - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
+
+    What only the node itself can report is null while its agent does not run.
+    """
+
+    id: Id
+    host: str
+    state: str
+    labels: Mapping[str, str]
+    live: bool | None
+    live_since: Time | None = None
+    version: str | None = None
+    owners: int
+    condition: str
+    joined_at: Time | None
+    generation: int | None = None
+    lag: int | None = None
+    cache_age_seconds: float | None = None
+    agent_address: str | None = None
+    instance: Id | None = None
+    flapping: bool | None = None
+    interruptions: int | None = None
+    schema_version: int | None = None
+    down_since: Time | None = None
+    database_problem: str | None = None
+    uses_gate: bool = False
+
+
+def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
+    """Return a function that lists these nodes, given by id or host, for `execute`."""
+    return lambda snapshot: make_node_listing(snapshot, map(snapshot.node, nodes))
+
+
+def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node]) -> Listing[NodeItem]:
+    """Return a listing of nodes, for all formats."""
+    now = time.time_ns()
+    return Listing(
+        NodeItem,
+        [make_node_item(snapshot, node, now) for node in nodes],
+        columns=(
+            Column("NODE", lambda item: f"n{item.id}", right=True),
+            Column("STATE", format_node_state, style=_state_colour),
+            Column("SINCE", format_since, drop_priority=1),
+            Column("HOST", lambda item: item.host),
+            Column("LABELS", lambda item: ",".join(f"{key}={value}" for key, value in item.labels.items()) or "-"),
+            Column("SHARDS", lambda item: item.owners, right=True),
+            Column("GENERATION", lambda item: or_unknown(item.generation), right=True, drop_priority=2),
+            Column("LAG", lambda item: or_unknown(item.lag), right=True),
+            Column("VERSION", lambda item: item.version or "?", drop_priority=3),
+            Column("ADDRESS", lambda item: item.agent_address or "?", wide=True),
+            Column("INSTANCE", lambda item: "?" if item.instance is None else f"{item.instance:016x}", wide=True),
+            Column("FLAPPING", _format_interruptions, wide=True),
+            Column("RECORD", lambda item: item.state, wide=True),
+        ),
+        name=lambda item: str(item.id),
+    )
+
+
+def make_node_item(snapshot: Snapshot, node: Node, now: int) -> NodeItem:
+    """Return a node in the format of the JSON output. ``now``: nanoseconds."""
+    live = snapshot.is_live(node.id)
+    liveness = None if node.state == NodeState.REMOVED else snapshot.liveness(node.id)
+    item = NodeItem.of(
+        node,
+        live=live,
+        down_since=snapshot.down_since(node.id),
+        owners=snapshot.owner_counts().get(node.id, 0),
+        condition=condition_of(node, live, now),
+        joined_at=node.joined_at or None,
+    )
+    if liveness is None:
+        return item
+    return NodeItem.of(
+        item,
+        live_since=liveness.since if live else None,
+        database_problem=liveness.database_problem or None,
+        version=liveness.version or None,
+        generation=liveness.generation,
+        lag=generations_behind(snapshot, liveness),
+        cache_age_seconds=None if liveness.cache_age == NEVER_CURRENT else liveness.cache_age / SECOND,
+        agent_address=liveness.agent_address or None,
+        instance=liveness.instance,
+        flapping=liveness.is_flapping(now),
+        interruptions=liveness.recent_interruptions(now),
+        schema_version=liveness.schema_version,
+    )
+
+
+def format_node_state(item: NodeItem) -> str:
+    """``live``, ``down``, …; ``live (flapping)``, ``down (database)``."""
+    remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
+    return f"{item.condition} ({', '.join(remarks)})" if remarks else item.condition
+
+
+def _state_colour(item: NodeItem) -> str:
+    if item.condition == NodeCondition.DOWN:
+        return RED
+    return MAGENTA if item.flapping else ""
+
+
+def format_since(item: NodeItem) -> str:
+    """Since when the node is live, down or joining."""
+    if item.condition == NodeCondition.DOWN and item.down_since:
+        return format_time_to_second(item.down_since)
+    if item.live:
+        return format_time_to_second(item.live_since) if item.live_since else "?"
+    if item.condition == NodeCondition.JOINING and item.joined_at:
+        return format_time_to_second(item.joined_at)
+    return "?" if item.live is False and item.state != NodeState.REMOVED else "-"
+
+
+def _format_interruptions(item: NodeItem) -> str:
+    """``yes (3 in 10m)``."""
+    return "?" if item.interruptions is None else f"{'yes' if item.flapping else 'no'} ({item.interruptions} in 10m)"
+
+
+def or_unknown(number: int | None) -> str:
+    return "?" if number is None else str(number)
+
+
+def find_agent_nodes(snapshot: Snapshot) -> dict[str, int]:
+    """Return the agents that the live nodes have reported: address of the agent → id of its node."""
+    nodes = {}
+    for node in snapshot.nodes():
+        liveness = snapshot.liveness(node.id)
+        if liveness is not None and liveness.agent_address:
+            nodes[liveness.agent_address] = node.id
+    return nodes

@@ -1,0 +1,51 @@
+"""Converts arguments as people write them: durations and the values of enums."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from enum import StrEnum
+from typing import TYPE_CHECKING, TypeVar
+
+from etcdmeta.consensus.interrupts import LazyModule
+from etcdmeta.errors import (
+    InvalidDuration,
+    InvalidInput,
+)
+from etcdmeta.model.durations import Duration
+
+if TYPE_CHECKING:
+    from etcdmeta.commands import catalog as commands
+else:
+    commands = LazyModule("etcdmeta.commands.catalog")  # defining all commands takes 30 ms; many processes only read
+
+
+AnyDuration = str | int | Duration | timedelta
+
+
+E = TypeVar("E", bound=StrEnum)
+
+
+def to_duration(value: AnyDuration) -> Duration:
+    """``value``: text as in InfluxQL or Go, nanoseconds, or a timedelta. Raises `InvalidDuration`."""
+    if isinstance(value, str):
+        return Duration.parse(value)
+    if isinstance(value, timedelta):
+        microseconds = value.days * 86_400_000_000 + value.seconds * 1_000_000 + value.microseconds
+        value = microseconds * 1000
+    if not 0 <= value < 2**63:
+        raise InvalidDuration(
+            f"invalid duration: {value} ns", value=value, rule="a duration is 0 (forever) to 2^63-1 nanoseconds"
+        )
+    return Duration(value)
+
+
+def to_optional_duration(value: AnyDuration | None) -> Duration | None:
+    return None if value is None else to_duration(value)
+
+
+def parse_enum(enum: type[E], text: str) -> E:
+    """The member of an enumeration with this value, ignoring case. Raises `InvalidInput`."""
+    for member in enum:
+        if member.value.lower() == text.lower():
+            return member
+    raise InvalidInput(f"invalid value {text!r}", value=text, rule=f"allowed values are {', '.join(enum)}")
