@@ -61,6 +61,8 @@ class ImportRequest:
     `NO_OWNER` maps to the node that becomes the owner of shards that have none."""
     earlier_digests: tuple[bytes, ...] = ()
     """Digests under which earlier versions stored the same import."""
+    earlier_order: tuple[str, ...] = ()
+    """Names of all databases in the order in which those versions gave them ids, if it is not that of the source."""
 
 
 def compute_digests(
@@ -144,7 +146,7 @@ def run_import(
         import_id = store.execute(begin, timeout=timeout).result["import_id"]
         record = store.snapshot().import_by_id(int(import_id))  # perhaps another process has begun the same import
     if record.state != ImportState.DONE:
-        steps = make_steps(request.metadata, record)
+        steps = make_steps(request.metadata, record, () if record.digest == request.digest else request.earlier_order)
         done, total = 0, sum(len(step.records) for step in steps)
         for step in steps:
             store.execute(step, timeout=timeout)
@@ -333,9 +335,14 @@ MAX_RUNS_PER_RECORD: Final = 5_000
 """In a stored id map. Such a record has about 60 KB."""
 
 
-def make_steps(metadata: ClusterMetadata, record: Import) -> Sequence[LoadImport | PublishImport]:
-    """Returns the commands that follow `BeginImport`. ``record`` is the stored import, which has the ids to use."""
-    records = _ImportedRecords(metadata, record)
+def make_steps(
+    metadata: ClusterMetadata, record: Import, order: Sequence[str] = ()
+) -> Sequence[LoadImport | PublishImport]:
+    """Returns the commands that follow `BeginImport`. ``record`` is the stored import, which has the ids to use.
+
+    ``order``: see `ImportRequest.earlier_order`.
+    """
+    records = _ImportedRecords(metadata, record, order)
     steps: list[LoadImport | PublishImport] = [
         LoadImport(import_id=record.id, records=tuple(page))
         for page in _fill_pages([pair] for pair in chain(records.id_maps(), records.loaded()))
@@ -365,14 +372,15 @@ def _fill_pages(parts: Iterable[Sequence[EncodedRecord]]) -> Iterator[list[Encod
 class _ImportedRecords:
     """The records of the source, with the ids that they get in this cluster."""
 
-    def __init__(self, metadata: ClusterMetadata, record: Import) -> None:
+    def __init__(self, metadata: ClusterMetadata, record: Import, order: Sequence[str] = ()) -> None:
         self._metadata = metadata
         self._source = source = metadata.snapshot
         self._record = record
         # Instead of `NO_OWNER`, the first release stored an id that no node of the source has.
         self._nodes = {(old if old in source.tables.nodes else NO_OWNER): new for old, new in record.nodes.items()}
-        policies = [policy.id for database in source.databases() for policy in database.policies()]
-        self._databases = {database.id: new for new, database in enumerate(source.databases(), record.first_database)}
+        self._ordered = tuple(map(source.database, order)) or source.databases()
+        policies = [policy.id for database in self._ordered for policy in database.policies()]
+        self._databases = {database.id: new for new, database in enumerate(self._ordered, record.first_database)}
         self._policies = dict(
             zip(policies, range(record.first_policy, record.first_policy + len(policies)), strict=True)
         )
@@ -395,7 +403,7 @@ class _ImportedRecords:
 
     def loaded(self) -> Iterator[EncodedRecord]:
         """Yields everything below the databases."""
-        for database in self._source.databases():
+        for database in self._ordered:
             new = {"database_id": self._databases[database.id]}
             for place, query in enumerate(database.queries(), 1):
                 yield from encode_entity(query.model_copy(update={**new, "place": place}))
@@ -439,7 +447,7 @@ class _ImportedRecords:
             user_id = self._users[user.id]
             secret = keys.secret(user_id), encode_secret(self._metadata.password_hashes.get(user.id, b""))
             yield [*encode_entity(user.model_copy(update={"id": user_id})), secret]
-        for database in self._source.databases():
+        for database in self._ordered:
             default = self._policies.get(database.record.default_policy_id, 0)
             changes = {"id": self._databases[database.id], "default_policy_id": default}
             yield [*encode_entity(database.record.model_copy(update=changes))]
