@@ -823,8 +823,7 @@ class PolicyView:
 
     def groups(self, *, include_deleted: bool = False) -> Iterator[ShardGroup]:
         """The shard groups in order of time."""
-        table = self._table
-        return self._decode_groups([*table.serving, *table.truncated, *(table.deleted if include_deleted else ())])
+        return self._decode_groups(self._entries(include_deleted))
 
     def groups_between(self, low: int, high: int) -> Iterator[ShardGroup]:
         """The groups that overlap [low, high], both inclusive, in order of time. Deleted groups are left out.
@@ -841,9 +840,15 @@ class PolicyView:
 
     def group_count(self, *, include_deleted: bool = False) -> int:
         """The number of shard groups. Nothing is decoded."""
+        return len(self.group_ids(include_deleted=include_deleted))
+
+    def group_ids(self, *, include_deleted: bool = False) -> set[int]:
+        """The ids of the shard groups. Nothing is decoded."""
+        return {group_id for _, _, group_id in self._entries(include_deleted)}
+
+    def _entries(self, include_deleted: bool) -> list[tuple[int, int, int]]:
         table = self._table
-        entries = (*table.serving, *table.truncated, *(table.deleted if include_deleted else ()))
-        return len({group_id for _, _, group_id in entries})
+        return [*table.serving, *table.truncated, *(table.deleted if include_deleted else ())]
 
     def _decode_groups(self, entries: list[tuple[int, int, int]]) -> Iterator[ShardGroup]:
         snapshot = self.snapshot

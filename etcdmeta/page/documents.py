@@ -9,7 +9,6 @@ import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import groupby
 from typing import Any
 
 from etcdmeta.model.health import Health, HealthSummary
@@ -36,8 +35,6 @@ from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_curre
 from etcdmeta.report.text import list_some
 from etcdmeta.store import MetaStore
 
-STATE_DOCUMENTS = ("summary", "nodes", "copies", "map", "plans")
-"""The names of the documents that `read_state` returns."""
 MAX_LISTED = 10
 """Shards and warnings in the summary, and operations in the history."""
 
@@ -74,22 +71,28 @@ class Document:
 
 
 def read_state(store: MetaStore, flags: Mapping[str, str]) -> dict[str, Document]:
-    """Return the `STATE_DOCUMENTS`, all from one snapshot. Does not need etcd."""
+    """Return the documents that are small in any cluster, all from one snapshot. Does not need etcd."""
     snapshot = store.snapshot()
     view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
-    copies = [s for s in view.statuses if any(owner.status == OwnerStatus.COPYING for owner in s.owners)]
-    legend = [
-        {"condition": condition, "name": CONDITION_NAMES.get(condition, condition), "mark": symbol.mark}
-        for condition, symbol in sorted(OWNER_SYMBOLS.items(), key=lambda entry: entry[1].severity)
-    ]
+    copies = view.statuses.where(lambda status: any(owner.status == OwnerStatus.COPYING for owner in status.owners))
     listings: dict[str, Listing[Any]] = {
         "summary": _summarise(view, store.cluster_name, flags),
         "nodes": make_node_listing(snapshot, snapshot.nodes()),
         "copies": make_status_listing(view, copies),
-        "map": Listing(PolicyMapItem, list(_map_policies(view)), summary={"legend": legend}),
         "plans": make_plan_listing([describe_plan(snapshot, plan) for plan in snapshot.plans() if not plan.has_ended]),
     }
     return {name: Document.of(listing, view.snapshot_info) for name, listing in listings.items()}
+
+
+def read_map(store: MetaStore) -> dict[str, Document]:
+    """Return the document ``map``. It names every shard, so those of `read_state` do not wait for it."""
+    view = evaluate_current_shards(store, store.snapshot(), ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
+    legend = [
+        {"condition": condition, "name": CONDITION_NAMES.get(condition, condition), "mark": symbol.mark}
+        for condition, symbol in sorted(OWNER_SYMBOLS.items(), key=lambda entry: entry[1].severity)
+    ]
+    listing = Listing(PolicyMapItem, list(_map_policies(view)), summary={"legend": legend})
+    return {"map": Document.of(listing, view.snapshot_info)}
 
 
 def read_history(store: MetaStore) -> dict[str, Document]:
@@ -148,15 +151,20 @@ def _describe_cause(summary: HealthSummary, problems: list[ShardProblem]) -> str
 
 
 def _map_policies(view: StatusView) -> Iterator[PolicyMapItem]:
-    ordered = sorted(view.statuses, key=lambda s: (s.database, s.policy, s.start, s.shard_id))
-    for (database, policy), statuses in groupby(ordered, lambda status: (status.database, status.policy)):
-        ids = []
+    cohorts = view.statuses.cohorts
+    conditions = [[(str(owner.node_id), owner.condition) for owner in cohort.first.owners] for cohort in cohorts]
+    for database, policy in sorted(view.statuses.count_by_policy()):
+        shards = sorted(
+            (-age, shard_id, number)
+            for number, cohort in enumerate(cohorts)
+            for age, _, shard_id in cohort.members.get((database, policy), ())
+        )
+        ids = [shard_id for _, shard_id, _ in shards]
         health: dict[str, list[int]] = defaultdict(list)
         owners: dict[str, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
-        for position, status in enumerate(statuses):
-            ids.append(status.shard_id)
-            if status.health is not Health.OK:
-                health[status.health].append(position)
-            for owner in status.owners:
-                owners[str(owner.node_id)][owner.condition].append(position)
+        for position, (_, _, number) in enumerate(shards):
+            health[cohorts[number].first.health].append(position)
+            for node, condition in conditions[number]:
+                owners[node][condition].append(position)
+        health.pop(Health.OK, None)
         yield PolicyMapItem(database=database, policy=policy, shard_ids=ids, health=health, owners=owners)

@@ -20,7 +20,7 @@ from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.server import MAX_CONNECTIONS, Handler, error_response
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
-from etcdmeta.page.documents import STATE_DOCUMENTS, Document, read_explanation, read_history, read_state
+from etcdmeta.page.documents import Document, read_explanation, read_history, read_map, read_state
 from etcdmeta.report.parse import parse_id
 
 MAX_STREAMS = MAX_CONNECTIONS // 2
@@ -30,6 +30,7 @@ PING_SECONDS = 2.0
 REFRESH_SECONDS = 10.0
 """The state is evaluated this often even without a change, because a copy stalls and data ages without one."""
 SEND_TIMEOUT_SECONDS = 30.0
+_STATE_EVENTS = ("summary", "nodes", "copies", "map", "plans")  # a viewer that has the last one has all
 _POLL_SECONDS = 0.2
 _MIN_REST_SECONDS = 0.5  # longer than the above, so that streams see a result before the next reading replaces it
 _MAX_REST_SECONDS = 30.0  # a reading also takes long if the machine was frozen
@@ -59,7 +60,7 @@ def page_routes(agent: Agent, authenticator: Authenticator) -> list[web.RouteDef
     return [
         web.get("/", for_admins(_file("index.html", "text/html"))),
         *(web.get(f"/page/{name}", _file(name, kind)) for name, kind in _FILES.items()),
-        web.get(f"/api/v1/{{name:{'|'.join(STATE_DOCUMENTS)}|history}}", for_admins(api.send_document)),
+        web.get(f"/api/v1/{{name:{'|'.join(_STATE_EVENTS)}|history}}", for_admins(api.send_document)),
         web.get("/api/v1/shards/{id}", for_admins(api.send_explanation)),
         web.get("/api/v1/events", for_admins(api.send_events), allow_head=False),
     ]
@@ -110,6 +111,7 @@ class _Api:
         self._agent = agent
         self._authenticator = authenticator
         self._state = _SharedReading(lambda: read_state(agent.store, self._flags()), self._state_version, rest_factor=4)
+        self._map = _SharedReading(lambda: read_map(agent.store), self._state_version, rest_factor=4)
         # The history and each explanation read the whole ledger from etcd.
         self._history = _SharedReading(lambda: read_history(agent.store), self._history_version, rest_factor=19)
         self._explaining = asyncio.Lock()
@@ -128,7 +130,7 @@ class _Api:
 
     async def send_document(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        result = await asyncio.shield((self._state if name in STATE_DOCUMENTS else self._history).current())
+        result = await asyncio.shield({"map": self._map, "history": self._history}.get(name, self._state).current())
         if isinstance(result, EtcdMetaError):
             return error_response(result)
         return _response(result[name].body)
@@ -184,10 +186,13 @@ class _Api:
 
     def _finished_documents(self) -> dict[str, Document]:
         """Does not wait, so that the state is shown while the history waits for an etcd that does not answer."""
-        tasks = self._state.current(), self._history.current()
-        state, history = (task.result() if task.done() else {} for task in tasks)
+        tasks = self._state.current(), self._map.current(), self._history.current()
+        state, shard_map, history = (task.result() if task.done() else {} for task in tasks)
         if isinstance(state, EtcdMetaError):
             raise state
+        if isinstance(shard_map, EtcdMetaError):
+            raise shard_map
+        state = {name: (state | shard_map)[name] for name in _STATE_EVENTS} if state and shard_map else {}
         return state | ({"history": _error_document(history)} if isinstance(history, EtcdMetaError) else history)
 
 

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 from etcdmeta.cache.continuity import find_emptied_cluster
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, SchemaTooNew, Unavailable
-from etcdmeta.model.health import Health, NodeCondition, condition_of
+from etcdmeta.model.health import Health, NodeCondition, ShardStatusBuilder, condition_of
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.states import SERVING_STATUSES
+from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.report.hold_notices import HELD, find_file_warnings, summarise_hold
 from etcdmeta.report.text import format_age, list_some
 
@@ -167,20 +167,10 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
 
 
 def count_troubled_shards(snapshot: Snapshot) -> tuple[int, int]:
-    """Count the shards that no owner serves, and the others at which an owner must catch up.
-
-    Reads only the owners of most groups, because monitoring asks often.
-    """
-    up = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is not False}
-    unavailable = catching_up = 0
-    for row in snapshot.tables.groups.values():
-        for index, (_, owners) in enumerate(snapshot.decoder.group_placements(row[0])):
-            serving = [node_id for node_id, status in owners.items() if status in SERVING_STATUSES]
-            if up.isdisjoint(serving):
-                unavailable += 1
-            elif len(serving) < len(owners):
-                catching_up += any(owner.is_catching_up for owner in snapshot.decode_group(row).shards[index].owners)
-    return unavailable, catching_up
+    """Count the shards that no owner serves, and the others at which an owner must catch up."""
+    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, time.time_ns()))
+    catching_up = statuses.where(lambda status: status.ready and any(owner.catching_up for owner in status.owners))
+    return len(statuses.where(lambda status: not status.ready)), len(catching_up)
 
 
 # --- Judging
@@ -339,8 +329,8 @@ def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
             "the cluster is read-only: nothing can be changed, and copies cannot finish; "
             "`etcdmeta cluster read-only off` allows changes again"
         )
-    left, most = sum(1 for _ in expired_groups(snapshot, time.time_ns())), max_groups_per_pass(snapshot)
-    if left > most and not snapshot.is_held:
+    left = sum(1 for _ in expired_groups(snapshot, time.time_ns()))
+    if left and left > (most := max_groups_per_pass(snapshot)) and not snapshot.is_held:
         yield cap_reached_message(left, most)
 
 

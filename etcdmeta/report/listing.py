@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -83,6 +83,24 @@ class SnapshotInfo(NamedTuple):
             as_of=time.time_ns() - (int(age * 1e9) if math.isfinite(age) else 0),
             age=age,
         )
+
+
+class LazyItems(Sequence[ItemT]):
+    """Items that are made of ``sources`` when they are read, so that a long output needs no memory for them."""
+
+    def __init__(self, model: type[ItemT], sources: Sequence[object]) -> None:
+        self._model, self._sources = model, sources
+
+    def __len__(self) -> int:
+        return len(self._sources)
+
+    def __iter__(self) -> Iterator[ItemT]:
+        return map(self._model.model_validate, self._sources)
+
+    def __getitem__(self, place: int | slice) -> Any:
+        if isinstance(place, slice):
+            return LazyItems(self._model, self._sources[place])
+        return self._model.model_validate(self._sources[place])
 
 
 @dataclass(frozen=True, slots=True)

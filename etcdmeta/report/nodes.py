@@ -70,10 +70,10 @@ def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
 
 def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node]) -> Listing[NodeItem]:
     """Return a listing of nodes, for all formats."""
-    now = time.time_ns()
+    now, owners = time.time_ns(), snapshot.shard_index().count_owners()
     return Listing(
         NodeItem,
-        [make_node_item(snapshot, node, now) for node in nodes],
+        [make_node_item(snapshot, node, now, owners[node.id]) for node in nodes],
         columns=(
             Column("NODE", lambda item: f"n{item.id}", right=True),
             Column("STATE", format_node_state, style=_state_colour),
@@ -93,15 +93,15 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node]) -> Listing[Node
     )
 
 
-def make_node_item(snapshot: Snapshot, node: Node, now: int) -> NodeItem:
-    """Return a node in the format of the JSON output. ``now``: nanoseconds."""
+def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int) -> NodeItem:
+    """Return a node in the format of the JSON output. ``now``: nanoseconds. ``owners``: its number of shards."""
     live = snapshot.is_live(node.id)
     liveness = None if node.state == NodeState.REMOVED else snapshot.liveness(node.id)
     item = NodeItem.of(
         node,
         live=live,
         down_since=snapshot.down_since(node.id),
-        owners=snapshot.owner_counts().get(node.id, 0),
+        owners=owners,
         condition=condition_of(node, live, now),
         joined_at=node.joined_at or None,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 from typing import Annotated, Any
 
 from pydantic import AliasPath, Field, PlainSerializer
@@ -10,7 +11,7 @@ from pydantic import AliasPath, Field, PlainSerializer
 from etcdmeta.model.health import Health, HealthSummary, ShardStatus
 from etcdmeta.report.hold_notices import summarise_hold
 from etcdmeta.report.items import Id, Item, OptionalText, OptionalTime, Time
-from etcdmeta.report.listing import Listing
+from etcdmeta.report.listing import LazyItems, Listing
 from etcdmeta.report.shard_overview import overview_json
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.text import format_owner_words
@@ -100,13 +101,13 @@ def make_status_listing(view: StatusView, statuses: Sequence[ShardStatus] | None
     With ``statuses``, it contains only these, and its summary has no overview of problems, plans and copies.
     """
     shown = view.statuses if statuses is None else statuses
-    owners = {status.shard_id: status.owners for status in shown}
+    owners = cache(lambda: {s.shard_id: s.owners for s in (view.statuses.outlines() if statuses is None else statuses)})
     hold = summarise_hold(view.snapshot) if view.snapshot.is_held or view.snapshot.tables.file_reports else {}
     return Listing(
         ShardStatusItem,
-        [ShardStatusItem.model_validate(status) for status in shown],
+        LazyItems(ShardStatusItem, shown),
         name=lambda item: str(item.shard_id),
-        csv_cells={"owners": lambda item: ",".join(map(format_owner_words, owners[item.shard_id]))},
+        csv_cells={"owners": lambda item: ",".join(map(format_owner_words, owners()[item.shard_id]))},
         summary=summary_json(view.summary) | (overview_json(view) if statuses is None else {}) | hold,
         warnings=view.warnings,
     )

@@ -36,7 +36,7 @@ class ShardMapItem(Item, kind="ShardMapList", plural="nodes"):
 def make_map(view: StatusView) -> list[ShardMapItem]:
     """Return the nodes that own the shards, sorted by zone and id. Without a filter, also those that own none."""
     owned: dict[int, list[OwnedShardItem]] = {} if view.filtered else {node.id: [] for node in view.snapshot.nodes()}
-    for status in sorted(view.statuses, key=lambda status: status.shard_id):
+    for status in sorted(view.statuses.outlines(), key=lambda status: status.shard_id):
         for owner in status.owners:
             item = OwnedShardItem(shard_id=status.shard_id, mark=owner.condition)
             owned.setdefault(owner.node_id, []).append(item)

@@ -11,9 +11,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from etcdmeta.model.health import CATCHING_UP, Health, ShardStatus
+from etcdmeta.model.health import CATCHING_UP, Health, ShardStatus, count_alike
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan
+from etcdmeta.model.shard_statuses import ShardStatuses
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, OwnerStatus, OwnerSymbol
 from etcdmeta.report.plan_progress import MOVE_STATE_ORDER, PlanProgress
@@ -76,17 +77,17 @@ def find_problems(statuses: Iterable[ShardStatus]) -> list[ShardProblem]:
     A shard can have several kinds of problems.
     """
     found: dict[str, ShardProblem] = {}
-    for status in statuses:
+    for status, number in count_alike(statuses):
         kinds = set()
         for kind, node_id, reason in _find_causes(status):
             problem = found.setdefault(kind, ShardProblem(kind))
             kinds.add(kind)
             if node_id:
-                problem.nodes[node_id] += 1
+                problem.nodes[node_id] += number
             if reason:
-                problem.reasons[reason] += 1
+                problem.reasons[reason] += number
         for kind in kinds:
-            found[kind].shards += 1
+            found[kind].shards += number
     return sorted(found.values(), key=lambda p: (p.kind != "stalled", p.kind in _MINOR_PROBLEMS, -p.shards, p.kind))
 
 
@@ -121,12 +122,16 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
                 yield "copying", owner.node_id, ""
 
 
-def count_unhealthy_by_database(statuses: Iterable[ShardStatus]) -> Counter[str]:
+def count_unhealthy_by_database(statuses: ShardStatuses) -> Counter[str]:
     """Count the shards that are not ok, per database. Unknown ones do not count: with a stale snapshot, all are."""
-    return Counter(status.database for status in statuses if status.health not in (Health.OK, Health.UNKNOWN))
+    unhealthy = statuses.where(lambda status: status.health not in (Health.OK, Health.UNKNOWN))
+    counts: Counter[str] = Counter()
+    for (database, _), number in unhealthy.count_by_policy().items():
+        counts[database] += number
+    return counts
 
 
-def problem_lines(statuses: Sequence[ShardStatus], *, brief: bool) -> list[str]:
+def problem_lines(statuses: ShardStatuses, *, brief: bool) -> list[str]:
     """Return the lines ``wrong:`` and ``where:``; none if all shards are ok.
 
     With ``brief`` there are at most `_MAX_BRIEF_LINES` lines.
@@ -203,10 +208,10 @@ def count_copies_by_node(statuses: Sequence[ShardStatus]) -> dict[int, Counter[i
     The target nodes with most copies come first.
     """
     copies: dict[int, Counter[int]] = {}
-    for status in statuses:
+    for status, number in count_alike(statuses):
         for owner in status.owners:
             if owner.status == OwnerStatus.COPYING:
-                copies.setdefault(owner.node_id, Counter())[owner.record.source or 0] += 1
+                copies.setdefault(owner.node_id, Counter())[owner.record.source or 0] += number
     return dict(sorted(copies.items(), key=lambda item: (-item[1].total(), item[0])))
 
 

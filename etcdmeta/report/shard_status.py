@@ -7,7 +7,7 @@ the map (`etcdmeta.cli.commands.shard_map`) and the JSON (`etcdmeta.report.shard
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -23,10 +23,10 @@ from etcdmeta.model.health import (
     ShardStatus,
     ShardStatusBuilder,
     summarise_health,
-    worst_first,
 )
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.plans import PlanState
+from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.hold_notices import advise_on_hold, find_file_warnings
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 class StatusView(NamedTuple):
     """The selected shards with their health, worst first.
 
+    - ``statuses``: built when they are read. To summarise them, use `count_alike`.
     - ``availability``: the state of each node, by id.
     - ``now``: the time of the evaluation, in nanoseconds.
     - ``problem``: why the local cache does not follow etcd; "" while it does.
@@ -51,7 +52,7 @@ class StatusView(NamedTuple):
     snapshot: Snapshot
     snapshot_info: SnapshotInfo
     summary: HealthSummary
-    statuses: Sequence[ShardStatus]
+    statuses: ShardStatuses
     availability: Mapping[int, NodeAvailability]
     now: int
     problem: str = ""
@@ -107,23 +108,16 @@ def evaluate_shards(
     Raises what `ShardSelector` raises.
     """
     stale = snapshot.has_unaccepted_restore or (max_age is not None and info.age > max_age)
-    nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
     down_databases = snapshot.down_databases()
-    builder = ShardStatusBuilder(snapshot, nodes, now, stale=stale, down_databases=down_databases)
-    selector = ShardSelector(snapshot, shard_filter)
-    statuses = [
-        status
-        for policy, group in selector.candidate_groups()
-        for status in builder.build(policy.database.name, policy.record, group)
-        if selector.matches(status)
-    ]
+    builder = ShardStatusBuilder.of(snapshot, now, stale=stale)
+    statuses = ShardSelector(snapshot, shard_filter).evaluate(builder)
     return StatusView(
         snapshot=snapshot,
         snapshot_info=info,
         summary=summarise_health(
             statuses, builder.availability, stale=stale, down_databases=down_databases, held=snapshot.is_held
         ),
-        statuses=worst_first(statuses),
+        statuses=statuses,
         availability=builder.availability,
         now=now,
         problem=problem,
@@ -184,31 +178,35 @@ class ShardSelector:
         self._policies = {policy_id for name in criteria.policies or () for policy_id in self._find_policies(name)}
         self._check_states()
 
-    def candidate_groups(self) -> Iterator[tuple[PolicyView, ShardGroup]]:
-        """Return the groups that may contain selected shards, with their policies.
+    def evaluate(self, builder: ShardStatusBuilder) -> ShardStatuses:
+        """Return the status of the selected shards.
 
         Deleted groups are included if the filter names them or one of their shards, or asks for deleted ones.
         """
-        snapshot = self._snapshot
-        if named := self._groups | {snapshot.group_of_shard(shard_id).id for shard_id in self._shards}:
-            for group in map(snapshot.group, sorted(named)):
-                policy = snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id)
-                if self._matches_policy(policy) and self._matches_group(group):
-                    yield policy, group
-            return
-        for database in snapshot.databases():
-            for policy in filter(self._matches_policy, database.policies()):
-                for group in filter(self._matches_group, policy.groups(include_deleted=self._criteria.deleted)):
-                    yield policy, group
+        return evaluate_statuses(
+            self._snapshot,
+            builder,
+            group_ids=self._find_groups(),
+            shard_ids=self._shards,
+            node_ids=self._nodes,
+            include_deleted=bool(self._criteria.deleted or self._groups or self._shards),
+        ).where(self._matches_status)
 
-    def matches(self, status: ShardStatus) -> bool:
-        """Whether the filter selects this shard of a candidate group."""
+    def _find_groups(self) -> list[int] | None:
+        """Return the ids of the groups that may contain selected shards; None if all may."""
+        snapshot, criteria = self._snapshot, self._criteria
+        named = self._groups | {snapshot.group_of_shard(shard_id).id for shard_id in self._shards}
+        by_time = criteria.at or criteria.since is not None or criteria.until is not None
+        if not (named or by_time or self._databases or self._policies):
+            return None
+        policies = {(d.id, p.id): p for d in snapshot.databases() for p in d.policies() if self._matches_policy(p)}
+        ids = named or (n for policy in policies.values() for n in policy.group_ids(include_deleted=criteria.deleted))
+        groups = map(snapshot.part_of_group, ids)
+        return [g.id for g in groups if (g.database_id, g.policy_id) in policies and self._matches_group(g)]
+
+    def _matches_status(self, status: ShardStatus) -> bool:
         criteria, owners, states = self._criteria, status.owners, self._states
-        if self._shards and status.shard_id not in self._shards:
-            return False
         if criteria.healths and status.health not in criteria.healths:
-            return False
-        if self._nodes and not any(owner.node_id in self._nodes for owner in owners):
             return False
         if criteria.copying and not any(owner.status == OwnerStatus.COPYING for owner in owners):
             return False
@@ -249,8 +247,10 @@ class ShardSelector:
         """Accept a status that this version does not know only if an owner has it; otherwise it is a typing error."""
         known = {*OwnerStatus, CATCHING_UP, *NODE_STATE_FILTERS}
         if unknown := self._states - known:
-            groups = self._snapshot.groups(include_deleted=True)
-            unknown -= {str(owner.status) for group in groups for shard in group.shards for owner in shard.owners}
+            everything = evaluate_statuses(
+                self._snapshot, ShardStatusBuilder.of(self._snapshot, 0), include_deleted=True
+            )
+            unknown -= {str(owner.status) for status, _ in everything.counted() for owner in status.owners}
         for state in sorted(unknown):
             raise InvalidInput(
                 f"no owner has the state {state!r}",

@@ -5,13 +5,12 @@ from __future__ import annotations
 import pytest
 
 from etcdmeta.model.entities import ShardOwner
-from etcdmeta.model.health import ShardStatus
 from etcdmeta.report.shard_overview import find_problems, problem_lines
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
 from tests.report.snapshots import NOW, SNAPSHOT_INFO, WEEK, ClusterBuilder, owner
 
 
-def evaluate(*shards: list[ShardOwner]) -> list[ShardStatus]:
+def evaluate(*shards: list[ShardOwner]):
     """Evaluate one shard for each list of owners. The policy wants two owners; node 5 is down, node 6 was removed."""
     cluster = ClusterBuilder()
     for node_id in range(1, 7):
@@ -19,7 +18,7 @@ def evaluate(*shards: list[ShardOwner]) -> list[ShardStatus]:
     cluster.policy("db", "p", replicas=2)
     for number, owners in enumerate(shards, 1):
         cluster.group(number, ("db", "p"), NOW - number * WEEK, {number: owners})
-    return list(evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW).statuses)
+    return evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW).statuses
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from functools import partial
 from typing import Annotated, Literal
 
@@ -21,7 +20,7 @@ from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Column, Listing
-from etcdmeta.report.nodes import NodeItem, make_node_item
+from etcdmeta.report.nodes import NodeItem, make_node_listing
 
 
 class ClusterItem(Item, kind="ClusterList", plural="cluster"):
@@ -137,10 +136,9 @@ def upgrade(session: CliSession) -> None:
 
 
 def make_version_listing(snapshot: Snapshot) -> Listing[NodeItem]:
-    now = time.time_ns()
     return Listing(
         NodeItem,
-        [make_node_item(snapshot, node, now) for node in snapshot.nodes()],
+        make_node_listing(snapshot, snapshot.nodes()).items,
         columns=(
             Column("NODE", lambda item: f"n{item.id}", right=True),
             Column("HOST", lambda item: item.host),

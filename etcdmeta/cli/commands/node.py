@@ -23,8 +23,9 @@ from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.node import AddNode, LabelNode
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.advice import advise_on_lost_node
-from etcdmeta.model.health import CATCHING_UP, NodeCondition, can_catch_up
+from etcdmeta.model.health import NodeCondition
 from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.report.nodes import NodeItem, format_node_state, format_since, list_nodes, make_node_listing, or_unknown
@@ -227,14 +228,13 @@ def owned_shard_fields(snapshot: Snapshot, node_id: int, max_lines: int | None =
 
 def _find_owned_shards(snapshot: Snapshot, node_id: int) -> list[_OwnedShard]:
     found = []
-    for group, shard, owner in snapshot.shards_of(node_id):
-        database = snapshot.database_by_id(group.database_id)
-        policy = format_policy(database.name, database.policy_by_id(group.policy_id).name)
-        reason = f" ({owner.reason})" if owner.reason else ""
-        status = CATCHING_UP if can_catch_up(shard, owner) else str(owner.status)
-        text = f"{shard.id}  {policy}  group {group.id}  {status}{reason}"
-        found.append(_OwnedShard(shard.id, policy, status, text))
-    return found
+    for shard in evaluate_node_shards(snapshot, node_id, time.time_ns()).outlines():
+        owner = next(owner for owner in shard.owners if owner.node_id == node_id)
+        policy, status = format_policy(shard.database, shard.policy), owner.shown_status
+        reason = f" ({owner.record.reason})" if owner.record.reason else ""
+        text = f"{shard.shard_id}  {policy}  group {shard.group_id}  {status}{reason}"
+        found.append(_OwnedShard(shard.shard_id, policy, status, text))
+    return sorted(found)
 
 
 def _count_by_policy(owned: Sequence[_OwnedShard]) -> list[str]:

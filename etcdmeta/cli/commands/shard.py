@@ -17,7 +17,7 @@ from etcdmeta.cache.changes import Change
 from etcdmeta.cli.commands.shard_options import ShardOptions, make_status_view, parse_shard_id
 from etcdmeta.cli.display.output import Output, check_streaming_format, print_streamed_item
 from etcdmeta.cli.display.pipes import has_reader
-from etcdmeta.cli.display.shard_screen import status_screen
+from etcdmeta.cli.display.shard_screen import status_lines, status_screen
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import command_group, subcommand
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
@@ -71,7 +71,7 @@ def status(
         if output.is_table:
             for warning in view.warnings:
                 session.note(warning, level="warning")
-            print_via_pager(session, status_screen(view, output.render_options()))
+            print_via_pager(session, status_lines(view, output.render_options()))
         else:
             from etcdmeta.report.shard_json import make_status_listing
 
@@ -145,7 +145,7 @@ def _print_changes(
     current = {status.shard_id: status for status in view.statuses}
     changes = [
         ("changed" if status.shard_id in known else new, status)
-        for status in view.statuses
+        for status in current.values()
         if status.shard_id not in known or _comparable_fields(known[status.shard_id]) != _comparable_fields(status)
     ]
     changes += [("disappeared", status) for shard_id, status in known.items() if shard_id not in current]

@@ -65,7 +65,7 @@ def shard_map(session: CliSession, shards: ShardOptions) -> None:
         summary=summary_json(view.summary),
         warnings=view.warnings,
     )
-    screen = map_lines(view.statuses, nodes, session.output.render_options())
+    screen = map_lines(list(view.statuses.outlines()), nodes, session.output.render_options())
     print_screens(session, [screen], listing, view.snapshot_info)
 
 

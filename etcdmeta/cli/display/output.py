@@ -9,7 +9,9 @@ import csv
 import json
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, TextIO, TypeVar
 
 from etcdmeta.cli.display.table import RenderOptions, render_table
@@ -74,10 +76,10 @@ class Output:
         elif self.format in ("csv", "tsv"):
             self._print_separated(listing)
         else:
-            items = (item.to_dict() for item in listing.items)
             distinct = dict.fromkeys([*self.warnings, *listing.warnings])
             warnings = [add_connection_flags(warning, self.flags) for warning in distinct]
-            self._print_document(make_envelope(listing.model.KIND, items, info, listing.summary, warnings))
+            envelope = make_envelope(listing.model.KIND, (), info, listing.summary, warnings)
+            (self._print_yaml if self.format == "yaml" else self._print_json)(envelope, listing.items)
 
     def print_table(self, columns: Sequence[Column[T]], items: Sequence[T]) -> None:
         """Print a table, whatever the selected format is."""
@@ -126,21 +128,46 @@ class Output:
         """Return a JSON object as one line."""
         return json.dumps(value, ensure_ascii=not self.utf8)
 
-    def _print_document(self, value: JsonObject) -> None:
-        if self.format == "yaml":
-            import yaml
+    def _print_yaml(self, envelope: JsonObject, items: Sequence[Item]) -> None:
+        """Print the items into the empty envelope, one by one."""
+        import yaml
 
+        def dump(value: object) -> None:
             dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
             yaml.dump(value, self.stream, Dumper=dumper, sort_keys=False, allow_unicode=self.utf8, width=110)
-        else:
-            self.stream.write(json.dumps(value, indent=2, ensure_ascii=not self.utf8) + "\n")
+
+        for key, value in envelope.items():
+            if key == "items" and items:
+                self.stream.write("items:\n")
+                for item in items:
+                    dump([item.to_dict()])
+            else:
+                dump({key: value})
+
+    def _print_json(self, envelope: JsonObject, items: Sequence[Item]) -> None:
+        """Print the items into the empty envelope, one by one."""
+        before, opening, after = json.dumps(envelope, indent=2, ensure_ascii=not self.utf8).partition('\n  "items": [')
+        self.stream.write(before + opening)
+        for number, item in enumerate(items):
+            self.stream.write(f"{',' if number else ''}\n{self._to_indented_json(item)}".replace("\n", "\n    "))
+        self.stream.write(("\n  " if items else "") + after + "\n")
+
+    def _to_indented_json(self, item: Item) -> str:
+        """pydantic is much faster than `json`, but refuses names that are not UTF-8, and writes nothing else."""
+        with suppress(ValueError):
+            text = item.model_dump_json(indent=2, by_alias=True)
+            if self.utf8 or text.isascii():
+                return text
+        return json.dumps(item.to_dict(), indent=2, ensure_ascii=not self.utf8)
 
     def _print_separated(self, listing: Listing[ItemT]) -> None:
         names = [field.alias or name for name, field in listing.model.model_fields.items()]
-        rows: list[list[str]] = [names]
-        for item in listing.items:
+
+        def make_row(item: ItemT) -> list[str]:
             values = item.to_dict()
-            rows.append([_csv_cell(listing, item, values, name) for name in names])
+            return [_csv_cell(listing, item, values, name) for name in names]
+
+        rows = chain([names], map(make_row, listing.items))
         if self.format == "tsv":
             self.print_lines("\t".join(cell.translate(_TSV_ESCAPES) for cell in row) for row in rows)
         else:

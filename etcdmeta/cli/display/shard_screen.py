@@ -11,7 +11,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import cache
+from itertools import chain
 from math import isfinite
 
 from etcdmeta.cli.display.next_steps import next_lines
@@ -20,7 +22,7 @@ from etcdmeta.cli.display.table import (
     HEALTH_COLOURS,
     RenderOptions,
     join_to_width,
-    render_table,
+    table_lines,
     verdict_lines,
 )
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii
@@ -63,24 +65,30 @@ def legend_conditions(used: Collection[str]) -> list[str]:
 
 def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
     """Return the lines of the screen."""
+    return list(status_lines(view, options))
+
+
+def status_lines(view: StatusView, options: RenderOptions) -> Iterable[str]:
+    """Like `status_screen`, but the lines of a long table are made when they are read."""
     advice = [] if options.quiet else view.advise(max_nodes=1 if _is_small_terminal(options) else 3)
-    stalled = any(owner.stalled for status in view.statuses for owner in status.owners)  # its shard may well be ok
+    stalled = view.statuses.where(lambda s: any(owner.stalled for owner in s.owners))  # its shard may well be ok
     summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
     above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
     below = [] if options.quiet else _footer(view, advice, options)
+    table: Iterable[str]
     if _is_too_long(view, options, len(above) + 1 + options.count_rows(below)):
         if not options.quiet:
             above = [*_header(view, options), *_fit_labelled_lines(_overview_lines(view, options), options)]
             below = _footer(view, advice, options, many=True)
         table = _shortened_table(view, options, len(above) + 1 + options.count_rows(below))
     elif view.statuses:
-        table = status_table(view.statuses, options)
+        table = status_table(_table_rows(view, options), options)
     elif options.quiet:
         table = []
     else:
         table = ["No shard matches the filter." if view.filtered else "There are no shards yet."]
-    lines = [*above, "", *table, *below] if above else table
-    return [to_ascii(line) for line in lines] if options.ascii else lines
+    lines = chain(above, [""], table, below) if above else table
+    return map(to_ascii, lines) if options.ascii else lines
 
 
 def _lists_all_shards(view: StatusView, options: RenderOptions) -> bool:
@@ -178,7 +186,7 @@ def _footer(view: StatusView, advice: Sequence[Advice], options: RenderOptions, 
 
 
 def _legend(view: StatusView, *, only_used: bool) -> list[str]:
-    used = {owner.condition for status in view.statuses for owner in status.owners}
+    used = {owner.condition for status, _ in view.statuses.counted() for owner in status.owners}
     return [
         f"{OWNER_SYMBOLS[condition].mark} {CONDITION_NAMES.get(condition, condition)}"
         for condition in legend_conditions(used)
@@ -189,16 +197,28 @@ def _legend(view: StatusView, *, only_used: bool) -> list[str]:
 # --- The table
 
 
-def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> list[str]:
+def _table_rows(view: StatusView, options: RenderOptions) -> list[ShardStatus]:
+    """Only the wide columns show the past of owners, and only of those that are not active."""
+    unusual = view.statuses.where(lambda s: options.wide and any(o.status != OwnerStatus.ACTIVE for o in s.owners))
+    complete = {status.shard_id: status for status in unusual}
+    return [complete.get(status.shard_id, status) for status in view.statuses.outlines()]
+
+
+def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> Iterator[str]:
     """Return the lines of the table, the first with the column titles."""
     separator = COLUMN_GAP if options.marks else ","
+    format_owner, policy_name = _format_owner_mark if options.marks else format_owner_words, cache(format_policy)
+    owner_texts: dict[int, str] = {}
 
     def format_owners(status: ShardStatus) -> str:
-        return separator.join(map(_format_owner_mark if options.marks else format_owner_words, status.owners)) or "-"
+        key = id(status.owners)  # shards that are alike share the tuple, and its hash is slow
+        if key not in owner_texts:
+            owner_texts[key] = separator.join(map(format_owner, status.owners)) or "-"
+        return owner_texts[key]
 
     columns: tuple[Column[ShardStatus], ...] = (
         Column("SHARD", lambda s: s.shard_id, right=True),
-        Column("DB.POLICY", lambda s: format_policy(s.database, s.policy), can_shorten=True),
+        Column("DB.POLICY", lambda s: policy_name(s.database, s.policy), can_shorten=True),
         Column("GROUP", lambda s: s.group_id, right=True, drop_priority=5),
         Column("SPAN", lambda s: format_period(s.start, s.end), drop_priority=4, instead=_START),
         Column("HEAT", lambda s: f"({s.heat})" if s.is_deleted else s.heat, drop_priority=3),
@@ -219,7 +239,7 @@ def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> lis
         Column("REVISION", lambda s: s.revision, right=True, wide=True),
         Column("REASON", lambda s: s.reason, drop_priority=6, min_width=MIN_REASON_WIDTH, below=_reason_below_owners),
     )
-    return render_table(columns, statuses, options)
+    return table_lines(columns, statuses, options)
 
 
 def _format_owner_mark(owner: OwnerDetails) -> str:
@@ -278,22 +298,22 @@ def _shortened_table(view: StatusView, options: RenderOptions, other_lines: int)
     available = options.height - other_lines - 3  # an empty line, the line about the others, the shell's prompt
     least = MIN_ROWS_SMALL_TERMINAL if _is_small_terminal(options) else MIN_ROWS
     most = max(least, min(available - 1, len(view.statuses)))
+    worst = view.statuses[:most]
     # A row can take several lines, because of its reason. Search for the highest number of rows that still fits.
     fitting = bisect_right(
-        range(least, most + 1), available, key=lambda rows: len(status_table(view.statuses[:rows], options))
+        range(least, most + 1), available, key=lambda rows: len(list(status_table(worst[:rows], options)))
     )
     rows = min(most, least + max(0, fitting - 1))
-    table = status_table(view.statuses[:rows], options)
-    hidden = view.statuses[rows:]
+    table = list(status_table(worst[:rows], options))
+    hidden = Counter(view.summary.by_health) - Counter(status.health for status in worst[:rows])
     return [*table, "", _describe_hidden_shards(hidden, options)] if hidden else table
 
 
-def _describe_hidden_shards(hidden: Sequence[ShardStatus], options: RenderOptions) -> str:
-    counts = Counter(status.health for status in hidden)
+def _describe_hidden_shards(counts: Counter[Health], options: RenderOptions) -> str:
     if set(counts) == {Health.OK}:
-        text = f"{pluralize(len(hidden), 'more shard is', 'more shards are')} ok"
+        text = f"{pluralize(counts.total(), 'more shard is', 'more shards are')} ok"
     else:
-        text = f"{len(hidden):,} more: {', '.join(f'{counts[h]:,} {h}' for h in Health if counts[h])}"
+        text = f"{counts.total():,} more: {', '.join(f'{counts[h]:,} {h}' for h in Health if counts[h])}"
     hint = " (to list them, use -o wide or a filter such as --health ok)"
     if options.width is None or len(text + hint) <= options.width:
         return text + hint

@@ -7,9 +7,9 @@ out here and not by rich, because 10,000 rows must be drawn within a second.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import zip_longest
 from typing import Any, Generic, TypeVar
 
@@ -34,6 +34,9 @@ HEALTH_COLOURS = {
 
 Red, magenta and green are readable on dark and on light terminals. Yellow, cyan and blue are readable on only one.
 """
+
+_remember = lru_cache(maxsize=4096, typed=True)
+"""The cells of a long table repeat. Each text is made and stored once."""
 
 _MAX_INDENT = 9
 _WORD = re.compile(r"(?:`[^`]*`|,(?=[0-9]{3}\b(?!\.))|[^ ,])+,*|,+")
@@ -77,7 +80,12 @@ class RenderOptions:
 
 
 def render_table(columns: Sequence[Column[T]], items: Sequence[T], options: RenderOptions) -> list[str]:
-    """Return the lines of a table, the first with the column titles.
+    """Return `table_lines` as a list."""
+    return list(table_lines(columns, items, options))
+
+
+def table_lines(columns: Sequence[Column[T]], items: Sequence[T], options: RenderOptions) -> Iterator[str]:
+    """Yield the lines of a table, the first with the column titles.
 
     With ``-o wide`` and in a pipe, it contains everything. Otherwise it is fitted to the terminal. Columns that can be
     left out are so if all their cells are empty.
@@ -87,19 +95,20 @@ def render_table(columns: Sequence[Column[T]], items: Sequence[T], options: Rend
     below: list[_FilledColumn[T]] = []
     if options.width is not None and not options.wide:
         below = _fit_columns(shown, items, options, options.width)
-    lines = [COLUMN_GAP.join(column.pad(column.spec.title) for column in shown).rstrip()]
+    yield COLUMN_GAP.join(column.pad(column.spec.title) for column in shown).rstrip()
+    if not (below or options.colour or any(column.is_wrapped for column in shown)):
+        for row in zip(*(column.padded_cells() for column in shown), strict=True):
+            yield COLUMN_GAP.join(row).rstrip()
+        return
     for number, item in enumerate(items):
         cells = [column.wrap(column.cells[number]) for column in shown]
-        lines += [
-            COLUMN_GAP.join(column.pad(text, item) for column, text in zip(shown, row, strict=True)).rstrip()
-            for row in zip_longest(*cells, fillvalue="")
-        ]
+        for row in zip_longest(*cells, fillvalue=""):
+            yield COLUMN_GAP.join(column.pad(text, item) for column, text in zip(shown, row, strict=True)).rstrip()
         for column in below:
             if column.cells[number]:
                 indent = " " * min(shown[0].width + len(COLUMN_GAP), _MAX_INDENT)
                 parts = _wrap(column.cells[number], (options.width or 0) - len(indent))
-                lines += [indent + column.paint(part, item) for part in parts]
-    return lines
+                yield from (indent + column.paint(part, item) for part in parts)
 
 
 class _FilledColumn(Generic[T]):
@@ -107,10 +116,9 @@ class _FilledColumn(Generic[T]):
 
     def __init__(self, spec: Column[T], items: Sequence[T], options: RenderOptions) -> None:
         self.spec = spec
-        self.cells = [_format_cell(spec.text(item)) for item in items]
-        if options.ascii:
-            self.cells = list(map(to_ascii, self.cells))
-        self.width = max(map(display_width, (spec.title, *self.cells)))
+        format_cell = (lambda value: to_ascii(_format_cell(value))) if options.ascii else _format_cell
+        self.cells = list(map(_remember(format_cell), map(spec.text, items)))
+        self.width = max(map(display_width, {spec.title, *self.cells}))
         self.is_wrapped = False
         self._options = options
 
@@ -149,6 +157,10 @@ class _FilledColumn(Generic[T]):
         padding = " " * (self.width - display_width(text))
         painted = text if item is None else self.paint(text, item)
         return padding + painted if self.spec.right else painted + padding
+
+    def padded_cells(self) -> Iterator[str]:
+        """All cells, without colours."""
+        return map(_remember(self.pad), self.cells)
 
     def paint(self, text: str, item: T) -> str:
         if not self._options.colour or self.spec.style is None or not text:

@@ -26,17 +26,20 @@ def print_screens(
         session.output.print_listing(listing, info)
 
 
-def print_via_pager(session: CliSession, lines: Sequence[str]) -> None:
+def print_via_pager(session: CliSession, lines: Iterable[str]) -> None:
     """Print the lines. If the terminal cannot show them all at once, print them through a pager, as git does.
 
     The pager is ``$PAGER``, or ``less`` if that is not set. An empty ``PAGER`` and ``PAGER=cat`` disable it. Unless
     ``$LESS`` is set, less gets the options ``FRX``: exit if all lines fit, keep colours, leave the text on the screen.
     """
     output = session.output
+    if not output.is_terminal:
+        output.print_lines(lines)
+        return
     lines = [add_connection_flags(line, output.flags) for line in lines]
     pager = session.environ.get("PAGER", "less" if shutil.which("less") else "")
     height = shutil.get_terminal_size().lines
-    if not output.is_terminal or len(lines) < height or pager in ("", "cat"):
+    if len(lines) < height or pager in ("", "cat"):
         output.print_lines(lines)
         return
     session.close()  # the user may leave the pager open for long
