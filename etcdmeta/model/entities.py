@@ -407,7 +407,8 @@ class Node(Record):
     ``joined_at`` is 0 if unknown. ``down_since``: when an agent first saw the node down, 0 if none has. It is reset a
     few seconds after the node is back, so ask `Snapshot.is_live` first. ``uses_gate``: its database has a `Gate`.
     ``agent_labels``: those in its agent's settings. ``copies_failed_at``: when a copy was taken from it because it kept
-    failing. New shards avoid the node until this is reset to 0, an hour later.
+    failing. New shards avoid the node until this is reset to 0, an hour later. ``maintenance_until``: the end of its
+    maintenance period, 0 if there is none. It stays after it has passed, so ask `is_in_maintenance`.
     """
 
     id: Id
@@ -421,6 +422,12 @@ class Node(Record):
     uses_gate: bool = False
     agent_labels: FrozenMapping[str, str] = Field(default_factory=lambda: MappingProxyType({}))
     copies_failed_at: int = 0
+    maintenance_until: int = 0
+    maintenance_reason: str = ""
+
+    def is_in_maintenance(self, now: int) -> bool:
+        """Whether the node may be down at ``now`` (nanoseconds) without a repair or an alert."""
+        return self.maintenance_until > max(now, 0) and self.state not in {NodeState.REMOVING, NodeState.REMOVED}
 
     @property
     def takes_shards(self) -> bool:

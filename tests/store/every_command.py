@@ -31,6 +31,7 @@ from etcdmeta.commands.node import (
     UndrainNode,
     UpdateNode,
 )
+from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
 from etcdmeta.commands.plan import (
     AbortPlan,
     AddPlanMoves,
@@ -287,6 +288,8 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         FailOwner(shard_id=shard, node_id=second, reason="disk"),
         MarkMissedWrites(node_id=source, marks=((shard, 0, second),), reason="silent"),
         MarkMissedWrites(node_id=target, marks=((shard, 1, source), (other, 0, leaving)), reason="silent"),
+        StartMaintenance(node_id=8, duration="1h"),
+        EndMaintenance(node_id=8),
         SetGateUse(node_id=8, uses_gate=True),
         SetOwnerStatus(shard_id=shard, node_id=target, status=OwnerStatus.ACTIVE),
         SetOwnerStatus(shard_id=other, node_id=leaving, status=OwnerStatus.ACTIVE),
