@@ -22,6 +22,10 @@ from prometheus_client.registry import Collector
 from etcdmeta import errors
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.cache.state import FollowerState
+from etcdmeta.model.health import Health
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
+from etcdmeta.report.shard_overview import OWNER_SYMBOLS
+from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
@@ -162,6 +166,20 @@ class AgentMetrics(Collector):
         liveness = Counter(snapshot.is_live(node.id) for node in snapshot.nodes())
         nodes = {"live": liveness[True], "down": liveness[False], "unreported": liveness[None]}
         yield _gauge("nodes", "Database nodes by liveness.", nodes, "liveness")
+        yield from _shard_metrics(
+            evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
+        )
+
+
+def _shard_metrics(view: StatusView) -> Iterator[Metric]:
+    """What `shard status` counts. Every label is always there, so that rules need not handle a missing one."""
+    shards = {str(health): view.summary.by_health.get(health, 0) for health in Health}
+    yield _gauge("shards", "Shards by health; all are unknown while the agent's data is too old.", shards, "health")
+    owners = dict.fromkeys(map(str, OWNER_SYMBOLS), 0)
+    for status, number in view.statuses.counted():
+        for owner in status.owners:
+            owners["unknown" if status.health is Health.UNKNOWN else owner.condition] += number
+    yield _gauge("owners", "Owners of shards by their status, or by that of their node.", owners, "condition")
 
 
 def _service_metrics(services: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:
