@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from etcdmeta.model.plans import PlanKind, PlanState
 from etcdmeta.services.repair import RepairService
+from tests.services.applying.plans import add_nodes, create_shards
 from tests.services.support import (
     PassContexts,
     WrongClock,
     create_four_nodes,
     create_groups,
     delete_liveness,
+    local_and_etcd,
     report_live,
 )
 from tests.store.worlds import World
@@ -80,3 +82,22 @@ def test_no_repair_with_too_many_nodes_down(local: World, new_context: PassConte
     assert RepairService(delay=0.0).run(context) == ""
     assert not store.snapshot().plans()
     assert [note.text.partition(",")[0] for note in context.notes] == ["2 of 4 nodes are down"]
+
+
+@local_and_etcd
+def test_delay_counts_for_each_node(world, new_context):
+    """The three owners of a shard restart for 6 minutes each. The third stays away, and the first restarts again."""
+    store, minutes = world.open(clock=WrongClock()), [0]
+    create_shards(store, 1, nodes=3, replicas=3)
+    add_nodes(store, 3)
+    service, context = RepairService(monotonic=lambda: 60 * minutes[0]), new_context(store, "repair")
+    for node, returns, start, end in ((1, True, 0, 6), (2, True, 6, 12), (3, False, 12, 22), (1, False, 22, 27)):
+        report_live(world, store, node)
+        delete_liveness(world, store, node)
+        for minutes[0] in range(start, end):
+            assert service.run(context) == ""
+        if returns:
+            report_live(world, store, node)
+    minutes[0] = 27
+    assert service.run(context)
+    assert [move.from_node for move in store.snapshot().plan_moves(1)] == [3]

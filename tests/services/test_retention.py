@@ -11,13 +11,14 @@ import pytest
 
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import Fenced
+from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Delete
 from etcdmeta.services.election import LeaderLock
 from etcdmeta.services.retention import RetentionService, max_groups_per_pass
 from etcdmeta.store import MetaStore
-from tests.services.support import TIMEOUT, PassContexts, WrongClock, create_groups, deleted_groups, local_and_etcd
-from tests.store.worlds import World, new_deadline
+from tests.services.support import NOW, TIMEOUT, PassContexts, WrongClock, create_groups, deleted_groups, local_and_etcd
+from tests.store.worlds import HOUR, World, new_deadline
 
 
 @local_and_etcd
@@ -138,3 +139,27 @@ def test_paused_leader_commits_nothing_after_it_lost_the_lock(
             process.kill()
     lock.release()
     assert RetentionService().run(new_context(etcd_store, "retention")).startswith("marked")
+
+
+@pytest.mark.parametrize("world", ["etcd"], indirect=True)
+@pytest.mark.parametrize(
+    ("databases", "keep", "hours_ago", "marked", "left"),
+    [
+        pytest.param(12, "2h", [3, 2, 1, 0], 12, 0, id="every hour"),
+        pytest.param(1, "2h", range(38), 35, 0, id="the service did not run"),
+        pytest.param(5, "2h", [52, 51, 50, 0], 15, 0, id="nothing ran"),
+        pytest.param(5, "2h", [52, 51, 50], 10, 5, id="the clock jumped"),
+        pytest.param(1, "2d", [*range(500, 515), 0], 10, 5, id="the clocks of the writers jumped, too"),
+    ],
+)
+def test_cap_spares_routine_expiry(world, new_context, databases, keep, hours_ago, marked, left):
+    store = world.open(clock=WrongClock())
+    store.add_node("n1:1")
+    for name in map("d{}".format, range(databases)):
+        store.create_database(name, duration=keep, group_duration="1h")
+        for hours in hours_ago:
+            store.create_shard_group(name, "autogen", NOW - hours * HOUR)
+    context = new_context(store, "retention")
+    RetentionService().run(context)
+    assert len(deleted_groups(store)) == marked
+    assert sum(note.things for note in context.notes) == count_overdue_groups(store.snapshot(), NOW) == left
