@@ -468,17 +468,17 @@ class Agent:
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
     async def _stay_member(self, membership: NodeMembership) -> None:
-        """Joins again whenever a restore has lost the node. A refusal does not end the agent: an operator can help."""
+        """Joins again if the node's record or address is lost. The agent outlasts a refusal: an operator can help."""
         last_reason = ""
         while True:
             await asyncio.sleep(MAX_RETRY_DELAY_SECONDS if last_reason else CHECK_INTERVAL_SECONDS)
             try:
-                if membership.is_forgotten(self.store.latest()):
+                if membership.is_forgotten(snapshot := self.store.latest()) or membership.has_lost_address(snapshot):
                     await run_in_daemon_thread(membership.join_again, self.store, ATTEMPT_TIMEOUT_SECONDS)
                 last_reason = ""
             except EtcdMetaError as error:
                 if error.reason != last_reason:
-                    log.warning("node %d cannot join the restored cluster yet: %s", self.node_id, error)
+                    log.warning("node %d cannot join the cluster again yet: %s", self.node_id, error)
                 last_reason = error.reason
 
     def _create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -26,6 +26,7 @@ from typing import Self
 
 from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NodeAlreadyRunning
 from etcdmeta.store.cache_file import replace_file
+from etcdmeta.store.file_modes import access_of_strangers, is_own_group
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -48,13 +49,17 @@ class DataDirectory:
         self._lock: int | None = None
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            mode = self.path.stat().st_mode
-            if mode & (stat.S_IWGRP | stat.S_IWOTH):
+            status = self.path.stat()
+            mode = status.st_mode
+            if mode & stat.S_IWOTH and mode & stat.S_ISGID and is_own_group(status):
+                # An emptyDir with an fsGroup. It belongs to root, so the agent cannot change its mode.
+                log.warning("all users can write to %s, which is only safe within a container", self.path)
+            elif access_of_strangers(status) & stat.S_IWOTH:
                 raise _invalid(
                     self.path,
                     f"is writable by other users (mode {stat.S_IMODE(mode):04o})",
-                    "only the agent's user may write to its data directory",
-                    f"chmod 700 {self.path}",
+                    "only the agent's user and groups may write to its data directory",
+                    f"chmod 700 {self.path}; or use a new directory within it",
                 )
             self._lock = _acquire_lock(self.path / "lock")
         except OSError as error:
@@ -178,11 +183,11 @@ def load_identity(path: Path) -> NodeIdentity | None:
             "the file is one that an agent has written",
             "restore the file from a backup, or move it away to join as a new node",
         ) from None  # the error could contain the secret
-    if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+    if status.st_uid != os.geteuid() or access_of_strangers(status):
         raise _invalid(
             path,
             f"is accessible to other users (owner {status.st_uid}, mode {stat.S_IMODE(status.st_mode):04o})",
-            "only the agent's user may have access to a node's secret",
+            "only the agent's user and groups may have access to a node's secret",
             f"chown {os.geteuid()} {path}; chmod 600 {path}",
         )
     if identity is None:

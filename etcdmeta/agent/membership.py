@@ -12,6 +12,7 @@ from etcdmeta.agent.heartbeat import LEASE_EXPIRY_GRACE_SECONDS, MAX_TTL_SECONDS
 from etcdmeta.agent.join import join_node
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.sources import connect_agents
+from etcdmeta.commands.join import placeholder_host
 from etcdmeta.errors import (
     ClusterDestroyed,
     ClusterRestored,
@@ -19,12 +20,14 @@ from etcdmeta.errors import (
     EtcdMetaError,
     LimitReached,
     NodeAlreadyRunning,
+    NodeExists,
     OutcomeUnknown,
     ReadOnly,
     Unavailable,
     WaitTimedOut,
     WrongCluster,
 )
+from etcdmeta.model.entities import Node
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.rpc.pb import agent_pb2 as pb
@@ -86,9 +89,19 @@ class NodeMembership:
             and node.state != NodeState.REMOVED
             and node.host == self._config.host
             and node.reports_liveness
-            and (not self._config.labels or dict(node.labels) == dict(self._config.labels))
+            and self._has_labels(node, is_read_only=cluster.read_only)
             and hmac.compare_digest(node.identity_hash, identity.secret_hash)
         )
+
+    def _has_labels(self, node: Node, *, is_read_only: bool) -> bool:
+        """Older releases do not record the agent's labels. That alone must not keep a node down while none can join."""
+        labels = dict(self._config.labels)
+        return labels in ({}, dict(node.agent_labels)) or (is_read_only and labels.items() <= node.labels.items())
+
+    def has_lost_address(self, snapshot: Snapshot) -> bool:
+        """Whether another node has taken this one's address while it was cut off."""
+        node = snapshot.find_node(self.identity.node_id)
+        return node is not None and node.state != NodeState.REMOVED and node.host == placeholder_host(node.id)
 
     def is_forgotten(self, snapshot: Snapshot) -> bool:
         """Whether the snapshot is of this node's cluster, restored to a time before the node joined."""
@@ -148,8 +161,9 @@ class NodeMembership:
 
         If the node is live at another host, the process there may have died. The attempts continue until its lease must
         have expired. Any other error in between restarts that time, because no lease expires while etcd is unavailable.
+        The same holds for another node that has the address with which this one returns.
         """
-        if not isinstance(error, NodeAlreadyRunning):
+        if not (isinstance(error, NodeAlreadyRunning) or (isinstance(error, NodeExists) and self.identity.node_id)):
             self._live_elsewhere_since = None
             return is_retryable(error)
         now = time.monotonic()
@@ -159,10 +173,10 @@ class NodeMembership:
 
     @property
     def is_live_elsewhere(self) -> bool:
-        """Whether the last attempt failed because the node is live at another host."""
+        """Whether the last attempt failed because the node is live at another host, or another node at this one."""
         return self._live_elsewhere_since is not None
 
-    def _max_lease_seconds(self, error: NodeAlreadyRunning) -> float:
+    def _max_lease_seconds(self, error: EtcdMetaError) -> float:
         """Duration of the other process's lease, from the error. If it is unknown, the longest that we would use."""
         reported = error.value if isinstance(error.value, int) else 0
         return min(reported, lease_seconds(MAX_TTL_SECONDS)) if reported > 0 else 2 * self._config.ttl

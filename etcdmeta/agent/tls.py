@@ -19,6 +19,7 @@ import grpc
 
 from etcdmeta.consensus.channels import file_stamps
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
+from etcdmeta.store.file_modes import KUBERNETES_REMEDY
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -141,7 +142,7 @@ def _load_certificates(tls: ServerTls) -> tuple[Any, ssl.SSLContext]:
             f"all users of this machine can read or write the key {tls.key}",
             value=f"{stat.S_IMODE(mode):04o}",
             rule="only the agent's user and group may have access to a private key",
-            remedy=f"chmod 600 {tls.key}",
+            remedy=f"chmod 600 {tls.key}; {KUBERNETES_REMEDY}",
         )
     return grpc.ssl_server_certificate_configuration([pair], authority), context
 

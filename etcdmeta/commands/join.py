@@ -11,7 +11,9 @@ a node                     the same node                        the node returns
 a node                     no node; the node is live elsewhere  refused: `NodeAlreadyRunning`. If the other process is
                                                                 dead, its lease ends soon, and a retry works.
 a node                     no node                              the node returns, with its new address
-a node                     another node                         refused: `NodeExists`
+a node                     another node, which is down          the node returns, with that address. The other one has
+                                                                a placeholder until it returns, too.
+a node                     any other node                       refused: `NodeExists`
 no node                    no node                              a new node; refused if its data directory contains a
                                                                 node id: `NodeIdentityRefused`. But a node whose
                                                                 record a restore has lost returns with its old id.
@@ -44,9 +46,15 @@ from etcdmeta.model.names import check_node_address
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_name_ref
 
 IDENTITY_HASH_BYTES = 32
 """The length of a SHA-256."""
+
+
+def placeholder_host(node_id: int) -> str:
+    """The address of a node whose own was taken by another node. Names below ``.invalid`` never resolve."""
+    return f"address-of-node-{node_id}.invalid:1"
 
 
 class JoinNode(Command):
@@ -55,7 +63,8 @@ class JoinNode(Command):
     From then on the node reports its liveness, and counts as down when it stops.
 
     - ``host``: the node's address.
-    - ``labels``: replace the node's labels; if empty, the labels do not change.
+    - ``labels``: those of the agent's settings. Only what has changed in them since the last join is applied, so what
+      an operator has set or removed stays. If empty, the labels do not change.
     - ``identity_hash``: SHA-256 of the secret in the node's data directory.
     - ``node_id``, ``expected_cluster_id``: what the data directory says; 0 if the node has never joined.
     - ``cluster_id``, ``epoch``: candidates, in case the node is the first one of the cluster (see `InitCluster`).
@@ -65,11 +74,12 @@ class JoinNode(Command):
     - for a new node: ``create(name/host/E)=0``, ``create(node/N)=0``, ``create(name/identity/H)=0``, and those of
       `InitCluster` if there is no cluster;
     - for a node that returns: ``mod(node/N)``; with a new address also ``mod(name/host/E1)``,
-      ``create(name/host/E2)=0`` and ``create(live/N)``;
+      ``create(name/host/E2)=0`` and ``create(live/N)``; for that of node M ``mod(name/host/E2)`` instead,
+      ``mod(node/M)`` and ``create(live/M)=0``;
     - for a node that a restore has lost: those for a new node, and ``create(live/N)``;
     - for a node that gets an identity: ``mod(node/N)``, ``create(name/identity/H)=0``.
 
-    Writes: ``node/N``; if they are new also ``name/host/E``, ``name/identity/H`` and ``cluster``.
+    Writes: ``node/N``; if they are new also ``name/host/E``, ``name/identity/H`` and ``cluster``; ``node/M``.
     Result: ``node_id``, ``cluster_id``, and ``known``: False for a new node.
     Errors: `WrongCluster`, `NodeIdentityRefused`, `NodeRemoved`, `NodeAlreadyRunning`, `NodeExists`, `RecordUnreadable`
     (a node), `InvalidAddress`, `InvalidInput` (labels, hash), `PrefixNotEmpty`.
@@ -171,10 +181,15 @@ class JoinNode(Command):
         snapshot = context.snapshot
         builder = TransactionBuilder()
         update: dict[str, Any] = {}
+        other = None
         if node.host != self.host:
-            self._check_host_is_free(snapshot, node.id)
+            other = snapshot.node_by_host(self.host)
+            if other is not None and _has_left_address(snapshot, other):
+                _take_address(builder, snapshot, node, other)
+            else:
+                self._check_host_is_free(snapshot, node.id)
+                change_host(builder, snapshot, node, self.host)
             self._require_not_live_elsewhere(builder, node, snapshot)
-            change_host(builder, snapshot, node, self.host)
             update["host"] = self.host
         update |= self._changed_fields(node, context)
         result = self._result(node.id, snapshot)
@@ -183,6 +198,7 @@ class JoinNode(Command):
         builder.update(keys.node(node.id), node, **update)
         changed = [f"new {what}" for field, what in (("host", "address"), ("labels", "labels")) if field in update]
         summary = f"node {node.id} at {self.host} is back" + (f", with {' and '.join(changed)}" if changed else "")
+        summary += "" if other is None else f"; node {other.id}, which is down, had this address"
         return builder.build(summary, result, notices=state_notices(node))
 
     def _readmit(self, context: CommandContext) -> PreparedTransaction:
@@ -257,6 +273,7 @@ class JoinNode(Command):
             id=self.node_id,
             host=self.host,
             labels=self.labels,
+            agent_labels=self.labels,
             identity_hash=self.identity_hash,
             reports_liveness=True,
             joined_at=context.now,
@@ -265,8 +282,14 @@ class JoinNode(Command):
     def _changed_fields(self, node: Node, context: CommandContext) -> dict[str, Any]:
         """Returns the fields of the node's record that differ from this request, except the address."""
         update: dict[str, Any] = {}
-        if self.labels and dict(self.labels) != dict(node.labels):
-            update["labels"] = dict(self.labels)
+        if self.labels and dict(self.labels) != dict(node.agent_labels):
+            update["agent_labels"] = dict(self.labels)
+            removed = node.agent_labels.items() - self.labels.items()
+            added = self.labels.items() - node.agent_labels.items()
+            labels = dict(node.labels.items() - removed) | dict(added)
+            check_labels(labels)
+            if labels != dict(node.labels):
+                update["labels"] = labels
         if not node.reports_liveness:
             update |= {"reports_liveness": True, "joined_at": context.now}
         return update
@@ -274,6 +297,21 @@ class JoinNode(Command):
     def _result(self, node_id: int, snapshot: Snapshot) -> dict[str, Any]:
         cluster_id = self.cluster_id if snapshot.cluster is None else snapshot.cluster.cluster_id
         return {"node_id": node_id, "cluster_id": cluster_id, "known": True}
+
+
+def _has_left_address(snapshot: Snapshot, node: Node) -> bool:
+    """Whether the node's agent is down, and can prove its identity at another address."""
+    is_down = node.reports_liveness and node.id not in snapshot.tables.liveness
+    return is_down and bool(node.identity_hash) and snapshot.node_by_host(placeholder_host(node.id)) is None
+
+
+def _take_address(builder: TransactionBuilder, snapshot: Snapshot, node: Node, other: Node) -> None:
+    """Gives the address of ``other`` to ``node``, whose record the caller writes."""
+    builder.require_absent(keys.liveness(other.id))
+    change_host(builder, snapshot, other, placeholder_host(other.id))
+    builder.update(keys.node(other.id), other, host=placeholder_host(other.id))
+    builder.require_mod_revision(keys.host_name(node.host), snapshot.host_name_revision(node.host))
+    builder.delete(keys.host_name(node.host)).put(keys.host_name(other.host), encode_name_ref(node.id))
 
 
 def _node_removed_error(node: Node) -> NodeRemoved:

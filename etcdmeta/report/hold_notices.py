@@ -47,7 +47,7 @@ def describe_kept_files(kept: Mapping[int, Collection[int]]) -> str:
 
 def describe_release(snapshot: Snapshot) -> list[str]:
     """Return what the operator should know before the release."""
-    from etcdmeta.commands.group_maintenance import expired_groups
+    from etcdmeta.model.expiry import expired_groups
 
     risks = list(find_file_warnings(snapshot))
     if not merge_status(snapshot).is_complete:

@@ -94,7 +94,7 @@ def test_a_secret_of_the_wrong_length_is_refused(secret: bytes) -> None:
 # --- Files that are refused.
 
 
-@pytest.mark.parametrize("permissions", [0o640, 0o604, 0o660, 0o601, 0o644])
+@pytest.mark.parametrize("permissions", [0o604, 0o662, 0o601, 0o644])
 def test_a_file_that_other_users_can_access_is_refused(tmp_path: Path, permissions: int) -> None:
     path = write(tmp_path / "node.json", VALID, permissions)
     with pytest.raises(ConfigurationInvalid, match="accessible to other users") as refusal:

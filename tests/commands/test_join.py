@@ -327,6 +327,13 @@ def assert_conflict(cluster, one: JoinNode, other: JoinNode) -> None:
     assert not cluster.commit(second)
 
 
+@pytest.mark.parametrize("rival", [join("a:1"), join("c:1", b"b" * 32), join("b:1", b"c" * 32)])
+def test_taking_the_address_of_a_node_that_is_down_conflicts_with_other_moves(cluster, rival) -> None:
+    for command in (join(), join("b:1", b"b" * 32), join("d:1", b"c" * 32)):
+        cluster.run(command)
+    assert_conflict(cluster, rival, join("b:1"))
+
+
 def test_one_identity_that_joins_at_two_addresses_at_once_is_one_node(cluster) -> None:
     cluster.add_nodes(1)
     assert_conflict(cluster, join("a:1"), join("b:1"))

@@ -98,8 +98,9 @@ def create(
     "delete",
     YES,
     DRY_RUN,
-    epilog="Expired groups are deleted automatically, but at most 10 groups or 5 % (whichever is more) every 30 "
-    "minutes. --expired deletes the rest at once. If the clock of this machine is ahead, the clocks of the nodes "
+    epilog="Expired groups are deleted automatically. After a policy was shortened or a clock has jumped, these are "
+    "at most 10 groups or 5 % (whichever is more) every 30 minutes. "
+    "--expired deletes the rest at once. If the clock of this machine is ahead, the clocks of the nodes "
     "count. The files and records of a deleted group are removed after a day.",
 )
 def delete(

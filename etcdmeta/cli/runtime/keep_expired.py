@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from etcdmeta.commands.group_maintenance import expired_groups
 from etcdmeta.model.entities import RetentionPolicy
+from etcdmeta.model.expiry import expired_groups
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.retention import FOREVER
 from etcdmeta.model.snapshot import Snapshot

@@ -1,4 +1,4 @@
-"""Reads passwords: from the environment, from a file that only its owner can read, or from a prompt.
+"""Reads passwords: from the environment, from a private file, or from a prompt.
 
 Passwords are never taken from the value of a flag, because other users can see it in the list of processes.
 """
@@ -67,19 +67,22 @@ def read_user_password(
 
 
 def read_password_file(name: str, stdin: TextIO) -> str:
-    """Return the first line of a file; "-" is standard input. Refuses files that group or others can read."""
+    """Return the first line of a file; "-" is standard input. Refuses files that strangers can read."""
     if name == "-":
         return _parse_password(stdin.readline(), "standard input")
+    from etcdmeta.store.file_modes import KUBERNETES_REMEDY, access_of_strangers
+
     path = Path(name).expanduser()
     try:
         with path.open(encoding="utf-8") as stream:
-            mode = os.fstat(stream.fileno()).st_mode
-            if stat.S_ISREG(mode) and mode & (stat.S_IRGRP | stat.S_IROTH):
+            status = os.fstat(stream.fileno())
+            mode = status.st_mode
+            if stat.S_ISREG(mode) and access_of_strangers(status) & stat.S_IROTH:
                 raise ConfigurationInvalid(
                     f"password file {path} can be read by other users (mode {stat.S_IMODE(mode):04o})",
                     value=str(path),
-                    rule="only its owner may read it",
-                    remedy=f"chmod 600 {path}",
+                    rule="only its owner and a group of this process may read it",
+                    remedy=f"chmod 600 {path}; {KUBERNETES_REMEDY}",
                 )
             return _parse_password(stream.readline(), str(path))
     except OSError as error:

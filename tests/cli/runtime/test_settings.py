@@ -162,7 +162,7 @@ def test_password_file(environ: dict[str, str], tmp_path: Path) -> None:
     assert found[1] == "geheim"
 
 
-@pytest.mark.parametrize("mode", [0o640, 0o604, 0o644])
+@pytest.mark.parametrize("mode", [0o444, 0o604, 0o644])
 def test_password_file_readable_by_others_is_refused(environ: dict[str, str], tmp_path: Path, mode: int) -> None:
     file = tmp_path / "secret"
     file.write_text("geheim\n")
