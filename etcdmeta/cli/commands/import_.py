@@ -141,7 +141,8 @@ def _import(session: CliSession, name: str, options: ImportOptions, *, every_pro
     store = session.store()
     nodes = _parse_node_map(session, store.snapshot(), source, options)
     digest, *earlier = compute_digests(source.digest, **asdict(options))
-    request = ImportRequest(f"{source.name} ({source.kind})", digest, source.metadata, nodes, tuple(earlier))
+    order = tuple(dict.fromkeys(options.as_ or name for name in options.db or ()))
+    request = ImportRequest(f"{source.name} ({source.kind})", digest, source.metadata, nodes, tuple(earlier), order)
     with session.show_progress("preparing"):
         preview = preview_import(store, request, timeout=session.remaining_seconds())
     if expired and not preview.is_begun:
