@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -17,6 +18,18 @@ ROOT = Path(__file__).parents[2]
 SURFACES = Path(__file__).parent / "surfaces"
 RELEASES = sorted(file.stem for file in SURFACES.glob("*.txt"))
 SECONDS = 120
+
+
+@dataclass
+class Result:
+    line: str
+    code: int
+    out: str
+    err: str
+
+    @property
+    def json(self):
+        return json.loads(self.out)
 
 
 @dataclass
@@ -54,6 +67,7 @@ class Version:
     directory: Path
     endpoints: tuple[str, ...]
     cluster: str
+    output: str = "json"
 
     @property
     def environ(self):
@@ -63,9 +77,10 @@ class Version:
             "PYTHONPATH": str(self.path),
             "ETCDMETA_ENDPOINTS": ",".join(self.endpoints),
             "ETCDMETA_CLUSTER": self.cluster,
+            "ETCDMETA_OUTPUT": self.output,
         }
 
-    def python(self, *arguments, code=0):
+    def python(self, *arguments):
         """Returns the standard output."""
         done = subprocess.run(
             [sys.executable, *map(str, arguments)],
@@ -77,8 +92,16 @@ class Version:
             timeout=SECONDS,
             check=False,
         )
-        assert done.returncode == code, done.stdout + done.stderr
+        assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
+
+    def run(self, *lines, check=True):
+        """Runs command lines, given without ``etcdmeta``. ``check``: all must succeed."""
+        output = self.python("-P", Path(__file__).with_name("run_commands.py"), *lines)
+        results = [Result(*result) for result in json.loads(output)]
+        for result in results:
+            assert not check or result.code == 0, f"{result.line}: {result.code}\n{result.err}"
+        return results
 
     @contextmanager
     def agent(self, name, *flags, ready=True):

@@ -1,0 +1,265 @@
+"""Examples, data and agents of each release work with today's code.
+
+``scripts/compat`` runs this file. ``scripts/test`` does not, because it needs the history of the repository.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+
+import etcdmeta
+from etcdmeta import MetaStore
+from etcdmeta.embedded import Cluster
+from etcdmeta.embedded.ports import PortLease
+from etcdmeta.influxdb import decode
+from tests.compat.versions import RELEASES, ROOT, SECONDS, Version
+from tests.docs.pages import read_blocks, read_steps
+from tests.docs.reference import NOT_RUN, parse
+from tests.influxdb.fixture_files import FIXTURES
+
+RICH = FIXTURES / "v0.9-owners" / "rich.bin"
+CORRECTED = {("7e1ce21", "user create bob"): 4}
+"""Examples whose exit code was wrong, and today's. This user exists already, with another password."""
+
+
+@pytest.fixture(scope="module")
+def etcd():
+    with Cluster(1, unsafe_no_fsync=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module", params=RELEASES)
+def release(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def source(release, tmp_path_factory):
+    """The files of the release. Its package is installed in the folder ``installed``."""
+    folder = tmp_path_factory.mktemp(release)
+    archive = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=False)
+    assert archive.returncode == 0, f"{archive.stderr.decode()}A shallow clone needs: git fetch --unshallow"
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    options = ["--quiet", "--no-index", "--no-deps", "--no-build-isolation", "--target", "installed"]
+    subprocess.run([sys.executable, "-m", "pip", "install", *options, "."], cwd=folder, check=True)
+    return folder
+
+
+@pytest.fixture
+def new(etcd, etcd_prefix, tmp_path):
+    return elsewhere(Version(ROOT, tmp_path, etcd.endpoints, etcd_prefix), "main")
+
+
+@pytest.fixture
+def old(new, source):
+    """The release, with the same cluster and directory as `new`."""
+    version = replace(new, path=source / "installed")
+    assert version.python("-c", "import etcdmeta; print(etcdmeta.__file__)").startswith(str(version.path))
+    return version
+
+
+def elsewhere(version, name):
+    """With a new cluster, and a new directory with the files that examples name."""
+    directory = version.directory / name
+    directory.mkdir()
+    shutil.copy(FIXTURES / "v0.9.6" / "small.bin", directory / "state.bin")
+    (directory / "tests").symlink_to(ROOT / "tests")
+    (directory / "pw").touch(0o600)
+    (directory / "pw").write_text("correct horse\n")
+    return replace(version, directory=directory, cluster=f"{version.cluster}-{name}")
+
+
+def flatten(value, path=""):
+    """The values of a JSON document by their paths."""
+    if not isinstance(value, dict | list):
+        return {path: value}
+    if not value:
+        return {path: None}
+    parts = value.items() if isinstance(value, dict) else enumerate(value)
+    return {inner: leaf for key, part in parts for inner, leaf in flatten(part, f"{path}/{key}").items()}
+
+
+def assert_same_values(expected, found, *, ignore):
+    """``found`` may have more keys."""
+    expected, found = flatten(expected), flatten(found)
+    assert {p: (v, found.get(p)) for p, v in expected.items() if found.get(p) != v and not re.search(ignore, p)} == {}
+
+
+# --- Examples
+
+
+def read_pages(source):
+    return [list(read_blocks(page)) for page in (source / "README.md", *sorted(source.glob("etcdmeta/docs/*.md")))]
+
+
+def test_python_examples(source, new, monkeypatch):
+    monkeypatch.chdir(source)
+    blocks = [block for page in read_pages(source) for block in page if block.language == "python"]
+    assert len(blocks) > 5
+    for number, block in enumerate(blocks):
+        text = block.text.replace("localhost:2379", new.endpoints[0]).replace('"prod"', f'"{new.cluster}-{number}"')
+        exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": "__main__"})
+
+
+def read_sessions(source):
+    """The console blocks of each page, and the list with an example of each command."""
+    for page in read_pages(source):
+        sessions = [[step.command for block in page if block.language == "console" for step in read_steps(block)]]
+        sessions += [b.text.splitlines() for b in page if b.language == "sh" and b.text.count("\netcdmeta ") > 50]
+        for lines in filter(None, sessions):
+            yield [line[9:] for line in lines if line.startswith("etcdmeta ") and parse(line)[0] not in NOT_RUN]
+
+
+def json_keys(result):
+    try:
+        paths = flatten(result.json)
+    except ValueError:
+        return set()
+    steps = [re.sub(r"/\d+", "", path).split("/") for path in paths if not path.startswith("/warnings")]
+    return {"/".join(names[:end]) for names in steps for end in range(2, len(names) + 1)}
+
+
+def test_command_examples(release, source, old, new):
+    """They exit as in the release, and print the same JSON keys, also those of summaries, which have no schema."""
+    differences, count = [], 0
+    for number, lines in enumerate(read_sessions(source)):
+        runs = []
+        for version in (elsewhere(old, f"old{number}"), elsewhere(new, f"new{number}")):
+            own = [line.replace("--cluster ", f"--cluster {version.cluster}") for line in lines]
+            runs.append(version.run(*own, check=False))
+        for then, now in zip(*runs, strict=True):
+            count += then.code == 0
+            expected = CORRECTED.get((release, " ".join(now.line.split()[:3])), then.code)
+            if now.code != expected:
+                differences.append(f"{now.line}: exit code {now.code} instead of {expected}\n{now.err}")
+            elif now.code == then.code and (lost := json_keys(then) - json_keys(now)):
+                differences.append(f"{now.line}: lost {lost}")
+    assert not differences, "\n".join(differences)
+    assert count > 80
+
+
+# --- Stored data
+
+FILL = (
+    *(f"node join --host db-{number}:8088 --label zone={zone}" for number, zone in ((2, "b"), (3, "c"), (4, "a"))),
+    "db create own --duration 30d --replicas 4",
+    "group create own.autogen --at now",
+    "group precreate own --ahead 3d",
+    "group truncate own --at now+36h --yes",
+    "node join --host db-5:8088",
+    "shard set-status 2 n5 copying --source n3",
+    "shard set-status 1 n2 failed --reason 'disk lost' --yes",
+    "plan decommission n4 --reason 'old machine'",
+    "plan apply 1 --detach --yes",
+    "plan pause 1",
+    "sub create own.autogen mirror --mode ALL http://mirror:8086",
+    "user create keeper --password-file pw",
+    "user grant keeper own write",
+    f"import {RICH} --yes",
+)
+LISTINGS = ("export - -o table", "plan show 1 --moves", "import --list", "history --limit 1000")
+VOLATILE = r"^/(asOf|ageSeconds|exportedAt|revision|warnings|counters/plan)|[rR]evision$|/why$"
+
+
+def test_stored_data(old, new):
+    with old.agent("db-1", "--services", "none"):
+        old.run(*FILL)
+    written = old.run(*LISTINGS, "export old.json", "backup old.backup")
+    opening = f"etcdmeta.MetaStore.open({old.endpoints}, cluster={old.cluster!r}, cache_file='old.cache')"
+    old.python("-c", f"import etcdmeta; {opening}.close()")
+    document = written[0].json
+    assert len(document["databases"]) == 12
+
+    login = "user verify keeper --password-file pw"
+    for then, now in zip(written, new.run(*LISTINGS, login)[:-1], strict=False):
+        assert_same_values(then.json, now.json, ignore=VOLATILE)
+    for number, line in enumerate(("restore old.backup", "import old.backup", "import old.json")):
+        *_, exported = replace(new, cluster=f"{new.cluster}-{number}").run(f"{line} --yes", login, "export - -o table")
+        for part in ("nodes", "databases", "users"):
+            assert_same_values(document[part], exported.json[part], ignore=VOLATILE)
+
+    closed = PortLease("127.0.0.1", 1)
+    offline = replace(new, endpoints=(f"127.0.0.1:{closed.ports[0]}",))
+    with MetaStore.open(new.endpoints, cluster=new.cluster) as store:
+        groups = list(store.snapshot().groups())
+        with MetaStore.open(offline.endpoints, cluster=new.cluster, cache_file=new.directory / "old.cache") as cached:
+            assert list(cached.snapshot().groups()) == groups
+        with offline.agent("db-1", "--no-sync", ready=False) as agent:
+            agent.wait_until(lambda: "listening" in agent.log.read_text())
+            with MetaStore.open(f"agent://{agent.address}", cluster=new.cluster, timeout=SECONDS) as served:
+                assert list(served.snapshot().groups()) == groups
+        with new.agent("db-1", "--services", "none"):
+            store.wait_for(lambda snapshot: snapshot.is_live(1), SECONDS)
+    closed.release()
+
+
+def test_interrupted_and_finished_imports(old, new):
+    old.run(f"import {RICH} --yes", "export old.json", "backup old.backup")
+    data = decode(RICH.read_bytes())
+    for policy in (policy for database in data.Databases for policy in database.RetentionPolicies):
+        for shard in (group.Shards[0] for group in policy.ShardGroups if group.Shards):
+            del shard.Owners[:], shard.OwnerIDs[:]
+    (old.directory / "ownerless.bin").write_bytes(data.SerializeToString())
+    databases = " ".join(f"--db {shlex.quote(os.fsdecode(database.Name))}" for database in reversed(data.Databases[:4]))
+    sources = [f"{RICH} --nodes 2=n1", f"{RICH} {databases}", "ownerless.bin --owner n1", "old.json", "old.backup"]
+    beginning, continuing = [], []
+    for number, arguments in enumerate(sources):
+        whole, half = (f"--cluster {new.cluster}-{name}{number}" for name in ("whole", "half"))
+        line, join = f"import {arguments} --yes", "node join --host here:8088"
+        beginning += [f"{join} {whole}", f"{line} {whole}", f"export - -o table {whole}"]
+        beginning += [f"{join} {half}", "interrupt=60", f"{line} {half}", f"import --list {half}"]
+        continuing += [f"{line} {whole}", f"{line} {half}", f"export - -o table {half}"]
+    begun, continued = old.run(*beginning, check=False), new.run(*continuing)
+    for number, arguments in enumerate(sources):
+        _, finished, expected, _, _, interrupted = begun[6 * number :][:6]
+        repeated, _, found = continued[3 * number :][:3]
+        assert interrupted.json["items"][0]["state"] == "loading", arguments
+        assert repeated.json["generation"] == finished.json["generation"], arguments
+        for part in ("nodes", "databases", "users"):
+            assert_same_values(expected.json[part], found.json[part], ignore="/(deletedAt|joinedAt)$")
+
+
+def test_interrupted_restore(old, new):
+    line = f"restore old.backup --cluster {new.cluster}-again"
+    *_, stopped = old.run(f"import {RICH} --yes", "backup old.backup", "interrupt=150", f"{line} --yes", check=False)
+    assert "interrupted by the test" in stopped.err
+    new.run(f"{line} --yes", f"{line} --verify")
+
+
+# --- Agents
+
+
+def test_agents_side_by_side(old, new):
+    with (
+        old.agent("db-1") as older,
+        new.agent("db-2", "--join", older.address) as newer,
+        new.agent("db-3", "--join", older.address, "--delegate"),
+        MetaStore.open(new.endpoints, cluster=new.cluster) as store,
+    ):
+        store.wait_for(lambda snapshot: all(map(snapshot.is_live, (1, 2, 3))), SECONDS)
+        for name, client, agent in (("a", old, newer), ("b", new, older)):
+            *_, shards, nodes, _ = replace(client, endpoints=(f"agent://{agent.address}",)).run(
+                f"db create {name} --replicas 3",
+                f"group create {name}.autogen --at now",
+                f"user create {name} --password-file pw",
+                f"user verify {name} --password-file pw",
+                f"shard status --db {name}",
+                "node list",
+                "agent status",
+            )
+            assert {shard["health"] for shard in shards.json["items"]} == {"ok"}
+            assert [node["version"] for node in nodes.json["items"]][1:] == [etcdmeta.__version__] * 2
+
+
+def test_old_agents_that_delegate(release, old, new):
+    with new.agent("db-1") as newer, old.agent("db-2", "--join", newer.address, "--delegate", ready=False) as older:
+        expected = "upgrade delegating agents first" if release == "7e1ce21" else "node 2 is live"
+        older.wait_until(lambda: expected in older.log.read_text())
