@@ -39,6 +39,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import choose_new_targets
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.services.base import require_leader
+from etcdmeta.services.follow_up import follow_up_before_end
 from etcdmeta.services.scheduler import PlanScheduler, RetryPolicy, ScheduledStep, count_copies
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.listeners import Publication
@@ -192,8 +193,7 @@ class PlanApplier:
             scheduler.step_ended(snapshot, step.move_number, now, failed=error is not None)
         elif isinstance(command, FinishPlan):
             scheduler.finishing = False
-            tries = self._next_finish_try.get(plan_id, (0.0, 0))[1] + 1
-            self._next_finish_try[plan_id] = (now + self._retries.delay_after(tries), tries)
+            self._postpone_finish(plan_id, now)
             if isinstance(error, Refused):
                 self._notes[plan_id] = _describe_cannot_end(snapshot, scheduler.plan, error)
 
@@ -206,7 +206,7 @@ class PlanApplier:
         plans = {plan.id: plan for plan in snapshot.plans() if plan.state in _APPLIED_STATES}
         for plan_id in self._schedulers.keys() - plans.keys():
             del self._schedulers[plan_id]
-            self._next_finish_try.pop(plan_id, None)
+            self._next_finish_try.clear()  # others may have waited for this plan
         for plan_id, plan in plans.items():
             scheduler = self._schedulers.get(plan_id)
             if scheduler is None or recreate or scheduler.plan.state != plan.state:
@@ -235,8 +235,29 @@ class PlanApplier:
                 self._send(pool, *steps[first : first + MAX_STEPS_PER_TRANSACTION])
             self._send_note(pool, scheduler.plan, self._notes.pop(plan_id, ""))
             if scheduler.is_finished and self._next_finish_try.get(plan_id, (0.0, 0))[0] <= now:
-                scheduler.finishing = True
-                self._send(pool, _SentCommand(plan_id, None, FinishPlan(plan_id=plan_id)))
+                self._finish_plan(pool, scheduler, now)
+
+    def _finish_plan(self, pool: ThreadPoolExecutor, scheduler: PlanScheduler, now: float) -> None:
+        """End a plan whose moves are settled, unless a follow-up plan has more to do."""
+        plan = scheduler.plan
+        finish = _SentCommand(plan.id, None, FinishPlan(plan_id=plan.id))
+        try:
+            awaited = follow_up_before_end(self._store, plan, self._require_fence())
+        except EtcdMetaError as error:
+            self._process_result(self._store.latest(), finish, error, now)
+            return
+        if awaited is None:
+            scheduler.finishing = True
+            self._send(pool, finish)
+        else:
+            if plan.id not in self._next_finish_try:  # a follow-up that removes the nodes has waited for these moves
+                self._next_finish_try.pop(awaited.id, None)
+            self._postpone_finish(plan.id, now)
+            self._send_note(pool, plan, f"waits for plan {awaited.id}, which moves the remaining shards")
+
+    def _postpone_finish(self, plan_id: int, now: float) -> None:
+        tries = self._next_finish_try.get(plan_id, (0.0, 0))[1] + 1
+        self._next_finish_try[plan_id] = (now + self._retries.delay_after(tries), tries)
 
     def _retarget_moves(self, scheduler: PlanScheduler, now: float) -> None:
         """Commit new targets for moves that need them. What is left, or has failed, follows in the next round."""
