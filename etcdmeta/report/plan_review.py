@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
@@ -13,11 +14,24 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
+from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import LeftOutShard, PlanDraft, choose_new_targets
 from etcdmeta.report.text import format_period, format_size, list_some
 
 SHORT_DOWNTIME = HOUR
 """Nanoseconds. A node that has been down for less time is probably restarting, and will be back with its data."""
+
+
+def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = "") -> tuple[str, list[str]]:
+    """Return ``question`` followed by the extent and the cause of a plan, and the warnings before its start."""
+    now, moves = time.time_ns(), plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
+    warnings = describe_short_downtimes(snapshot, {move.from_node for move in moves}, now)
+    warnings += find_ungated_copies(snapshot, moves, now).warnings
+    sentences = [question]
+    if moves:
+        sentences.append(f"the plan {describe_extent(moves)}; cause: {describe_cause(snapshot, plan, moves)}")
+        sentences += describe_missing_agents(snapshot, {move.to_node for move in moves})
+    return "; ".join(filter(None, sentences)), warnings
 
 
 def removal_question(snapshot: Snapshot, plan: PlanDraft | MovePlan) -> str:

@@ -6,42 +6,44 @@ that plan.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from etcdmeta.admin.nodes import (
+    NodeChange,
+    check_force,
+    find_draining_plans,
+    prepare_drain,
+    prepare_remove,
+    prepare_replace,
+    prepare_rest,
+    remove_without_moves,
+)
 from etcdmeta.cli.commands.node import app
 from etcdmeta.cli.commands.plan_run import (
     ImmediatePlanOptions,
     PlanOptions,
     process_draft,
-    read_current_snapshot,
     resume_plan,
 )
 from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, Force, Reason, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
+from etcdmeta.cli.runtime.operator import CliOperator
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession, confirm
 from etcdmeta.commands.node import BeginNodeRemoval, DrainNode, UndrainNode
 from etcdmeta.commands.plan import AbortPlan
-from etcdmeta.errors import EtcdMetaError, InvalidInput, NodeOwnsShards, NodeUnavailable
-from etcdmeta.model.advice import part_to_start
+from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.entities import Node
-from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
-from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.plans import PlanState
 from etcdmeta.model.states import NodeState
-from etcdmeta.placement import plan_decommission, plan_replacement
-from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.report.nodes import list_nodes
-from etcdmeta.report.plan_review import abort_question, describe_left_out, describe_shard_data, describe_short_downtimes
-
-_CONTINUABLE_STATES = frozenset({PlanState.RUNNING, PlanState.PAUSED})
+from etcdmeta.report.plan_review import abort_question, describe_left_out
 
 # --- ``node drain``
 
@@ -65,40 +67,15 @@ def drain(
     The nodes stay in the cluster, but take no new shards until `node undrain`. All shards stay available meanwhile.
     Asks for confirmation.
     """
-    snapshot = read_current_snapshot(session)
-    node_ids = tuple(dict.fromkeys(snapshot.node(id_or_host).id for id_or_host in nodes))
-    for node_id in node_ids:
-        session.store().plan(DrainNode(node_id=node_id))  # raises errors before the user is asked
-    plan = _find_plan(snapshot, PlanKind.DECOMMISSION, node_ids, remove=False)
-    if plan is None:
-        code = _start_drain(session, snapshot, node_ids, options)
-    else:
-        code = resume_plan(session, plan, options)
+    store = session.store()
+    with session.show_progress("planning"):
+        change = prepare_drain(
+            store, *nodes, reason=options.reason, zone_label=options.zone_label, timeout=session.remaining_seconds()
+        )
+    code = _run_change(session, change, options)
     if code or options.detach or session.dry_run:
         return code
-    return _report_drained(session, node_ids)
-
-
-def _start_drain(session: CliSession, snapshot: Snapshot, node_ids: tuple[int, ...], options: PlanOptions) -> int:
-    """Run a plan; if there is nothing to move, only mark the nodes as draining. Returns the exit code."""
-    with session.show_progress("planning"):
-        draft = plan_decommission(snapshot, node_ids=node_ids, zone_label=options.zone_label)
-    question = _last_nodes_question(snapshot, node_ids)
-    if draft.moves:
-        return process_draft(session, draft, options, question=question)
-    commands = [DrainNode(node_id=node_id, reason=options.reason) for node_id in node_ids]
-    execute(session, *commands, show=list_nodes(*node_ids), question=question)
-    if draft.left_out:
-        session.note(describe_left_out(draft.left_out), level="warning")
-    return exit_codes.PARTLY_DONE if draft.left_out and not session.dry_run else 0
-
-
-def _last_nodes_question(snapshot: Snapshot, node_ids: Sequence[int]) -> str:
-    """Return a sentence for `confirm` if no other node takes shards; otherwise ""."""
-    taking_shards = {node.id for node in snapshot.nodes() if node.takes_shards}
-    if not taking_shards or taking_shards - set(node_ids):
-        return ""
-    return "no other node takes shards: until one does, no shard group can be created"
+    return _report_drained(session, change.node_ids)
 
 
 def _report_drained(session: CliSession, node_ids: Sequence[int]) -> int:
@@ -132,8 +109,7 @@ def undrain(
     store = session.store()
     snapshot, _ = session.read_snapshot()
     node_ids = tuple(dict.fromkeys(snapshot.node(id_or_host).id for id_or_host in nodes))
-    abortable = [plan for plan in snapshot.plans() if abort and plan.state in _CONTINUABLE_STATES]
-    plans = [plan for plan in abortable if set(node_ids) & set(plan.subjects)]
+    plans = find_draining_plans(snapshot, node_ids) if abort else []
     drained_by_plan = {node_id for plan in plans for node_id in plan.subjects}
     aborts = [AbortPlan(plan_id=plan.id, reason=reason) for plan in plans]
     undrains = [UndrainNode(node_id=node_id, reason=reason) for node_id in node_ids]
@@ -173,67 +149,12 @@ def replace(
 
     Asks for confirmation.
     """
-    snapshot = read_current_snapshot(session)
-    old_node, new_node = snapshot.node(old), snapshot.node(new)
-    if old_node.state == NodeState.REMOVED:
-        _print_removed_node(session, old_node, "is already removed; nothing changed")
-        return 0
-    plan = _find_plan(snapshot, PlanKind.REPLACE, [old_node.id], remove=True, replacement=new_node.id)
-    if plan is not None:
-        return resume_plan(session, plan, options)
-    _check_new_node(snapshot, new_node)
+    store = session.store()
     with session.show_progress("planning"):
-        draft = plan_replacement(snapshot, old=old_node.id, new=new_node.id, zone_label=options.zone_label)
-    _check_replaceable(snapshot, old_node, draft)
-    question = _replace_question(snapshot, old_node, new_node, draft)
-    return process_draft(session, draft, options, question=question)
-
-
-def _check_new_node(snapshot: Snapshot, new_node: Node) -> None:
-    """Raise `NodeUnavailable` if the new node cannot take shards. The planner checks the rest."""
-    if not new_node.takes_shards:
-        raise NodeUnavailable(
-            f"node {new_node.id} ({new_node.host}) cannot replace another one: it is {new_node.state}",
-            value=str(new_node.state),
-            rule="only a joined node takes shards",
-            remedy=None if new_node.state == NodeState.REMOVED else f"etcdmeta node undrain {new_node.id}",
+        change = prepare_replace(
+            store, old, new, reason=options.reason, zone_label=options.zone_label, timeout=session.remaining_seconds()
         )
-    if snapshot.is_live(new_node.id) is False:
-        raise NodeUnavailable(
-            f"node {new_node.id} ({new_node.host}) cannot replace another one: it is down",
-            value=new_node.id,
-            rule="a node that is down cannot copy shards",
-            remedy=f"start its {part_to_start(snapshot, new_node.id)}; see `etcdmeta node show {new_node.id}`",
-        )
-
-
-def _check_replaceable(snapshot: Snapshot, old_node: Node, draft: PlanDraft) -> None:
-    """Raise `NodeOwnsShards` if none of the node's shards can be moved."""
-    if draft.left_out and not draft.moves:
-        first = draft.left_out[0].shard_id
-        raise NodeOwnsShards(
-            f"node {old_node.id} ({old_node.host}) cannot be replaced: {describe_left_out(draft.left_out)}",
-            value=old_node.id,
-            rule="a shard is copied from an owner that serves it, and moved by one plan at a time",
-            remedy=_wait_for_plans(snapshot, draft)
-            or "start a node that has the data, or give the data up: "
-            f"`etcdmeta shard remove-owner {first} {old_node.id} --force --allow-last --reason 'data lost'`",
-        )
-
-
-def _replace_question(snapshot: Snapshot, old_node: Node, new_node: Node, draft: PlanDraft) -> str:
-    """Return a sentence for `confirm`."""
-    down = ", down" if snapshot.is_live(old_node.id) is False else ""
-    text = f"this removes node {old_node.id} ({old_node.host}{down}) for good"
-    to_new_node = sum(move.to_node == new_node.id for move in draft.moves)
-    if draft.moves:
-        verb = "is" if to_new_node == 1 else "are"
-        text += f", after {pluralize(to_new_node, 'shard')} {verb} moved to node {new_node.id} ({new_node.host})"
-    if elsewhere := len(draft.moves) - to_new_node:
-        text += f", and {elsewhere} that node {new_node.id} already owns to other nodes"
-    if draft.left_out:
-        text += f"; {describe_left_out(draft.left_out)}; node {old_node.id} is removed when it owns no shards any more"
-    return text
+    return _run_change(session, change, options)
 
 
 # --- ``node remove``
@@ -262,86 +183,19 @@ def remove(
 
     Asks for confirmation. The id of the node is never used again.
     """
-    if force and not options.reason:
-        raise InvalidInput(
-            "--force needs a reason", rule="the history keeps why a rule was broken", remedy="add --reason TEXT"
-        )
-    snapshot = read_current_snapshot(session)
-    record = snapshot.node(node)
-    if record.state == NodeState.REMOVED:
-        _print_removed_node(session, record, "is already removed; nothing changed")
-        return 0
-    plan = _find_plan(snapshot, PlanKind.DECOMMISSION, [record.id], remove=True)
-    owned = sum(1 for _ in snapshot.shards_of(record.id))
-    if plan is not None and not force:
-        return resume_plan(session, plan, options)
-    if owned and not force:
-        return _drain_and_remove(session, snapshot, record, options)
-    if owned:
-        _warn_of_forced_removal(session, snapshot, record, allow_last=allow_last)
-    if session.dry_run:
-        _print_removal_steps(session, record, owned=owned)
-        return 0
-    owner_of = f", which is an owner of {pluralize(owned, 'shard')}" if owned else ""
-    confirm(session, f"this removes node {record.id} ({record.host}){owner_of}")
-    try:
-        with session.show_progress(f"removing node {record.id}"):
-            session.store().remove_node(record.id, force=force, reason=options.reason, allow_last=allow_last)
-    except EtcdMetaError as error:
-        state = session.store().snapshot().node(record.id).state
-        if state == record.state:
-            raise
-        raise PartlyDone(f"node {record.id} is {state} and takes no new shards", error) from error
-    _warn_of_empty_owners(session, snapshot, record)
-    _print_removed_node(session, record, "is removed")
-    return 0
-
-
-def _warn_of_empty_owners(session: CliSession, before: Snapshot, node: Node) -> None:
-    """Name the shards that got an empty owner in place of the removed node."""
-    after = session.store().latest()
-    emptied = [
-        shard.id
-        for _, shard, _ in before.shards_of(node.id)
-        if (after.find_shard(shard.id) or shard).data_losses != shard.data_losses
-    ]
-    if emptied:
-        session.note(f"{describe_shard_data(after, emptied)} got an empty owner: earlier points are missing", "warning")
-
-
-def _warn_of_forced_removal(session: CliSession, snapshot: Snapshot, node: Node, *, allow_last: bool) -> None:
-    """Say which data is lost, and whether the node may be back soon."""
-    for warning in describe_short_downtimes(snapshot, {node.id}, time.time_ns()):
-        session.note(warning, level="warning")
-    lost = [
-        shard.id
-        for _, shard, owner in snapshot.shards_of(node.id)
-        if (allow_last or not owner.serves) and all(other.node_id == node.id for other in shard.serving_owners())
-    ]
-    if lost:
-        text = f"no other node has the data of {describe_shard_data(snapshot, lost)}: it is lost with node {node.id}"
-        session.note(text, level="warning")
-
-
-def _drain_and_remove(session: CliSession, snapshot: Snapshot, node: Node, options: PlanOptions) -> int:
-    """Run a plan that moves the shards and removes the node; returns the exit code.
-
-    Raises `NodeOwnsShards` if some shards cannot be moved, because the node could then not be removed.
-    """
+    check_force(force, options.reason)  # before connecting
+    store = session.store()
     with session.show_progress("planning"):
-        draft = plan_decommission(snapshot, node_ids=(node.id,), remove=True, zone_label=options.zone_label)
-    if draft.left_out:
-        raise NodeOwnsShards(
-            f"node {node.id} ({node.host}) cannot be removed: {describe_left_out(draft.left_out)}",
-            value=node.id,
-            rule="a node can be removed when it owns no shards in live groups",
-            remedy=_wait_for_plans(snapshot, draft)
-            or f"`etcdmeta node drain {node.id}` moves the other shards; adding --force --reason TEXT removes the "
-            "node without moving anything",
+        change = prepare_remove(
+            store,
+            node,
+            force=force,
+            allow_last=allow_last,
+            reason=options.reason,
+            zone_label=options.zone_label,
+            timeout=session.remaining_seconds(),
         )
-    moved = f"{pluralize(len(draft.moves), 'shard')} {'is' if len(draft.moves) == 1 else 'are'} moved to other nodes"
-    question = f"this removes node {node.id} ({node.host}) for good, after {moved}"
-    return process_draft(session, draft, options, question=question)
+    return _run_change(session, change, options)
 
 
 # --- ``node leave``
@@ -384,24 +238,48 @@ def leave(
 # --- Shared by these commands
 
 
-def _find_plan(
-    snapshot: Snapshot, kind: PlanKind, node_ids: Collection[int], *, remove: bool, replacement: int = 0
-) -> MovePlan | None:
-    """Find a running or paused plan that already does the same for all of these nodes."""
-    for plan in snapshot.plans():
-        same = (plan.kind, plan.remove_subjects, plan.replacement) == (kind, remove, replacement)
-        if same and plan.state in _CONTINUABLE_STATES and set(node_ids) <= set(plan.subjects):
-            return plan
-    return None
+def _run_change(session: CliSession, change: NodeChange, options: PlanOptions) -> int:
+    """`NodeChange.run` with questions, ``--dry-run`` and output. Returns the exit code."""
+    node = change.snapshot.node(change.node_ids[0])
+    if change.is_removed:
+        _print_removed_node(session, node, "is already removed; nothing changed")
+        return 0
+    if change.plan is not None:
+        return resume_plan(session, change.plan, options)
+    if change.draft is None:
+        _remove_without_moves(session, change, node)
+        return 0
+    if change.needs_new_plan:
+        return process_draft(session, change.draft, options, question=change.question)
+    commands = [DrainNode(node_id=node_id, reason=change.reason) for node_id in change.node_ids]
+    execute(session, *commands, show=list_nodes(*change.node_ids), question=change.question)
+    if change.draft.left_out:
+        session.note(describe_left_out(change.draft.left_out), level="warning")
+    if session.dry_run:
+        return 0
+    if rest := prepare_rest(change, session.remaining_seconds()):
+        if session.output.is_table:  # other formats are one document, which is printed already
+            return _run_change(session, rest, options)
+        session.note("shards were created meanwhile; run the command again to move them", level="warning")
+    return exit_codes.PARTLY_DONE if rest or change.draft.left_out else 0
 
 
-def _wait_for_plans(snapshot: Snapshot, draft: PlanDraft) -> str:
-    """Return the remedy if other plans move the shards that the draft leaves out; otherwise ""."""
-    moves = [move for left_out in draft.left_out for move in find_active_moves(snapshot, left_out.shard_id)]
-    plan_ids = sorted({move.plan.id for move in moves if not move.is_settled})
-    if not plan_ids:
-        return ""
-    return f"wait until plan {plan_ids[0]} is done (`etcdmeta plan apply {plan_ids[0]}` follows it), or abort it"
+def _remove_without_moves(session: CliSession, change: NodeChange, node: Node) -> None:
+    question, warnings = change.review()
+    for warning in warnings:
+        session.note(warning, level="warning")
+    if session.dry_run:
+        _print_removal_steps(session, node, owned=sum(1 for _ in change.snapshot.shards_of(node.id)))
+        return
+    confirm(session, question)
+    try:
+        remove_without_moves(CliOperator(session), change)
+    except EtcdMetaError as error:
+        state = session.store().snapshot().node(node.id).state
+        if state == node.state:
+            raise
+        raise PartlyDone(f"node {node.id} is {state} and takes no new shards", error) from error
+    _print_removed_node(session, node, "is removed")
 
 
 def _print_removal_steps(session: CliSession, node: Node, *, owned: int = 0) -> None:

@@ -13,13 +13,13 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TextIO, overload
 
 from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.runtime.passwords import find_etcd_password
-from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NotInitialised, Unavailable, WaitTimedOut
+from etcdmeta.errors import ConfigurationInvalid, InvalidInput, Unavailable, WaitTimedOut
 from etcdmeta.report.printed_commands import add_connection_flags
 
 if TYPE_CHECKING:
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 CONNECT_SECONDS = 5.0
 """How long to wait for a connection if ``--timeout`` is not set."""
 _REFRESH_SECONDS = 1.0
-_MIN_REFRESH_SECONDS = 0.1
 
 
 class CliSession:
@@ -272,24 +271,10 @@ class CliSession:
         logger.addHandler(handler)
 
     def watch_snapshots(self) -> Iterator[Snapshot]:
-        """Return the current snapshot, and the latest one after each change, at least every second.
+        """See `etcdmeta.store.reading.watch_snapshots`. Ends after ``--timeout``."""
+        from etcdmeta.store.reading import watch_snapshots
 
-        Ends after ``--timeout``. Changes that arrive quickly are combined, so that the caller can work at most half of
-        the time.
-        """
-        store = self.store()
-        while True:
-            snapshot, started = store.latest(), time.monotonic()
-            yield snapshot
-            left = self.remaining_seconds(math.inf)
-            if not left:
-                return
-            time.sleep(min(left, max(_MIN_REFRESH_SECONDS, time.monotonic() - started)))
-            with suppress(WaitTimedOut):
-                store.wait_for(
-                    lambda newest: newest is not snapshot,  # noqa: B023  only called in this iteration
-                    timeout=min(left, _REFRESH_SECONDS),
-                )
+        return watch_snapshots(self.store(), lambda: self.remaining_seconds(math.inf))
 
     def watch_changes(self, snapshot: Snapshot) -> Iterator[Change | Lagged | None]:
         """Return each change after ``snapshot``, and None after each second without one.
@@ -326,18 +311,13 @@ class CliSession:
         The ``age`` of a past generation is infinite if the ledger no longer has its time.
         Raises NotInitialised if the cluster does not exist, and what `MetaStore.snapshot_at` raises.
         """
-        from etcdmeta.cache.continuity import find_emptied_cluster
         from etcdmeta.report.listing import SnapshotInfo
         from etcdmeta.report.text import format_time_to_second
+        from etcdmeta.store.reading import require_cluster
 
         store = self.store()
         snapshot, fresh = store.snapshot(), store.freshness()
-        if snapshot.cluster is None:
-            raise find_emptied_cluster(snapshot) or NotInitialised(
-                f"there is no cluster named {self.settings.cluster!r}",
-                value=self.settings.cluster,
-                remedy="create it with `etcdmeta cluster init`; the first node that joins does that, too",
-            )
+        require_cluster(store, snapshot)
         generation = self.at_generation
         if generation is None:
             return snapshot, SnapshotInfo.of(snapshot, fresh.age)

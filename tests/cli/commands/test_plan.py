@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from etcdmeta.cli.commands import plan_run
+from etcdmeta.admin import plan_reporter
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.states import NodeState
@@ -258,7 +258,7 @@ def test_replication_after_a_change_of_the_policy(cluster: PlanCluster) -> None:
 def test_the_reasons_of_a_delay_are_printed(
     cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch, notes: list[str]
 ) -> None:
-    monkeypatch.setattr(plan_run, "SECONDS_BEFORE_REASONS", 0.0)
+    monkeypatch.setattr(plan_reporter, "SECONDS_BEFORE_REASONS", 0.0)
     assert cluster.run("rebalance").code == 0
     for node_id in (3, 4):  # so that no shard can move there
         cluster.store.drain_node(node_id)

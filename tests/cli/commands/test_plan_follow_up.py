@@ -44,7 +44,6 @@ def test_new_shards_are_moved_before_the_nodes_are_removed(cluster: SmallCluster
 
 
 def test_apply_creates_the_follow_up_plan_if_the_plan_was_started_by_the_library(cluster: SmallCluster) -> None:
-    """The library starts a plan without looking for new shards. The plan then cannot end."""
     assert cluster.cli("plan", "decommission", "1", "--remove").code == 0
     create_more_shards(cluster)
     new = cluster.owned(1) - {move.shard_id for move in cluster.store.snapshot().plan_moves(1)}

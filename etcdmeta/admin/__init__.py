@@ -1,0 +1,69 @@
+"""What operators do, as functions of a `MetaStore`. The command line uses the same code.
+
+Nothing here asks. To ask first, use a ``prepare_…`` function: it changes nothing, and its result has ``run``.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from etcdmeta.admin.nodes import NodeChange, drain, prepare_drain, prepare_remove, prepare_replace, remove, replace
+    from etcdmeta.admin.operator import AgentTls
+    from etcdmeta.admin.plans import run_plan
+    from etcdmeta.admin.status import HealthReport, explain_shard, export_document, health, shard_status
+    from etcdmeta.model.plans import PlanLimits
+    from etcdmeta.report.plan_progress import PlanProgress
+    from etcdmeta.report.shard_status import ShardFilter
+
+__all__ = [
+    "AgentTls",
+    "HealthReport",
+    "NodeChange",
+    "PlanLimits",
+    "PlanProgress",
+    "ShardFilter",
+    "drain",
+    "explain_shard",
+    "export_document",
+    "health",
+    "prepare_drain",
+    "prepare_remove",
+    "prepare_replace",
+    "remove",
+    "replace",
+    "run_plan",
+    "shard_status",
+]
+
+# Imported when they are first used, so that a command loads only its own operation.
+_MODULES = {
+    "AgentTls": "admin.operator",
+    "HealthReport": "admin.status",
+    "NodeChange": "admin.nodes",
+    "PlanLimits": "model.plans",
+    "PlanProgress": "report.plan_progress",
+    "ShardFilter": "report.shard_status",
+    "drain": "admin.nodes",
+    "explain_shard": "admin.status",
+    "export_document": "admin.status",
+    "health": "admin.status",
+    "prepare_drain": "admin.nodes",
+    "prepare_remove": "admin.nodes",
+    "prepare_replace": "admin.nodes",
+    "remove": "admin.nodes",
+    "replace": "admin.nodes",
+    "run_plan": "admin.plans",
+    "shard_status": "admin.status",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"etcdmeta.{_MODULES[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    return [*__all__]

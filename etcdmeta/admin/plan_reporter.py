@@ -1,0 +1,122 @@
+"""Tells the operator how a running plan gets on."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+
+from etcdmeta.admin.operator import Operator
+from etcdmeta.model.health import format_seconds
+from etcdmeta.model.moves import MoveState
+from etcdmeta.model.plans import MovePlan, PlanState
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.plan_progress import PlanProgress
+from etcdmeta.report.plan_review import (
+    describe_stalled_copy,
+    find_plan_obstacles,
+)
+from etcdmeta.report.plan_view import (
+    MoveCondition,
+    evaluate_moves,
+)
+
+RUNNING_STATES = frozenset({PlanState.RUNNING, PlanState.ABORTING})
+"""The states in which a plan has something to do."""
+
+
+SECONDS_BEFORE_REASONS = 5.0
+"""If nothing moves for this long, the reasons are printed."""
+_PAUSE_PER_COUNTING_TIME = 10
+"""The pause after each count of the moves, as a multiple of the time that it took. A plan can have 200,000 moves."""
+_MAX_EXAMINED_MOVES = 1000
+_MAX_REASONS = 3
+_MAX_FAILED_MOVES = 5
+_MIN_MOVES_FOR_ESTIMATE = 3
+"""The remaining time is shown after this many moves are done."""
+
+
+class PlanReporter:
+    """Says how far a plan is, which copies fail, and why nothing moves."""
+
+    def __init__(self, operator: Operator) -> None:
+        self._operator = operator
+        self._first: PlanProgress | None = None
+        self._last: PlanProgress | None = None
+        self._warned: set[str] = set()
+        self._printed: dict[str, str] = {}
+        self._started_at = self._changed_at = time.monotonic()
+        self._next_count_at = 0.0
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether all moves were done or void at the last count."""
+        return self._last is not None and self._last.settled_count == len(self._last.moves)
+
+    def update(self, snapshot: Snapshot, plan: MovePlan) -> None:
+        """Print what is new in this snapshot."""
+        note = plan.note if plan.state in RUNNING_STATES else ""
+        aborting = " is aborting" if plan.state == PlanState.ABORTING else ""  # the note then says why
+        self._print_if_new("note", note and f"plan {plan.id}{aborting}: {note}")
+        started = time.monotonic()
+        if started < self._next_count_at and plan.state in RUNNING_STATES:
+            return
+        progress, previous = PlanProgress(snapshot, plan), self._last
+        self._first, self._last = self._first or progress, progress
+        if previous is not None and progress.states != previous.states:
+            self._changed_at = started
+            self._print_failures(snapshot, previous, progress)
+        self._operator.show_progress(progress, f"plan {plan.id}: {self._describe_progress(self._first, progress)}")
+        self._warn_of_obstacles(snapshot, progress)
+        idle = started - self._changed_at >= SECONDS_BEFORE_REASONS
+        if idle and not progress.counts[MoveState.COPYING] and plan.state in RUNNING_STATES:
+            self._print_if_new("obstacles", self._describe_obstacles(snapshot, progress))
+        self._next_count_at = time.monotonic() + _PAUSE_PER_COUNTING_TIME * (time.monotonic() - started)
+
+    def _warn_of_obstacles(self, snapshot: Snapshot, progress: PlanProgress) -> None:
+        copying = (progress.moves[number] for number in progress.moves_in_state(MoveState.COPYING))
+        obstacles = find_plan_obstacles(snapshot, progress.plan)
+        for text in obstacles or describe_stalled_copy(snapshot, copying, time.time_ns()):
+            if text not in self._warned:
+                self._warned.add(text)
+                self._operator.warn(text)
+
+    def _print_if_new(self, topic: str, text: str) -> None:
+        """Print the text, unless it was the last one about this topic."""
+        if text and self._printed.get(topic) != text:
+            self._operator.note(text)
+        self._printed[topic] = text
+
+    def _describe_progress(self, first: PlanProgress, progress: PlanProgress) -> str:
+        """Estimate the remaining time from the moves that were done since the ``first`` count."""
+        text = progress.describe()
+        done = progress.settled_count - first.settled_count
+        if done < _MIN_MOVES_FOR_ESTIMATE:
+            return text
+        seconds = (len(progress.moves) - progress.settled_count) * (time.monotonic() - self._started_at) / done
+        return f"{text}, about {format_seconds(seconds)} left" if seconds >= 1 else text
+
+    def _print_failures(self, snapshot: Snapshot, previous: PlanProgress, progress: PlanProgress) -> None:
+        """Print the copies that have failed since the ``previous`` count."""
+        plan = progress.plan
+        known = set(previous.moves_in_state(MoveState.FAILED))
+        failed = [number for number in progress.moves_in_state(MoveState.FAILED) if number not in known]
+        shown = ((number, progress.moves[number]) for number in failed[:_MAX_FAILED_MOVES])
+        for move in evaluate_moves(snapshot, plan, shown, limits=False):
+            self._operator.note(
+                f"plan {plan.id}, move {move.number}: shard {move.shard_id} to node {move.to_node}: {move.why}"
+            )
+        if len(failed) > _MAX_FAILED_MOVES:
+            self._operator.note(f"plan {plan.id}: {len(failed) - _MAX_FAILED_MOVES} more copies failed")
+
+    def _describe_obstacles(self, snapshot: Snapshot, progress: PlanProgress) -> str:
+        """Say what the remaining moves wait for, the most frequent reasons first; "" if they can continue."""
+        plan = progress.plan
+        numbers = progress.moves_in_state(MoveState.WAITING, MoveState.FAILED, MoveState.COPIED, MoveState.LEAVING)
+        examined = ((number, progress.moves[number]) for number in numbers[:_MAX_EXAMINED_MOVES])
+        moves = evaluate_moves(snapshot, plan, examined)
+        reasons = Counter(move.why for move in moves if move.why and move.agreement != MoveCondition.LEFT)
+        if not reasons:
+            return ""
+        shown = [f"{why} ({count} moves)" if count > 1 else why for why, count in reasons.most_common(_MAX_REASONS)]
+        more = len(reasons) - len(shown)
+        return f"plan {plan.id} is waiting: {'; '.join(shown)}" + (f"; and {more} more reasons" if more else "")

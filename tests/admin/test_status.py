@@ -1,0 +1,39 @@
+import json
+import subprocess
+import sys
+
+import pytest
+
+from etcdmeta import MetaStore, admin
+from etcdmeta.errors import NotFound, NotInitialised
+
+
+def test_a_shard_loses_its_owners(cluster, monkeypatch):
+    monkeypatch.setattr("etcdmeta.report.cluster_health.ENDPOINT_TIMEOUT_SECONDS", 60.0)
+    store = cluster.store
+    assert admin.health(store, timeout=60).verdict == admin.shard_status(store).summary.verdict == "ok"
+    for node_id in cluster.owners(2):
+        store.fail_owner(2, node_id, "power cut", force=True)
+    assert str(admin.health(store, timeout=60)).startswith("degraded: 1 shard unavailable")
+    view = admin.shard_status(store, admin.ShardFilter(states=["failed"]))
+    assert [(status.shard_id, status.health) for status in view.statuses] == [(2, "unavailable")]
+    assert "power cut" in json.dumps(admin.explain_shard(store, 2).to_dict())
+    with pytest.raises(NotFound):
+        admin.explain_shard(store, 99)
+
+
+def test_export(cluster):
+    cluster.store.create_database("logs")
+    for only, names in [((), {"logs", "metrics"}), (("logs",), {"logs"})]:
+        assert {db["name"] for db in json.loads(admin.export_document(cluster.store, *only))["databases"]} == names
+
+
+def test_a_missing_cluster_has_no_healthy_shards(etcd_cluster, etcd_prefix):
+    with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix) as store, pytest.raises(NotInitialised):
+        admin.shard_status(store)
+
+
+def test_neither_admin_nor_the_page_loads_the_command_line():
+    script = "import sys, etcdmeta.page; from etcdmeta.admin import *; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert not {"typer", "rich", "etcdmeta.cli"} & set(modules)
