@@ -9,9 +9,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from etcdmeta.admin.hold import kept_files, merge, prepare_file_release, prepare_release
     from etcdmeta.admin.nodes import NodeChange, drain, prepare_drain, prepare_remove, prepare_replace, remove, replace
     from etcdmeta.admin.operator import AgentTls
     from etcdmeta.admin.plans import run_plan
+    from etcdmeta.admin.prepared import PreparedChange
+    from etcdmeta.admin.recovery import Recovery, Restore, backup, prepare_recovery, prepare_restore
     from etcdmeta.admin.status import HealthReport, explain_shard, export_document, health, shard_status
     from etcdmeta.model.plans import PlanLimits
     from etcdmeta.report.plan_progress import PlanProgress
@@ -23,14 +26,24 @@ __all__ = [
     "NodeChange",
     "PlanLimits",
     "PlanProgress",
+    "PreparedChange",
+    "Recovery",
+    "Restore",
     "ShardFilter",
+    "backup",
     "drain",
     "explain_shard",
     "export_document",
     "health",
+    "kept_files",
+    "merge",
     "prepare_drain",
+    "prepare_file_release",
+    "prepare_recovery",
+    "prepare_release",
     "prepare_remove",
     "prepare_replace",
+    "prepare_restore",
     "remove",
     "replace",
     "run_plan",
@@ -44,14 +57,24 @@ _MODULES = {
     "NodeChange": "admin.nodes",
     "PlanLimits": "model.plans",
     "PlanProgress": "report.plan_progress",
+    "PreparedChange": "admin.prepared",
+    "Recovery": "admin.recovery",
+    "Restore": "admin.recovery",
     "ShardFilter": "report.shard_status",
+    "backup": "admin.recovery",
     "drain": "admin.nodes",
     "explain_shard": "admin.status",
     "export_document": "admin.status",
     "health": "admin.status",
+    "kept_files": "admin.hold",
+    "merge": "admin.hold",
     "prepare_drain": "admin.nodes",
+    "prepare_file_release": "admin.hold",
+    "prepare_recovery": "admin.recovery",
+    "prepare_release": "admin.hold",
     "prepare_remove": "admin.nodes",
     "prepare_replace": "admin.nodes",
+    "prepare_restore": "admin.recovery",
     "remove": "admin.nodes",
     "replace": "admin.nodes",
     "run_plan": "admin.plans",

@@ -24,10 +24,10 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from etcdmeta.backup.create import read_metadata as read_cluster
 from etcdmeta.backup.document import read_document, write_document
+from etcdmeta.backup.expired import find_expired
 from etcdmeta.backup.import_source import read_source
 from etcdmeta.cache.metadata import replace_records
 from etcdmeta.cli.commands.import_ import format_preview, format_problems
-from etcdmeta.cli.runtime.keep_expired import find_expired
 from etcdmeta.errors import InvalidInput
 from etcdmeta.influxdb import Data, Dialect, Rule, SourceUnreadable, decode, detect_source, export_data, read_metadata
 from etcdmeta.store.importer import ImportRequest, preview_import, run_import

@@ -9,11 +9,11 @@ from typing import Annotated
 
 import typer
 
+from etcdmeta.admin.recovery import read_backup_file
 from etcdmeta.backup.create import write_backup
-from etcdmeta.backup.file import Backup, parse_backup
+from etcdmeta.backup.file import Backup
 from etcdmeta.cli.runtime.app import YES, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession, confirm
-from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import format_time
 from etcdmeta.report.items import Id, Item, Time
@@ -81,10 +81,7 @@ def backup(
 def read_backup(session: CliSession, file: Path) -> Backup:
     """Read and check a backup file. Raises `InvalidInput` if it cannot be opened, or is damaged."""
     with session.show_progress(f"reading {file}"):
-        try:
-            return parse_backup(file.read_bytes())
-        except OSError as error:
-            raise InvalidInput(f"cannot read {file}: {error.strerror}", value=str(file)) from None
+        return read_backup_file(file)
 
 
 def _print_backup(session: CliSession, result: str, file: Path, backup: Backup) -> None:

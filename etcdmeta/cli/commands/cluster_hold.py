@@ -2,28 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Annotated
 
 import typer
 
+from etcdmeta.admin.hold import incomplete_merge, prepare_file_release, prepare_release
 from etcdmeta.cli.commands.cluster import app, make_listing
 from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
 from etcdmeta.cli.runtime.session import CliSession
-from etcdmeta.commands.hold import ReleaseCluster, file_releases
-from etcdmeta.errors import NodeUnavailable
 from etcdmeta.model.advice import Advice
-from etcdmeta.model.kept_files import merge_status, unmerged_files
+from etcdmeta.model.kept_files import merge_status
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.report.hold_notices import advise_on_hold, describe_kept_files, describe_release
+from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.kept_files import make_files_listing
-from etcdmeta.report.text import list_some
 from etcdmeta.services.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
 
 
@@ -88,21 +84,16 @@ def merge(
         output.print_message(done)
         session.note("Next: `etcdmeta cluster release`")
     if not status.is_complete and not session.dry_run:
-        causes = "".join(f"; n{node_id} {text}" for node_id, text in status.problems.items())
-        remedy = "start or repair the databases of these nodes, and run `etcdmeta cluster merge` again"
-        raise PartlyDone(done, NodeUnavailable(f"the merge is incomplete{causes}", remedy=remedy))
+        raise PartlyDone(done, incomplete_merge(status))
 
 
 @subcommand(app, "release", YES, DRY_RUN, epilog="Files that the nodes keep stay until you release them, too.")
 def release(session: CliSession) -> None:
     """After a restore, let plans, repair and retention continue."""
-    snapshot, _ = session.read_snapshot()
-    risks = describe_release(snapshot) if snapshot.is_held else []
-    for risk in risks:
-        session.note(risk, level="warning")
-    question = "this lets plans, repair and retention remove copies again" if snapshot.is_held else ""
-    command = ReleaseCluster(epoch=snapshot.position.epoch)
-    execute(session, command, show=partial(make_listing, session), question=question)
+    change = prepare_release(session.store(), timeout=session.remaining_seconds())
+    for warning in change.warnings:
+        session.note(warning, level="warning")
+    execute(session, *change.commands, show=partial(make_listing, session), question=change.question)
 
 
 @subcommand(app, "release-files", YES, DRY_RUN, epilog="The nodes delete the files after their grace period.")
@@ -114,19 +105,8 @@ def release_files(
     shard: Annotated[list[int] | None, typer.Option(metavar="ID", help="Only this shard; can be repeated.")] = None,
 ) -> None:
     """Give up the files that nodes keep after a restore."""
-    snapshot, _ = session.read_snapshot()
-    node_ids = [snapshot.node(node).id for node in nodes] if nodes else None
-    commands = file_releases(snapshot, node_ids, shard or None)
-    if not commands:
+    timeout = session.remaining_seconds()
+    change = prepare_file_release(session.store(), *(nodes or ()), shards=shard or None, timeout=timeout)
+    if not change.commands:
         session.note("no node has reported such files; nothing changed")
-    question = _describe_loss(snapshot, {command.node_id: command.shard_ids for command in commands})
-    execute(session, *commands, show=make_files_listing, question=question if commands else "")
-
-
-def _describe_loss(snapshot: Snapshot, released: Mapping[int, Collection[int]]) -> str:
-    unmerged = unmerged_files(snapshot)
-    lost = sorted({i for node_id, shard_ids in released.items() for i in unmerged[node_id].intersection(shard_ids)})
-    text = f"this deletes the files of {describe_kept_files(released)}"
-    if lost:
-        return f"{text}; they may have the only copy of points of {pluralize(len(lost), 'shard')}: {list_some(lost)}"
-    return f"{text}; all of them were merged into the owners"
+    execute(session, *change.commands, show=make_files_listing, question=change.question)

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from etcdmeta.backup.expired import find_expired
 from etcdmeta.backup.import_items import (
     IdRunItem,
     make_id_run_listing,
@@ -23,7 +24,7 @@ from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.display.text import escape_unprintable, fit_to_terminal
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, Reason, single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import REFUSED
-from etcdmeta.cli.runtime.keep_expired import KeepExpired, find_expired
+from etcdmeta.cli.runtime.keep_expired import KeepExpired
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.commands.imports import PRESERVED_ID_KINDS, count_loaded, count_published
 from etcdmeta.errors import ImportConflict, InvalidInput

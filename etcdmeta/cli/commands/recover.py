@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from etcdmeta.backup.create import require_etcd_access
-from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery, recover_cluster
-from etcdmeta.backup.sources import read_source
+from etcdmeta.admin.recovery import prepare_recovery
+from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult
 from etcdmeta.cli.commands.cluster import app
-from etcdmeta.cli.commands.restore import IdMargin, ask_cluster_agents, finish_restore
+from etcdmeta.cli.commands.restore import IdMargin, finish_restore
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, subcommand
+from etcdmeta.cli.runtime.known_agents import KnownAgents
+from etcdmeta.cli.runtime.operator import agent_tls
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.model.epochs import ID_MARGIN
-from etcdmeta.model.names import check_node_address, pluralize
+from etcdmeta.model.names import check_node_address
 from etcdmeta.report.items import Id, Item, OptionalId, OptionalTime
 from etcdmeta.report.listing import Column, Listing, problem_column
 from etcdmeta.report.text import format_time_to_second
@@ -80,62 +80,34 @@ def recover(
     for address in agents or ():
         check_node_address(address)
     store = session.store(wait=False)
-    require_etcd_access(store.strategy)
-    with session.show_progress("reading the files"):
-        sources = [read_source(file, store.cluster_name) for file in files or ()]
-    answers = ask_cluster_agents(session, agents or (), sources)
-    with session.show_progress("comparing"):
-        plan = plan_recovery(
-            store.strategy,
-            store.keyspace,
-            [*answers, *sources],
+    addresses = [*(agents or ()), *KnownAgents(session.settings, session.environ).addresses]
+    with session.show_progress("comparing agents and files"):
+        recovery = prepare_recovery(
+            store,
+            *(files or ()),
+            agents=addresses,
             choose=choose,
             old_passwords=old_passwords,
+            tls=agent_tls(session),
             id_margin=id_margin,
             timeout=session.remaining_seconds(),
         )
+    plan = recovery.plan
     if session.output.is_table or plan.refusal is not None:
         session.output.print_listing(_make_listing(plan))
-    if plan.refusal is not None:
-        raise plan.refusal
-    for warning in _list_warnings(plan):
+    what, warnings = recovery.review()
+    for warning in warnings:
         session.note(warning, level="warning")
-    assert plan.chosen is not None
-    what = f"generation {plan.chosen.generation} from {plan.chosen.name}"
-    if plan.replaced is not None:
-        what += f", in place of generation {plan.replaced.generation} in etcd"
-    what += f"; {id_margin} ids of each kind are skipped"
     if session.dry_run:
         session.output.print_result(f"would recover {what}", _make_listing(plan))
         return
     confirm(session, f"this recovers {what}")
     with session.show_progress("recovering") as progress:
-        result = recover_cluster(
-            store.strategy,
-            store.keyspace,
-            plan,
-            save_to=save_to,
-            actor=store.actor,
-            now=time.time_ns(),
-            report=progress.update,
-        )
+        result = recovery.run(save_to, on_progress=progress.update)
     if result.saved is not None:
         session.output.print_message(f"backed up what etcd had to {result.saved}")
     session.output.print_result(f"recovered {what} (generation {result.generation})", _make_listing(plan, result))
-    finish_restore(session, answers, result.generation)
-
-
-def _list_warnings(plan: RecoveryPlan) -> list[str]:
-    warnings = list(plan.warnings)
-    if silent := [source.name for source, _ in plan.sources if source.generation is None]:
-        warnings.append(f"no metadata from {pluralize(len(silent), 'source')}, which may be newer: {', '.join(silent)}")
-    if plan.need_password:
-        names = ", ".join(map(repr, plan.need_password))
-        warnings.append(f"these users need a new password (`etcdmeta user passwd --help`): {names}")
-    if plan.have_old_password:
-        names = ", ".join(map(repr, plan.have_old_password))
-        warnings.append(f"--old-passwords takes the backup's password, which may have been changed since, for: {names}")
-    return warnings
+    finish_restore(session, recovery.agents, result.generation)
 
 
 def _make_listing(plan: RecoveryPlan, result: RecoveryResult | None = None) -> Listing[RecoverySourceItem]:

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from etcdmeta.backup.create import READ_TIMEOUT, compare_with_backup, require_etcd_access
-from etcdmeta.backup.restore import abort_restore, check_restorable, read_unfinished_restore, restore_backup
-from etcdmeta.backup.sources import FOLLOW_TIMEOUT, RecoverySource, ask_agents, wait_for_agents
-from etcdmeta.cache.metadata import load_snapshot
+from etcdmeta.admin.recovery import AskedAgents, prepare_restore
+from etcdmeta.backup.create import compare_with_backup, require_etcd_access
+from etcdmeta.backup.restore import abort_restore, read_unfinished_restore
+from etcdmeta.backup.sources import FOLLOW_TIMEOUT
 from etcdmeta.cli.commands.backup import read_backup
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import REFUSED
-from etcdmeta.cli.runtime.keep_expired import KeepExpired, find_expired
+from etcdmeta.cli.runtime.keep_expired import KeepExpired
 from etcdmeta.cli.runtime.known_agents import KnownAgents
-from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession, confirm
+from etcdmeta.cli.runtime.operator import agent_tls
+from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.epochs import ID_MARGIN, MAX_ID_MARGIN
 from etcdmeta.model.names import pluralize
@@ -101,26 +100,11 @@ def restore(
     return 0
 
 
-def ask_cluster_agents(
-    session: CliSession, addresses: Sequence[str] = (), files: Sequence[RecoverySource] = ()
-) -> list[RecoverySource]:
-    """`ask_agents` with the session's settings, and the agents that earlier commands have seen."""
-    addresses = [*addresses, *KnownAgents(session.settings, session.environ).addresses]
-    store, (ca, cert, key) = session.store(), map(session.settings.get, ("cacert", "cert", "key"))
-    timeout = min(CONNECT_SECONDS, session.remaining_seconds(CONNECT_SECONDS * 4) / 4)  # leaves time for the rest
-    with session.show_progress("asking the agents"):
-        return ask_agents(
-            store.strategy, store.keyspace, addresses, timeout=timeout, files=files, ca=ca, cert=cert, key=key
-        )
-
-
-def finish_restore(session: CliSession, agents: Sequence[RecoverySource], generation: int) -> None:
+def finish_restore(session: CliSession, agents: AskedAgents, generation: int) -> None:
     """Wait until the agents that have answered follow the restored cluster, and say what comes next."""
-    ca, cert, key = map(session.settings.get, ("cacert", "cert", "key"))
-    addresses = [agent.name for agent in agents if agent.generation]
     timeout = min(FOLLOW_TIMEOUT, session.remaining_seconds(FOLLOW_TIMEOUT))
     with session.show_progress("waiting for the agents"):
-        late = wait_for_agents(addresses, generation, timeout=timeout, ca=ca, cert=cert, key=key)
+        late = agents.wait(generation, timeout=timeout)
     if late:
         session.note(f"not following yet: {', '.join(late)}; see `etcdmeta agent status`", level="warning")
     session.note("plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`")
@@ -128,30 +112,22 @@ def finish_restore(session: CliSession, agents: Sequence[RecoverySource], genera
 
 def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: int) -> None:
     store = session.store()
-    require_etcd_access(store.strategy)
-    backup = read_backup(session, file)
-    expired, unlimited_policies = find_expired(load_snapshot(backup.records), keep=keep_expired)
-    if expired:
-        session.note(expired, level="warning")
-    if unlimited_policies:
-        backup = backup.with_policies(unlimited_policies)
-    header, count = backup.header, len(backup.records)
-    agents = ask_cluster_agents(session)
-    known = [state.snapshot for state in {agent.state for agent in agents} if state]
-    deadline = store.internal.deadline(session.remaining_seconds(READ_TIMEOUT))
-    unfinished = check_restorable(store.strategy, store.keyspace, backup, deadline, known).marker
-    resumed_from = unfinished.done if unfinished else 0
-    if (newest := max((agent.generation or 0 for agent in agents), default=0)) > header.generation:
-        session.note(
-            f"the agents have generation {newest}, and this gives up all changes after generation "
-            f"{header.generation}; to keep them, see `etcdmeta cluster recover --dry-run`",
-            level="warning",
+    addresses = KnownAgents(session.settings, session.environ).addresses
+    with session.show_progress(f"reading {file}, and asking the agents"):
+        prepared = prepare_restore(
+            store,
+            file,
+            agents=addresses,
+            keep_expired=keep_expired,
+            tls=agent_tls(session),
+            id_margin=id_margin,
+            timeout=session.remaining_seconds(),
         )
+    header, count, resumed_from = prepared.backup.header, len(prepared.backup.records), prepared.resumed_from
+    source, warnings = prepared.review()
+    for warning in warnings:
+        session.note(warning, level="warning")
     session.note(f"{id_margin} ids of each kind are skipped above all known ones")
-    source = (
-        f"generation {header.generation} of cluster {header.cluster_id} ({header.cluster}, taken "
-        f"{format_time(header.created_at)}): {pluralize(count, 'record')}"
-    )
     item = RestoreItem(
         file=str(file),
         state="planned",
@@ -168,22 +144,12 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: 
     resuming = f", and continues after the first {resumed_from} records" if resumed_from else ""
     confirm(session, f"this restores {source}, to cluster {store.cluster_name!r}{resuming}")
     with session.show_progress("restoring") as progress:
-        done = restore_backup(
-            store.strategy,
-            store.keyspace,
-            backup,
-            source=str(file),
-            actor=store.actor,
-            now=time.time_ns(),
-            report=progress.update,
-            id_margin=id_margin,
-            known=known,
-        )
+        done = prepared.run(on_progress=progress.update)
     changes = {"state": "restored", "generation": done.generation, "resumed_from": done.resumed_from}
     _print_restore(session, item.model_copy(update=changes), f"restored {source} (generation {done.generation})")
     if done.added_nodes:
         session.note(f"added the nodes that joined after the backup: {', '.join(f'n{i}' for i in done.added_nodes)}")
-    finish_restore(session, agents, done.generation)
+    finish_restore(session, prepared.agents, done.generation)
 
 
 def _verify_restored(session: CliSession, file: Path) -> int:

@@ -1,0 +1,217 @@
+"""Backs up, restores and recovers the metadata. These operations need a store that is connected to etcd itself."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from etcdmeta.admin.operator import ASK_SECONDS, AgentTls, Operator
+from etcdmeta.backup.create import READ_TIMEOUT, require_etcd_access, write_backup
+from etcdmeta.backup.expired import find_expired
+from etcdmeta.backup.file import Backup, parse_backup
+from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery, recover_cluster
+from etcdmeta.backup.restore import RestoreResult, check_restorable, restore_backup
+from etcdmeta.backup.sources import FOLLOW_TIMEOUT, RecoverySource, ask_agents, read_source, wait_for_agents
+from etcdmeta.cache.metadata import load_snapshot
+from etcdmeta.errors import InvalidInput
+from etcdmeta.model.epochs import ID_MARGIN
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.times import format_time
+from etcdmeta.store import MetaStore
+
+
+def backup(store: MetaStore, file: str | Path, *, overwrite: bool = False, timeout: float | None = None) -> Backup:
+    """Write a backup that only the file's owner can read. Raises `Refused` if the file exists, unless ``overwrite``."""
+    return write_backup(store, Path(file), now=time.time_ns(), overwrite=overwrite, timeout=timeout)
+
+
+def read_backup_file(file: Path) -> Backup:
+    """Raises `InvalidInput` if it cannot be opened, or is damaged."""
+    try:
+        return parse_backup(file.read_bytes())
+    except OSError as error:
+        raise InvalidInput(f"cannot read {file}: {error.strerror}", value=str(file)) from None
+
+
+@dataclass(frozen=True, slots=True)
+class AskedAgents:
+    """What the agents of the cluster have answered before a restore."""
+
+    answers: Sequence[RecoverySource]
+    tls: AgentTls
+
+    @property
+    def snapshots(self) -> list[Snapshot]:
+        return [state.snapshot for state in {answer.state for answer in self.answers} if state]
+
+    def wait(self, generation: int, *, timeout: float = FOLLOW_TIMEOUT) -> list[str]:
+        """Wait until those that have answered follow the restored cluster. Returns the addresses of the late ones."""
+        addresses = [answer.name for answer in self.answers if answer.generation]
+        return wait_for_agents(addresses, generation, timeout=timeout, **self.tls._asdict())
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """A recovery that was worked out but not begun. ``plan.sources`` says what each agent and file has."""
+
+    store: MetaStore = field(repr=False)
+    plan: RecoveryPlan
+    agents: AskedAgents
+
+    def review(self) -> tuple[str, list[str]]:
+        """Return what will be recovered, and warnings. Raises `Refused` if nothing can or need be."""
+        plan = self.plan
+        if plan.refusal is not None:
+            raise plan.refusal
+        assert plan.chosen is not None
+        what = f"generation {plan.chosen.generation} from {plan.chosen.name}"
+        if plan.replaced is not None:
+            what += f", in place of generation {plan.replaced.generation} in etcd"
+        what += f"; {plan.id_margin} ids of each kind are skipped"
+        return what, _list_warnings(plan)
+
+    def run(
+        self, save_to: str | Path, *, on_progress: Callable[[int, int], None] = lambda _done, _total: None
+    ) -> RecoveryResult:
+        """Back up what etcd has to the directory ``save_to``, and replace it. The cluster is held afterwards.
+
+        ``on_progress`` gets the number of written records, and of all. After an interruption, prepare it again.
+        Raises `Refused` like `review`, and if etcd has changed meanwhile.
+        """
+        store = self.store
+        return recover_cluster(
+            store.strategy,
+            store.keyspace,
+            self.plan,
+            save_to=Path(save_to),
+            actor=store.actor,
+            now=time.time_ns(),
+            report=on_progress,
+        )
+
+
+def prepare_recovery(
+    store: MetaStore,
+    *files: str | Path,
+    agents: Sequence[str] = (),
+    tls: AgentTls | None = None,
+    choose: str | None = None,
+    old_passwords: bool = False,
+    id_margin: int = ID_MARGIN,
+    timeout: float | None = None,
+) -> Recovery:
+    """Find the newest metadata among agents and ``files``: backups, and files of agents. Changes nothing.
+
+    It asks the ``agents`` at these addresses, and all that etcd or any source knows. ``choose``: the source to take
+    instead of the newest. ``old_passwords``: also take passwords that may have been changed since their backup.
+    """
+    operator = Operator(store, timeout)
+    require_etcd_access(store.strategy)
+    sources = [read_source(Path(file), store.cluster_name) for file in files]
+    asked = _ask_agents(operator, agents, tls or AgentTls(), sources)
+    plan = plan_recovery(
+        store.strategy,
+        store.keyspace,
+        [*asked.answers, *sources],
+        choose=choose,
+        old_passwords=old_passwords,
+        id_margin=id_margin,
+        timeout=operator.seconds_left(),
+    )
+    return Recovery(store, plan, asked)
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """A restore that was checked but not begun. ``resumed_from``: how many records an interrupted one has written."""
+
+    store: MetaStore = field(repr=False)
+    file: Path
+    backup: Backup = field(repr=False)
+    agents: AskedAgents
+    id_margin: int
+    resumed_from: int
+    warnings: Sequence[str]
+
+    def review(self) -> tuple[str, list[str]]:
+        """Return what will be restored, and warnings, such as that the agents have newer metadata."""
+        header, count = self.backup.header, len(self.backup.records)
+        source = (
+            f"generation {header.generation} of cluster {header.cluster_id} ({header.cluster}, taken "
+            f"{format_time(header.created_at)}): {pluralize(count, 'record')}"
+        )
+        return source, list(self.warnings)
+
+    def run(self, *, on_progress: Callable[[int, int], None] = lambda _done, _total: None) -> RestoreResult:
+        """Write the backup to etcd. The cluster is held afterwards. ``on_progress``: as in `Recovery.run`."""
+        store = self.store
+        return restore_backup(
+            store.strategy,
+            store.keyspace,
+            self.backup,
+            source=str(self.file),
+            actor=store.actor,
+            now=time.time_ns(),
+            report=on_progress,
+            id_margin=self.id_margin,
+            known=self.agents.snapshots,
+        )
+
+
+def prepare_restore(
+    store: MetaStore,
+    file: str | Path,
+    *,
+    agents: Sequence[str] = (),
+    tls: AgentTls | None = None,
+    keep_expired: bool = False,
+    id_margin: int = ID_MARGIN,
+    timeout: float | None = None,
+) -> Restore:
+    """Check that a backup can be restored under the store's name, and ask agents for the ids in use. Changes nothing.
+
+    ``keep_expired``: policies with expired shard groups keep their data forever.
+    Raises `InvalidInput` if the file is damaged, and `PrefixNotEmpty` if there is a cluster.
+    """
+    operator = Operator(store, timeout)
+    require_etcd_access(store.strategy)
+    content = read_backup_file(Path(file))
+    expired, unlimited_policies = find_expired(load_snapshot(content.records), keep=keep_expired)
+    if unlimited_policies:
+        content = content.with_policies(unlimited_policies)
+    asked = _ask_agents(operator, agents, tls or AgentTls())
+    deadline = store.internal.deadline(READ_TIMEOUT if timeout is None else operator.seconds_left())
+    unfinished = check_restorable(store.strategy, store.keyspace, content, deadline, asked.snapshots).marker
+    warnings = [expired] if expired else []
+    if (newest := max((answer.generation or 0 for answer in asked.answers), default=0)) > content.header.generation:
+        warnings.append(
+            f"the agents have generation {newest}, and this gives up all changes after generation "
+            f"{content.header.generation}; to keep them, see `etcdmeta cluster recover --dry-run`"
+        )
+    return Restore(store, Path(file), content, asked, id_margin, unfinished.done if unfinished else 0, warnings)
+
+
+def _ask_agents(
+    operator: Operator, addresses: Sequence[str], tls: AgentTls, files: Sequence[RecoverySource] = ()
+) -> AskedAgents:
+    if isinstance(addresses, str):
+        addresses = [addresses]
+    store, timeout = operator.store, operator.at_most(ASK_SECONDS * 4) / 4  # leaves time for the rest
+    answers = ask_agents(store.strategy, store.keyspace, addresses, timeout=timeout, files=files, **tls._asdict())
+    return AskedAgents(answers, tls)
+
+
+def _list_warnings(plan: RecoveryPlan) -> list[str]:
+    warnings = list(plan.warnings)
+    if silent := [source.name for source, _ in plan.sources if source.generation is None]:
+        warnings.append(f"no metadata from {pluralize(len(silent), 'source')}, which may be newer: {', '.join(silent)}")
+    if plan.need_password:
+        names = ", ".join(map(repr, plan.need_password))
+        warnings.append(f"these users need a new password (`etcdmeta user passwd --help`): {names}")
+    if plan.have_old_password:
+        names = ", ".join(map(repr, plan.have_old_password))
+        warnings.append(f"--old-passwords takes the backup's password, which may have been changed since, for: {names}")
+    return warnings
