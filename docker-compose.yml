@@ -6,12 +6,17 @@
 #   etcdmeta --endpoints localhost:2379,localhost:22379,localhost:32379 health
 #   etcdmeta agent status localhost:8188 localhost:28188 localhost:38188
 #
+# The status page is at http://localhost:9188/ and asks for an admin's password. Create the admin:
+#
+#   docker compose exec agent-1 etcdmeta user create admin --admin
+#
 # ETCDMETA_ETCD_IMAGE       another etcd image; scripts/etcd-image builds one without access to a registry
 # ETCDMETA_AGENT_IMAGE      name of the agents' image; if it does not exist, it is built from this checkout.
 #                           scripts/agent-image builds one without access to a registry
 # ETCDMETA_BASE_IMAGE       base of the agents' image, see scripts/Dockerfile
 # ETCDMETA_ETCD_PORT_1…3    the members' client ports on loopback
 # ETCDMETA_AGENT_PORT_1…3   the agents' ports on loopback
+# ETCDMETA_HTTP_PORT_1…3    the agents' HTTP ports on loopback: status page, metrics, InfluxQL
 
 x-etcd: &etcd
   image: ${ETCDMETA_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.14}
@@ -84,25 +89,25 @@ services:
   agent-1:
     <<: *agent
     command: [--data-dir=/var/lib/etcdmeta, "--host=agent-1:8088", "--listen=0.0.0.0:8188", "--advertise=agent-1:8188",
-              --insecure]
+              "--metrics=0.0.0.0:9188", --insecure]
     networks: [access-1, agents, etcd]
-    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_1:-8188}:8188"]
+    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_1:-8188}:8188", "127.0.0.1:${ETCDMETA_HTTP_PORT_1:-9188}:9188"]
     volumes: ["agent-1:/var/lib/etcdmeta"]
 
   agent-2:
     <<: *agent
     command: [--data-dir=/var/lib/etcdmeta, "--host=agent-2:8088", "--listen=0.0.0.0:8188", "--advertise=agent-2:8188",
-              --insecure]
+              "--metrics=0.0.0.0:9188", --insecure]
     networks: [access-2, agents, etcd]
-    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_2:-28188}:8188"]
+    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_2:-28188}:8188", "127.0.0.1:${ETCDMETA_HTTP_PORT_2:-29188}:9188"]
     volumes: ["agent-2:/var/lib/etcdmeta"]
 
   agent-3:
     <<: *agent
     command: [--data-dir=/var/lib/etcdmeta, "--host=agent-3:8088", "--listen=0.0.0.0:8188", "--advertise=agent-3:8188",
-              --insecure]
+              "--metrics=0.0.0.0:9188", --insecure]
     networks: [access-3, agents, etcd]
-    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_3:-38188}:8188"]
+    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_3:-38188}:8188", "127.0.0.1:${ETCDMETA_HTTP_PORT_3:-39188}:9188"]
     volumes: ["agent-3:/var/lib/etcdmeta"]
 
 # Disconnecting an agent from `etcd`, `agents` or both simulates a network failure. Its published port still works,

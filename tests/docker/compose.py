@@ -73,11 +73,14 @@ class Compose:
     def __init__(self) -> None:
         command = compose_command()
         assert command is not None
-        self._lease = PortLease("127.0.0.1", len(NAMES) + len(AGENTS))
+        pages = tuple(name.replace("agent", "http") for name in AGENTS)
+        names = NAMES + AGENTS + pages
+        self._lease = PortLease("127.0.0.1", len(names))
         self.project = f"etcdmeta-test-{secrets.token_hex(4)}"
-        addresses = {name: f"127.0.0.1:{port}" for name, port in zip(NAMES + AGENTS, self._lease.ports, strict=True)}
+        addresses = {name: f"127.0.0.1:{port}" for name, port in zip(names, self._lease.ports, strict=True)}
         self.endpoints = {name: addresses[name] for name in NAMES}
         self.agents = {name: addresses[name] for name in AGENTS}
+        self.pages = [addresses[name] for name in pages]
         image = os.environ.get("ETCDMETA_ETCD_IMAGE", "")
         if not image:
             run("scripts/etcd-image")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import time
+import urllib.request
 from collections.abc import Iterator
 
 import pytest
@@ -25,6 +27,7 @@ from tests.docker.agents import (
     wait_for,
 )
 from tests.docker.compose import AGENTS, NAMES, Compose, run
+from tests.docs.pages import ROOT
 
 pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("docker"), pytest.mark.timeout(600)]
 """The long timeout includes building the images."""
@@ -104,6 +107,19 @@ def follows_another_agent(status: pb.StatusResponse) -> bool:
 
 def others(name: str) -> list[str]:
     return [peer for peer in AGENTS if peer != name]
+
+
+def test_the_comment_of_the_file_leads_to_the_status_page(agents):
+    name, command = re.search(r"docker compose exec (\S+) (.+)", (ROOT / "docker-compose.yml").read_text()).groups()
+    agents.compose("exec", "-T", name, "sh", "-c", f"echo secret | {command} --password-file -")
+    with open_store(agents) as store:
+        generation = store.read_consistent().generation
+    for name, address in zip(AGENTS, agents.pages, strict=True):
+        wait_for(agents, name, lambda status: status.generation >= generation)
+        for path, text in (("/", b"<title>etcdmeta"), ("/api/v1/nodes", name.encode())):
+            headers = {"Authorization": "Token admin:secret", "Host": "localhost:9188"}
+            with urllib.request.urlopen(urllib.request.Request(f"http://{address}{path}", headers=headers)) as response:
+                assert text in response.read()
 
 
 def test_three_agents_form_one_cluster_of_live_nodes(agents: Compose, store: MetaStore) -> None:
