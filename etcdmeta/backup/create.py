@@ -17,6 +17,7 @@ from typing import BinaryIO, Final
 
 from etcdmeta import __version__
 from etcdmeta.backup.file import Backup, belongs_in_backup, encode_backup, find_id_counters, parse_backup
+from etcdmeta.cache.continuity import find_emptied_cluster
 from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
 from etcdmeta.consensus.base import Compacted, DelegatingStrategy, Strategy
 from etcdmeta.errors import HistoryCompacted, InvalidInput, NotInitialised, Refused
@@ -43,7 +44,7 @@ def read_records(store: MetaStore, timeout: float | None = None) -> tuple[int, l
     revision, found = list_cluster_keys(store.strategy, store.keyspace, deadline)
     records = [record for record in found if belongs_in_backup(record)]
     if not any(record.key == keys.CLUSTER for record in records):
-        raise NotInitialised(
+        raise find_emptied_cluster(store.latest()) or NotInitialised(
             f"there is no cluster named {store.keyspace.cluster!r}",
             value=store.keyspace.cluster,
             remedy="check --cluster and --endpoints",

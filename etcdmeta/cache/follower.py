@@ -68,6 +68,7 @@ from etcdmeta.cache.state import (
     follower_state,
 )
 from etcdmeta.errors import ClusterDestroyed, ConfigurationInvalid, EtcdMetaError, SchemaTooNew, Unavailable
+from etcdmeta.model.outages import combine_failures
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.transaction import RawHeader
 
@@ -115,6 +116,7 @@ class Follower:
         """The same for `RestoreTracker.last_good`."""
         self._cluster_problem: EtcdMetaError | None = None
         self._connection_problem: EtcdMetaError | None = None
+        self._failures: dict[str, EtcdMetaError] = {}  # the latest of each member, since one was last followed
         self._upstream = UpstreamFreshness()
         self._config = config
         self._prefix_length = len(prefix)
@@ -277,7 +279,9 @@ class Follower:
         # A refusal is costly, too: etcd may have hashed a password for it, or an agent is overloaded.
         costly = has_listed or not isinstance(error, Unavailable | ClusterDestroyed)
         self._disconnect()
-        self._connection_problem = error
+        self._connection_problem = self._failures[self._connection.endpoint] = error
+        if type(error) is Unavailable and len(self._failures) >= self._connection.member_count:
+            self._connection_problem = combine_failures(self._failures, "endpoint")
         self._connection.switch_member()
         self._back_off(self._backoff.before_next_member(self._now, self._connection.member_count, costly=costly))
 
@@ -570,6 +574,7 @@ class Follower:
             self.phase = Phase.FOLLOWING
             self._was_live = True
             self._connection_problem = None
+            self._failures.clear()
             self._next_ephemeral_check = self._now + self._config.ephemeral_check_interval
             if self._resumed:
                 # The generation proves that no commit was lost. A restore may still have undone changes of ephemeral

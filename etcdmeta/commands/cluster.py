@@ -59,7 +59,9 @@ def init_cluster(builder: TransactionBuilder, snapshot: Snapshot, cluster_id: in
         raise PrefixNotEmpty(
             "there are records under this prefix, but there is no cluster record",
             rule="a new cluster needs an empty prefix; a deleted cluster record is not created again",
-            remedy="restore the cluster record from a backup, or choose another --cluster",
+            remedy="its agents still have the metadata: keep them running, and follow `etcdmeta help recovery`"
+            if snapshot.tables.liveness
+            else "restore the cluster record from a backup, or choose another --cluster",
         )
     builder.require_absent(keys.CLUSTER)
     builder.require_empty_range(keys.STATE_PREFIX, keys.prefix_end(keys.STATE_PREFIX))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import threading
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -12,7 +13,10 @@ import grpc
 
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, Unavailable
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.certificates import read_validities
 from etcdmeta.model.names import is_loopback, mask_passwords
+from etcdmeta.model.outages import no_leader
+from etcdmeta.model.times import format_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -149,6 +153,21 @@ class ClientTls:
         ca, cert, key = (_read_pem_file(path) for path in (self.ca, self.cert, self.key))
         return grpc.ssl_channel_credentials(root_certificates=ca, private_key=key, certificate_chain=cert)
 
+    def find_invalid_certificate(self, endpoint: str) -> Unavailable | None:
+        """The error if the client's certificate, or each of the CA's, is not valid now."""
+        now = time.time_ns()
+        for path, name, used in ((self.cert, "client", slice(1)), (self.ca, "CA", slice(None))):
+            try:
+                periods = read_validities(_read_pem_file(path) or b"")[used]
+            except ConfigurationInvalid:  # it is being replaced
+                continue
+            if periods and not any(start <= now <= end for start, end in periods):
+                start, end = max(periods)
+                state = f"expired at {format_time(end)}" if end < now else f"is not valid before {format_time(start)}"
+                message = f"the {name} certificate {path} {state}"
+                return Unavailable(message, value=endpoint, rule=_VALIDITY_RULE, remedy=f"renew {path}, {_CHECK_CLOCK}")
+        return None
+
     def stamp(self) -> tuple[tuple[int, int], ...]:
         """See `file_stamps`."""
         return file_stamps(self.ca, self.cert, self.key)
@@ -267,6 +286,12 @@ _NOT_GRPC = re.compile(r"Failed parsing HTTP/2|http1\.x server|Expected SETTINGS
 _CERTIFICATE_REFUSED = re.compile(r"CERTIFICATE_VERIFY_FAILED: ([^:]+)|(Peer name \S+ is not in peer certificate)")
 """Found in the message if the server's certificate is not valid. The group that matched has the reason."""
 _COULD_NOT_CONNECT = re.compile(r"failed to connect to all addresses|errors resolving|DNS resolution failed")
+_TLS_FAILED = re.compile(r"TSI_|SSL|[Hh]andshake")
+_CLOSED = re.compile(r"Socket closed|reset by peer|Broken pipe|End of TCP stream")
+"""With TLS 1.3, a server refuses a client's certificate only after the handshake. The client may see just this."""
+_VALIDITY_RULE = "TLS refuses a certificate outside its period of validity"
+_CHECK_CLOCK = "or correct this machine's clock"
+_FIRST_START_ENDPOINTS = ("localhost:2379", "127.0.0.1:2379")
 
 
 def code_and_message(error: grpc.RpcError) -> tuple[Any, str]:
@@ -289,6 +314,13 @@ def could_not_connect(error: grpc.RpcError) -> bool:
     return code is grpc.StatusCode.UNAVAILABLE and _COULD_NOT_CONNECT.search(message) is not None
 
 
+def may_be_tls_refusal(error: grpc.RpcError) -> bool:
+    """Whether a certificate can be the cause."""
+    message = code_and_message(error)[1]
+    is_closed = could_not_connect(error) and _CLOSED.search(message)
+    return bool(is_closed or _TLS_FAILED.search(message)) and "WRONG_VERSION_NUMBER" not in message
+
+
 def connection_error(error: grpc.RpcError, endpoint: str, who: str, server: str) -> Unavailable:
     """The exception for a call that may be repeated and got no answer from the server.
 
@@ -303,6 +335,10 @@ def connection_error(error: grpc.RpcError, endpoint: str, who: str, server: str)
         text = f"the certificate of {who} is not valid: {certificate[1] or certificate[2]}"
         rule = "a server's certificate must be signed by the CA in --cacert and valid for the host in the endpoint"
         remedy = "give the right --cacert, or an endpoint with a host name that the certificate contains"
+        if re.search("expired|not yet valid", certificate[1] or ""):
+            rule, remedy = _VALIDITY_RULE, f"renew the certificate of that {server}, {_CHECK_CLOCK}"
+    elif message.endswith("etcdserver: no leader"):
+        return no_leader(endpoint)
     elif "WRONG_VERSION_NUMBER" in message:
         text = f"{who} does not speak TLS"
         rule = "https://, agents:// and --cacert require TLS"
@@ -311,7 +347,9 @@ def connection_error(error: grpc.RpcError, endpoint: str, who: str, server: str)
         text = f"{who} did not answer in time"
     elif "Connection refused" in message:
         text, remedy = f"{who} refused the connection", f"is an {server} running there?"
-    elif could_not_connect(error) and re.search("Socket closed|SSL|[Hh]andshake", message):
+        if endpoint in _FIRST_START_ENDPOINTS:
+            remedy += " Name yours with --endpoints, or start one for trying out: `etcdmeta etcd run --port 2379`"
+    elif may_be_tls_refusal(error):
         text = f"{who} closed the connection immediately"
         rule = f"an {server} with TLS may require a client certificate that its CA has signed and that has not expired"
         remedy = "use https:// or agents:// with TLS, http:// or agent:// without; give --cacert, --cert and --key"

@@ -26,6 +26,7 @@ from etcdmeta.consensus.channels import (
     EndpointPicker,
     could_not_connect,
     drop_traceback,
+    may_be_tls_refusal,
     open_channel,
 )
 from etcdmeta.consensus.interrupts import uninterrupted
@@ -34,12 +35,12 @@ from etcdmeta.errors import (
     ForkedProcess,
     InvalidAddress,
     LimitReached,
-    NotEtcd,
     StoreClosed,
     Unavailable,
     WaitTimedOut,
 )
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.outages import combine_failures
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -214,9 +215,16 @@ class Transport(ABC):
         """Whether servers that have failed may be tried again."""
         return True
 
+    def explain_failure(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool) -> Exception:
+        """`to_exception`, unless a certificate of this client is the cause. gRPC's errors do not tell that."""
+        exception = self.to_exception(error, endpoint, repeatable=repeatable)
+        if type(exception) is Unavailable and self._addresses[endpoint].tls and may_be_tls_refusal(error):
+            return self._tls.find_invalid_certificate(endpoint) or exception
+        return exception
+
     def record_failure(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool = True) -> Exception:
         """Converts the error of a call into an exception, and remembers whether the server is reachable."""
-        exception = self.to_exception(error, endpoint, repeatable=repeatable)
+        exception = self.explain_failure(error, endpoint, repeatable=repeatable)
         if not isinstance(exception, Ambiguous | Unavailable | LimitReached):
             self.record_answer(endpoint)  # it answered with a refusal
             return exception
@@ -242,17 +250,9 @@ class Transport(ABC):
 
     def _all_failed(self, reasons: Mapping[str, EtcdMetaError]) -> EtcdMetaError:
         """Combines the latest error of each server that was tried. If there is only one, returns that error."""
-        if len(reasons) == 1:
-            return next(iter(reasons.values()))
         if not reasons:
             return self._deadline_passed(self.service, None)
-        remedies = {error.remedy for error in reasons.values() if error.remedy}
-        kind = NotEtcd if all(isinstance(error, NotEtcd) for error in reasons.values()) else Unavailable
-        return kind(
-            f"no {self.server} could answer: " + ", ".join(error.message for error in reasons.values()),
-            value=",".join(reasons),
-            remedy=remedies.pop() if len(remedies) == 1 else self.remedy,
-        )
+        return combine_failures(reasons, self.server, self.remedy)
 
     # --- channels
 
@@ -413,7 +413,7 @@ class GrpcWatchStream(ABC):
         except grpc.RpcError as error:
             drop_traceback(error)
             if not self._cancelled:
-                raise self._transport.to_exception(error, self.endpoint, repeatable=True) from error
+                raise self._transport.explain_failure(error, self.endpoint, repeatable=True) from error
         finally:
             with self._lock:
                 self._call = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from etcdmeta.cache.continuity import find_emptied_cluster
 from etcdmeta.errors import (
     ClusterRestored,
     EtcdMetaError,
@@ -80,7 +81,9 @@ def make_destination(snapshot: Snapshot, group: ShardGroup, shard: Shard, node_i
 def require_trusted(snapshot: Snapshot) -> ClusterRecord:
     """The cluster record, if tickets can be made from the snapshot. Raises `NotInitialised`, `ClusterRestored`."""
     if snapshot.cluster is None:
-        raise NotInitialised("there is no cluster", remedy="check its name, or run `etcdmeta cluster init`")
+        raise find_emptied_cluster(snapshot) or NotInitialised(
+            "there is no cluster", remedy="check its name, or run `etcdmeta cluster init`"
+        )
     if snapshot.has_unaccepted_restore:
         raise ClusterRestored(
             "etcd was restored, so the owners of shards may be outdated",

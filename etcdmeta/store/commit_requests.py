@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from etcdmeta.cache.builder import TablesBuilder
-from etcdmeta.cache.continuity import ledger_key
+from etcdmeta.cache.continuity import find_emptied_cluster, ledger_key
 from etcdmeta.cache.diff import list_records
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, ReservedIds, check_size
 from etcdmeta.consensus.leased_key import Fence
@@ -256,7 +256,7 @@ def check_cluster_record(request: CommitRequest, snapshot: Snapshot) -> None:
     if cluster is None:
         if any(operation.command.INITIALISES_CLUSTER for operation in request.operations):
             return
-        raise NotInitialised(
+        raise find_emptied_cluster(snapshot) or NotInitialised(
             "the cluster is not initialised",
             rule="a cluster is created by its first node, by `cluster init` or by an import, never by another command",
             remedy="run `etcdmeta cluster init`, or check --cluster and --endpoints",

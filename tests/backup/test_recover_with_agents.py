@@ -32,6 +32,16 @@ def test_a_backup_is_restored_under_the_running_agents_and_later_nodes_return(si
     site.lose_etcd()
     assert "etcdmeta help recovery" in site.cli("health", code=11).out
     assert "etcd has lost the cluster" in site.cli("db", "list", code=None).messages
+    for line in (
+        "db create x",
+        "db create x --dry-run",
+        "cluster read-only on",
+        "cluster init",
+        "node join a:1",
+        "backup b",
+    ):
+        refusal = site.cli(*line.split(), code=4).messages
+        assert ("help recovery" in refusal, "cluster init" in refusal) == (True, False), line
     site.stop_agent(1)
     (incident,) = site.incident_files(1)
 

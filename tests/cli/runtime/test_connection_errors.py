@@ -10,15 +10,19 @@ from threading import Thread
 
 import pytest
 
-from etcdmeta.embedded import Cluster
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.embedded import Cluster, TlsFiles
+from etcdmeta.embedded.ports import PortLease
 from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store.metastore import open_strategy
 from etcdmeta.testing.plugin import ClusterFactory
+from tests.agent.certs import Authority, write
 from tests.agent.processes import AgentProcess
 from tests.cli.conftest import Cli
+from tests.store.worlds import wait_until
 
 
 def test_authentication(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
@@ -76,9 +80,49 @@ def test_no_quorum(cli: Cli, etcd_cluster_factory: ClusterFactory) -> None:
     result = cli("health", *at, "--timeout", "4s", "-o", "json")
     assert result.code in (11, 12)  # the remaining member may still believe that there is a leader
     assert result.json["summary"]["answering"] == 1
+    wait_until(lambda: "etcd has no majority" in cli("db", "list", *at, "--timeout", "1s").messages, "it is named")
     etcd.kill(2)
     result = cli("health", *at, "--timeout", "300ms", "-o", "json")
     assert (result.code, result.json["summary"]["verdict"]) == (11, "unavailable")
+
+
+def check_advice(cli, arguments, *texts):
+    """Repeats each command, because a busy machine may not connect within the short timeout."""
+    for command in (("db", "list"), ("health",)):
+        for timeout in ("200ms", "2s", "20s"):
+            result = cli(*command, *arguments, "--timeout", timeout)
+            screen = " ".join((result.out + result.err).split())
+            if all(text in screen for text in texts):
+                break
+        else:
+            pytest.fail(screen)
+        assert not [word for word in ("TSI_", "majority", "More than half") if word in screen], screen
+
+
+def test_expired_certificates(cli, etcd_binaries, etcd_cluster, etcd_prefix, tmp_path):
+    authority = Authority()
+    good = write(tmp_path / "good", authority.server(), authority.pem)
+    old = write(tmp_path / "old", authority.server(expired=True), authority.pem)
+
+    def using(files, endpoint):
+        return "--endpoints", endpoint, f"--cacert={files.client_ca}", f"--cert={files.cert}", f"--key={files.key}"
+
+    tls = TlsFiles(good.client_ca, good.cert, good.key)
+    with Cluster(1, unsafe_no_fsync=True, binaries=etcd_binaries, tls=tls) as etcd:
+        check_advice(cli, using(old, etcd.endpoints[0]), f"{old.cert} expired at 20", f"enew {old.cert}")
+    for server, client, text in ((good, old, f"enew {old.cert}"), (old, good, "enew the certificate of that agent")):
+        with Agent(
+            AgentConfig(endpoints=tuple(etcd_cluster.endpoints), cluster=etcd_prefix, listen="127.0.0.1:0", tls=server)
+        ) as agent:
+            check_advice(cli, using(client, f"agents://{agent.address}"), "expired", text)
+
+
+def test_first_start_without_an_etcd(cli, monkeypatch, request):
+    lease = PortLease("127.0.0.1", 1)
+    request.addfinalizer(lease.release)
+    endpoint = f"127.0.0.1:{lease.ports[0]}"
+    monkeypatch.setattr("etcdmeta.consensus.channels._FIRST_START_ENDPOINTS", (endpoint,))
+    check_advice(cli, ("--endpoints", endpoint), "etcd run --port 2379`")
 
 
 class _WebRequestHandler(BaseHTTPRequestHandler):

@@ -1,0 +1,31 @@
+"""Says why no server answers. The error of the one that was asked last is rarely the cause."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from etcdmeta.errors import EtcdMetaError, NotEtcd, Unavailable
+
+MAJORITY_RULE = "etcd has a leader only while a majority of its members run and reach each other"
+NO_MAJORITY = "etcd has no majority"
+
+
+def no_leader(endpoint: str) -> Unavailable:
+    """The error of a member that runs, but has no leader."""
+    remedy = "start the other members, or check the network between them"
+    return Unavailable(f"{endpoint}: no leader", value=endpoint, rule=MAJORITY_RULE, remedy=remedy)
+
+
+def combine_failures(failures: Mapping[str, EtcdMetaError], server: str, remedy: str | None = None) -> EtcdMetaError:
+    """One error from the latest of each endpoint. ``remedy`` is used if they have different causes, and none a rule."""
+    errors = list(failures.values())
+    if len(errors) == 1:
+        return errors[0]
+    explained = [error for error in errors if error.rule]
+    cause = next((error for error in explained if error.rule != MAJORITY_RULE), (explained or errors)[0])
+    if explained or all(error.remedy == cause.remedy for error in errors):
+        remedy = cause.remedy or remedy
+    summary = NO_MAJORITY if cause.rule == MAJORITY_RULE else f"no {server} could answer"
+    details = ", ".join(dict.fromkeys(error.message for error in errors))
+    kind = NotEtcd if all(isinstance(error, NotEtcd) for error in errors) else Unavailable
+    return kind(f"{summary}: {details}", value=",".join(failures), rule=cause.rule, remedy=remedy)

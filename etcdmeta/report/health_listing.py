@@ -1,0 +1,144 @@
+"""The health of a cluster as items, and what to do about it: for `etcdmeta health` and the status page."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import TYPE_CHECKING
+
+from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
+from etcdmeta.model.advice import AFTER_RESTORE, Advice, advise_on_down_nodes
+from etcdmeta.model.health import Health
+from etcdmeta.model.outages import MAJORITY_RULE
+from etcdmeta.report.cluster_health import ClusterHealth
+from etcdmeta.report.hold_notices import advise_on_hold
+from etcdmeta.report.items import Id, Item
+from etcdmeta.report.listing import Column, Listing, problem_column
+from etcdmeta.report.printed_commands import has_command
+from etcdmeta.report.text import format_size
+
+if TYPE_CHECKING:
+    from etcdmeta.store import MemberStatus, MetaStore
+
+
+class EtcdMemberItem(Item, kind="HealthList", plural="endpoints"):
+    """What an endpoint answered. If it did not answer, ``problem`` is the reason and the other fields are null.
+
+    If it answered, but etcd shows the status of its members only to the user root, all of these fields are null.
+
+    ``dbSize``, ``dbSizeInUse`` and ``quota`` are in bytes. ``downgradeTo`` is the target version of a downgrade in
+    progress. etcd reports it and ``quota`` since 3.6. For an agent, these four, ``leader`` and ``learner`` are null,
+    and ``problem`` may describe a problem with its data.
+    """
+
+    endpoint: str
+    version: str | None = None
+    member_id: Id | None = None
+    leader: bool | None = None
+    learner: bool | None = None
+    revision: int | None = None
+    db_size: int | None = None
+    db_size_in_use: int | None = None
+    quota: int | None = None
+    downgrade_to: str | None = None
+    alarms: list[str]
+    problem: str | None = None
+
+
+def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
+    if isinstance(found.cache.problem, ClusterRestored):
+        return list(AFTER_RESTORE)
+    if isinstance(found.cache.problem, ClusterDestroyed):
+        return [Advice("etcdmeta help recovery", "keep the agents running")]
+    advice = advise_on_endpoints(found)
+    if found.nodes.down:
+        advice += advise_on_down_nodes(store.snapshot(), found.nodes.down, time.time_ns())
+    if found.hold["held"]:
+        advice += advise_on_hold(store.snapshot())
+    if found.unavailable_shards:
+        advice.append(Advice("etcdmeta shard status", "shows the unavailable shards"))
+    return advice
+
+
+def advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
+    """An error with a rule has a known cause, such as a certificate. To start something does not help then."""
+    problems = found.problems
+    explained = {name: error for name, error in problems.items() if error.rule not in (None, MAJORITY_RULE)}
+    silent = [name for name, error in problems.items() if error.rule is None]
+    remedies = [error.remedy for error in problems.values() if error.rule or has_command(error.remedy or "")]
+    steps = [f"{remedy[0].upper()}{remedy[1:]}." for remedy in dict.fromkeys(remedies) if remedy]
+    if silent:
+        steps.insert(
+            0, f"Start {'the agent' if found.are_agents else 'etcd'} at {', '.join(silent)}, or check the network."
+        )
+    has_no_leader = found.reporting and not any(member.leader for member in found.reporting)
+    if has_no_leader or not (found.answering or explained or found.are_agents or len(problems) == 1):
+        steps.append("More than half of etcd's members must run and reach each other.")
+    return [Advice(remark=step) for step in steps]
+
+
+def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> Listing[EtcdMemberItem]:
+    """The items are the endpoints; the summary has the verdict, the cache and the nodes."""
+    cache, nodes = found.cache, found.nodes
+    return Listing(
+        EtcdMemberItem,
+        [make_member_item(endpoint, member, found.are_agents) for endpoint, member in found.members.items()],
+        columns=(
+            Column("ENDPOINT", lambda item: item.endpoint),
+            Column("VERSION", lambda item: item.version),
+            Column("ROLE", _format_role),
+            Column("REVISION", lambda item: item.revision, right=True),
+            Column("SIZE", lambda item: format_size(item.db_size) or "-", right=True, drop_priority=1),
+            Column("ALARMS", lambda item: ",".join(item.alarms) or "-"),
+            problem_column(lambda item: item.problem or ""),
+            Column("USED", lambda item: format_size(item.db_size_in_use) or "?", right=True, wide=True),
+            Column("QUOTA", lambda item: format_size(item.quota) or "?", right=True, wide=True),
+            Column("MEMBER", lambda item: item.member_id and f"{item.member_id:x}", wide=True),
+        ),
+        summary={
+            "verdict": str(verdict),
+            "reasons": reasons,
+            "members": len(found.members),
+            "answering": len(found.answering),
+            "cache": {
+                "state": str(cache.state),
+                "ageSeconds": round(cache.age, 3) if cache.age < math.inf else None,
+                "generation": cache.generation,
+                "revision": cache.revision,
+                "endpoint": cache.endpoint,
+                "problem": cache.problem.message if cache.problem else None,
+                "quarantined": found.quarantined,
+            },
+            "nodes": {
+                "total": nodes.total,
+                "reporting": nodes.reporting,
+                "live": nodes.live,
+                "down": list(map(str, nodes.down)),
+                "flapping": list(map(str, nodes.flapping)),
+                "databasesDown": list(map(str, nodes.databases_down)),
+            },
+            "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
+            "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,
+            **found.hold,
+        },
+        warnings=[*found.warnings, *found.unchecked],
+    )
+
+
+def make_member_item(endpoint: str, member: MemberStatus | EtcdMetaError, is_agent: bool) -> EtcdMemberItem:
+    if isinstance(member, EtcdMetaError):
+        return EtcdMemberItem(endpoint=endpoint, alarms=[], problem=member.message)
+    if not member.version:
+        return EtcdMemberItem(endpoint=endpoint, alarms=[])
+    if is_agent:
+        problem = "; ".join(member.alarms) or None
+        return EtcdMemberItem.of(member, leader=None, learner=None, db_size=None, alarms=[], problem=problem)
+    return EtcdMemberItem.of(member, leader=member.is_leader, learner=member.is_learner)
+
+
+def _format_role(item: EtcdMemberItem) -> str:
+    if item.leader is None:
+        return "-" if item.version is None else "agent"
+    if item.learner:
+        return "learner"
+    return "leader" if item.leader else "follower"
