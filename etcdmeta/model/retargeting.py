@@ -47,7 +47,12 @@ def find_lost_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
         node.id
         for node in snapshot.nodes()
         if (since := snapshot.down_since(node.id)) is not None and now - since >= LOST_AFTER
-    )
+    ) - find_nodes_in_maintenance(snapshot, now)
+
+
+def find_nodes_in_maintenance(snapshot: Snapshot, now: int) -> frozenset[int]:
+    """Plans and repair wait for these nodes, whether they are down or their copies fail."""
+    return frozenset(node.id for node in snapshot.nodes() if node.is_in_maintenance(now))
 
 
 def find_doubtful_moves(snapshot: Snapshot, plan_id: int) -> Iterator[tuple[int, Move]]:
@@ -95,10 +100,12 @@ def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Colle
     return Retargeting(cause, move.from_node, move.to_node)
 
 
-def is_trying_again(snapshot: Snapshot, move: Move) -> bool:
-    """Whether the target is copying on a node that is up. That try may succeed, so it is not cancelled."""
+def may_still_succeed(snapshot: Snapshot, move: Move, now: int) -> bool:
+    """Whether a target that keeps failing is kept for now: it is trying again, or it is in maintenance."""
     owner = snapshot.shard(move.shard_id).owner(move.to_node)
-    return owner is not None and owner.status == OwnerStatus.COPYING and snapshot.is_live(move.to_node) is not False
+    if owner is None or snapshot.is_live(move.to_node) is False:
+        return False
+    return owner.status == OwnerStatus.COPYING or snapshot.node(move.to_node).is_in_maintenance(now)
 
 
 def _lacks_others(snapshot: Snapshot, shard: Shard, move: Move, lost: Collection[int]) -> bool:

@@ -1,7 +1,7 @@
 """What blocks a running plan, and the way out.
 
 An obstacle does not pass by itself. So these are none: the first failures of a copy, a node that has only just gone
-down, and a target for which another node is free. The plan continues as soon as its obstacle is gone.
+down or is in maintenance, and a target for which another node is free. The plan continues when its obstacle is gone.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import NamedTuple
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, assess_move, describe_down, move_state, nodes_in_active_moves
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanState
-from etcdmeta.model.retargeting import RetargetCause, find_doubtful_moves, find_lost_nodes
+from etcdmeta.model.retargeting import RetargetCause, find_doubtful_moves, find_lost_nodes, find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.placement.new_targets import choose_targets_for, find_retargetings
@@ -74,6 +74,8 @@ def find_obstacles(snapshot: Snapshot, plan: MovePlan, now: int) -> list[Obstacl
             shards[_KINDS[changes[number].cause], move.to_node or move.from_node].append(move.shard_id)
         elif found := _find_missing_owner(snapshot, plan, move, lost):
             shards[found].append(move.shard_id)
+    for node_id in find_nodes_in_maintenance(snapshot, now):
+        shards.pop((ObstacleKind.TARGET_FAILS, node_id), None)
     moves = snapshot.plan_moves(plan.id)
     # From the end, because moves are carried out roughly in order.
     may_end = not changes and all(move_state(snapshot, move) in SETTLED_MOVE_STATES for move in reversed(moves))

@@ -13,6 +13,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.moves import MoveState, move_state, node_states_after_undo
 from etcdmeta.model.plans import Move, PlanKind
+from etcdmeta.model.retargeting import find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, SERVING_STATUSES, NodeState, OwnerStatus, StoredOwnerStatus
 from etcdmeta.placement.layout import NO_SOURCE, ClusterLayout, OwnerChange, PlanDraft, ShardPlacement
@@ -184,6 +185,7 @@ def plan_repair(
     shards: Collection[int] | None = None,
     zone_label: str = ZONE_LABEL,
     is_due: Callable[[int, int], bool] = lambda _shard, _node: True,
+    now: int | None = None,
 ) -> PlanDraft:
     """Replaces lost copies: those that have failed, and those on nodes that are down or removed.
 
@@ -192,8 +194,9 @@ def plan_repair(
     node is only lost if it keeps failing.
 
     ``shards``: only these. ``is_due``: gets the ids of shard and node for each lost copy, with node 0 for missing
-    owners. If it returns False, that is not repaired.
+    owners. If it returns False, that is not repaired. ``now``: nodes that are in maintenance then keep their copies.
     """
+    spared = frozenset() if now is None else find_nodes_in_maintenance(snapshot, now)
     layout = ClusterLayout(snapshot, zone_label)
     for placement in layout.placements.values():
         if shards is not None and placement.shard_id not in shards:
@@ -206,6 +209,9 @@ def plan_repair(
             if node in initial and (status == OwnerStatus.FAILED or node not in layout.live_nodes)
             if is_due(placement.shard_id, node)
         ]
+        for node in sorted(spared.intersection(lost)):
+            layout.leave_out(placement, f"node {node} is in maintenance")
+            lost.remove(node)
         wanted, has_source = layout.wanted_owners(placement), layout.has_source(placement)
         lacks_owners = len(initial) < wanted and is_due(placement.shard_id, 0)
         if has_source and not lost and not lacks_owners:

@@ -321,7 +321,7 @@ def _find_size_warning(member: MemberStatus, assumed_quota: int) -> str | None:
 
 def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
     """Yield a warning if the cluster is read-only, and one if retention leaves expired shard groups."""
-    from etcdmeta.commands.group_maintenance import expired_groups
+    from etcdmeta.model.expiry import classify_expired
     from etcdmeta.services.retention import cap_reached_message, max_groups_per_pass
 
     if snapshot.cluster is not None and snapshot.cluster.read_only and not snapshot.has_unaccepted_restore:
@@ -329,7 +329,7 @@ def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
             "the cluster is read-only: nothing can be changed, and copies cannot finish; "
             "`etcdmeta cluster read-only off` allows changes again"
         )
-    left = sum(1 for _ in expired_groups(snapshot, time.time_ns()))
+    left = len(classify_expired(snapshot, time.time_ns()).unusual)
     if left and left > (most := max_groups_per_pass(snapshot)) and not snapshot.is_held:
         yield cap_reached_message(left, most)
 

@@ -34,7 +34,7 @@ from etcdmeta.errors import (
     StoreClosed,
 )
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, MovePlan, PlanState
-from etcdmeta.model.retargeting import find_lost_nodes, is_trying_again
+from etcdmeta.model.retargeting import find_lost_nodes, may_still_succeed
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import choose_new_targets
 from etcdmeta.records.keys import RecordKind
@@ -270,7 +270,8 @@ class PlanApplier:
         began = self._monotonic()
         chosen = choose_new_targets(snapshot, plan.id, self._lost)
         self._next_target_check = began + _TARGET_CHECK_PAUSE * (self._monotonic() - began)
-        targets = [pair for pair in chosen.items() if not is_trying_again(snapshot, scheduler.moves[pair[0]])]
+        clock, moves = self._clock.now(), scheduler.moves
+        targets = [pair for pair in chosen.items() if not may_still_succeed(snapshot, moves[pair[0]], clock)]
         scheduler.must_check_targets = bool(targets)
         if targets:
             end = (targets[0][0] // MOVES_PER_PAGE + MAX_PAGES_PER_STEP) * MOVES_PER_PAGE

@@ -3,7 +3,7 @@
 Moving data automatically can make an outage worse, so the service is careful:
 
 - The copies of a node are replaced only if that node has been down for some time (15 minutes). The same delay counts
-  for each failed copy, and for each shard with too few owners.
+  for each failed copy, and for each shard with too few owners. Nodes in maintenance keep their copies.
 - There is one repair plan at a time, with a limited number of shards. Like any plan, it can be paused, aborted and
   undone. A plan that is blocked does not keep other shards from being repaired.
 - If more than a third of the nodes are down, nothing is repaired. The cause is probably a lost rack or network, not a
@@ -70,14 +70,14 @@ class RepairService(ClusterService):
         lock_revision = context.require_fence().create_revision
         if lock_revision != self._lock_revision:
             self._first_seen, self._lock_revision = {}, lock_revision  # another process was the leader in between
-        snapshot = context.store.latest()
+        snapshot, now = context.store.latest(), context.clock.now()
         is_due = self._measure_losses(snapshot)
-        due = _select_shards(snapshot, plan_repair(snapshot, is_due=is_due).moves, context.clock.now())
+        due = _select_shards(snapshot, plan_repair(snapshot, is_due=is_due, now=now).moves, now)
         if not due:
             return ""
         owners = snapshot.owner_counts()  # a dead node that was repaired long ago says nothing about this outage
         states = {node.id: snapshot.is_live(node.id) for node in snapshot.nodes()}  # None if it never reported
-        old = context.clock.now() - DAY
+        old = now - DAY
         liveness = [live for n, live in states.items() if owners.get(n) or not 0 < (snapshot.down_since(n) or 0) < old]
         down, nodes = liveness.count(False), len(liveness)
         if 3 * down > nodes:
@@ -92,7 +92,7 @@ class RepairService(ClusterService):
             log.warning("%s", text)
             return ""
         due = due[: self._max_shards]
-        draft = plan_repair(snapshot, shards=due, is_due=is_due)
+        draft = plan_repair(snapshot, shards=due, is_due=is_due, now=now)
         if not draft.moves:
             return ""
         create = proposal_command(draft, context.store.actor, reason="lost owners (automatic repair)")

@@ -69,10 +69,10 @@ class SimulatedCluster:
             self._elect()
 
     def run(self, seconds):
-        """Time passes in steps of half an hour, or of a minute while anything is wrong."""
+        """Time passes in steps of an hour, or of a minute while anything is wrong."""
         end = self.seconds + seconds
         while self.seconds < end:
-            self.seconds = min(end, self.seconds + (MINUTE if self._is_busy else 30 * MINUTE))
+            self.seconds = min(end, self.seconds + (MINUTE if self._is_busy else HOUR))
             if self.seconds - self._reported_at >= 5 * MINUTE:
                 self._report_clocks()
             self._run_services()

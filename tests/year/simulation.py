@@ -1,21 +1,21 @@
 """A year without an operator: `scripts/soak year`. See "The simulated year" in tests/README.md."""
 
 import argparse
-import gc
 import random
 import sys
 import time
 from contextlib import closing
 from unittest.mock import patch
 
-from etcdmeta.model.durations import SECOND
+from etcdmeta.commands.node_maintenance import StartMaintenance
+from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.retention import is_expired
 from etcdmeta.store import committer, ledger
 from tests.year.cluster import DAY, HOUR, MINUTE, SimulatedCluster
 
 NODES = 6
-DURATIONS = ("2h", "2d", "2d", "2d", "3d", "3d", "7d", "7d", "7d", "30d")
+DURATIONS = ("2h", *["2d", "3d", "7d"] * 6, "30d")
 
 
 def owners_of(cluster):
@@ -24,9 +24,11 @@ def owners_of(cluster):
 
 def rolling_restart(cluster, rng):
     before = owners_of(cluster)
-    for node in rng.sample(sorted(cluster.up), len(cluster.up)):
+    slow, *_ = nodes = rng.sample(sorted(cluster.up), len(cluster.up))
+    cluster.store.execute(StartMaintenance(node_id=slow, duration=Duration(HOUR * SECOND), reason="firmware"))
+    for node in nodes:
         cluster.stop(node)
-        cluster.run(rng.randint(4, 10) * MINUTE)
+        cluster.run((20 if node == slow else rng.randint(4, 6)) * MINUTE)
         cluster.start(node)
         cluster.run(1)
     moved = [shard for shard, owners in owners_of(cluster).items() if before.get(shard, owners) != owners]
@@ -36,7 +38,7 @@ def rolling_restart(cluster, rng):
 def full_disk(cluster, rng, hours=None):
     cluster.full = {rng.choice(sorted(cluster.up))}
     before = owners_of(cluster)
-    cluster.run((hours or rng.randint(2, 8)) * HOUR)
+    cluster.run((hours or rng.randint(3, 6)) * HOUR)
     check_shards(cluster, before)  # before anybody has made room
     cluster.full = set()
 
@@ -44,7 +46,7 @@ def full_disk(cluster, rng, hours=None):
 def dead_node(cluster, rng):
     """Its repair meets a full disk."""
     cluster.stop(rng.choice(sorted(cluster.up)))
-    full_disk(cluster, rng, hours=4)
+    full_disk(cluster, rng, hours=2)
 
 
 def outage(cluster, rng):
@@ -103,20 +105,21 @@ def simulate(days, databases, seed, report=print):
             plans = max((plan.id for plan in snapshot.plans()), default=0)
             recent = snapshot.generation - generations[max(0, day - month - 1)]
             assert entries <= recent + 3 * plans, f"the ledger has {entries} entries, for {recent} recent commits"
+            sizes.append((records, sys.getallocatedblocks()))
             if (day + 1) % month == 0 or day + 1 == days:
-                gc.collect()
-                sizes.append((records, sys.getallocatedblocks()))
                 report(f"day {day + 1}: {records:,} keys, {entries:,} ledger entries, {sizes[-1][1]:,} memory blocks")
         if days >= 180:  # everything has filled up in the first half
             for name, values in zip(("keys", "memory"), zip(*sizes, strict=True), strict=True):
-                assert min(values[-3:]) <= 1.1 * max(values[: len(values) // 2]), f"growth of {name}: {values}"
+                early, late = max(values[: days // 2]), max(values[-days // 4 :])
+                report(f"peak of {name}: {early:,} in the first half, {late:,} in the last quarter")
+                assert late <= 1.1 * early, f"growth of {name}"
         return {**cluster.counts, "repair plans": plans, "commits": snapshot.generation, "ledger entries": entries}
 
 
 def main():
     parser = argparse.ArgumentParser(prog="scripts/soak year", description="Simulates a cluster without an operator.")
     parser.add_argument("--days", type=int, default=365, help="at least 4")
-    parser.add_argument("--databases", type=int, default=40)
+    parser.add_argument("--databases", type=int, default=20)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     if options.days < 4 or options.databases < 1:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Annotated
@@ -218,7 +219,7 @@ def repair(
     assigned = _assign_owners(session, snapshot, shards, owner)
     snapshot = session.store().latest()
     with session.show_progress("planning"):
-        draft = plan_repair(snapshot, shards=shards, zone_label=options.zone_label)
+        draft = plan_repair(snapshot, shards=shards, zone_label=options.zone_label, now=time.time_ns())
     if not draft.moves and not draft.left_out and (behind := _find_catching_up(snapshot, shards)):
         session.note(f"owners that catch up need no repair; see `etcdmeta shard explain {behind}`")
     if session.dry_run:

@@ -3,8 +3,9 @@
 import pytest
 
 from etcdmeta.commands.node import RecordDowntime
+from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.shard import BeginCopy
-from etcdmeta.model.durations import SECOND
+from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.moves import assess_move
 from etcdmeta.model.plans import Move, PlanLimits
@@ -14,6 +15,8 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
 from etcdmeta.services.applier import PlanApplier
+from etcdmeta.services.catching_up import CatchingUp
+from etcdmeta.services.copy_requests import RequestedCopies
 from etcdmeta.services.repair import RepairService
 from tests.placement.test_missed_writes import active_on, mark
 from tests.services.applying.plans import HOUR, add_nodes, create_shards, make_draft, owner_statuses, start_plan
@@ -156,6 +159,19 @@ def test_target_dies_for_good(scene, stage):
     assert scene.result() == active_on(2, 4)
 
 
+@pytest.mark.parametrize("trouble", ["down", "full"])
+def test_target_in_maintenance_is_kept_until_that_ends(scene, trouble):
+    store, scene.full = scene.create(free=2), {3}
+    start_plan(store, make_draft(Move(1, 1, 3)))
+    store.execute(StartMaintenance(node_id=3, duration=Duration(HOUR), reason="new disk"))
+    if trouble == "down":
+        scene.kill(3)
+    scene.run(7, seconds=500)
+    assert (store.latest().plan_moves(1), scene.obstacles()) == ((Move(1, 1, 3),), [])
+    scene.run(seconds=100)
+    assert scene.result() == active_on(2, 4)
+
+
 def test_only_complete_copy_on_a_dead_target_stays(scene):
     store = scene.create(free=2, replicas=1)
     start_plan(store, make_draft(Move(1, 1, 2)))
@@ -213,3 +229,42 @@ def test_reasons_name_a_database_that_is_down(scene, node):
     store.wait_for(lambda snapshot: snapshot.database_problem(node), TIMEOUT)
     assert f"the database of node {node} is down" in assess_move(store.latest(), plan, Move(1, 1, 2)).blocked_reason
     assert "start its database" in scene.obstacles()[0]
+
+
+def test_owner_on_a_full_disk_tries_one_shard_at_a_time(scene):
+    store, scene.full = scene.create(3, free=0), {2}
+    catching_up = CatchingUp(store, 2, RequestedCopies(store, 2), None, 2, lambda: scene.seconds)
+    store.internal.tap(catching_up.failed.on_publication)
+    for shard in (1, 2, 3):
+        store.execute(mark(store.latest(), 2, shard))
+
+    def tries_in_a_minute():
+        scene.seconds, scene.tries = scene.seconds + 60, 0
+        while store.read_consistent() and (command := catching_up.find_next()):
+            store.execute(command)
+            scene.copy()
+        return scene.tries
+
+    assert [tries_in_a_minute() for _ in range(7)] == [3, 3, 3, 3, 3, 1, 1]
+    assert plan_repair(store.latest()).left_out[0] == (1, "no other node can take over from node 2")
+    scene.full = set()
+    assert tries_in_a_minute() == 3
+    assert store.latest().shard(1).owner(2).retries == 0
+
+
+def test_repair_spares_a_node_in_maintenance(scene):
+    store = scene.create(free=1)
+    store.execute(StartMaintenance(node_id=2, duration=Duration(HOUR), reason="new disk"))
+    scene.kill(2)
+    draft = plan_repair(store.latest(), now=NOW)
+    assert (draft.moves, draft.left_out) == ((), ((1, "node 2 is in maintenance"),))
+    assert plan_repair(store.latest(), now=NOW + HOUR).moves == (Move(1, 2, 3),)
+
+
+def test_more_moves_change_their_target_than_fit_a_transaction(scene):
+    store = scene.create(110, free=2)
+    start_plan(store, make_draft(*(Move(shard, 1, 3) for shard in range(1, 111))))
+    scene.kill(3)
+    scene.seconds += 900
+    scene.apply()
+    assert {move.to_node for move in store.latest().plan_moves(1)} == {4}
