@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Position, Snapshot
     from etcdmeta.store import Freshness, HistoryEntry, MetaStore, Outcome, new_operation_id
     from etcdmeta.store.async_store import AsyncMetaStore
+    from etcdmeta.store.leases import NamedLease
 
 # gRPC's fork handlers crash in up to a third of the child processes on Debian 13. gRPC reads this variable when it is
 # imported, so it is set here, before any module of this package does that.
@@ -38,6 +39,7 @@ __all__ = [
     "Lagged",
     "MetaStore",
     "MissingGroup",
+    "NamedLease",
     "Outcome",
     "Position",
     "Route",
@@ -56,6 +58,7 @@ _MODULES = {
     "Lagged": "etcdmeta.cache.changes",
     "MetaStore": "etcdmeta.store",
     "MissingGroup": "etcdmeta.model.routing",
+    "NamedLease": "etcdmeta.store.leases",
     "Outcome": "etcdmeta.store",
     "Position": "etcdmeta.model.snapshot",
     "Route": "etcdmeta.model.routing",

@@ -378,6 +378,10 @@ class ClusterHeld(Refused):
     """After a restore, plans and retention wait until an operator releases the cluster."""
 
 
+class LeaseHeld(Refused):
+    """Another holder has the named lease. ``value`` is its name."""
+
+
 class ReadOnly(Refused):
     """The cluster was set to read-only."""
 

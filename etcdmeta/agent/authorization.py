@@ -85,8 +85,11 @@ METHOD_RIGHTS: Mapping[str, Right] = {
     **dict.fromkeys(("Fetch", "Watch", "Read", "Status"), Right.READ),
     **dict.fromkeys(("Execute", "Conclude", "VerifyPassword", "PruneLedger"), Right.EXECUTE),
     **dict.fromkeys(("Join", "Leave", "Lease", "Advise"), Right.JOIN),
+    **dict.fromkeys(("WatchShardMap", "CurrentVersion"), Right.READ),
+    **dict.fromkeys(("AcquireLease", "ReleaseLease", "CreateGroup", "MarkOwner"), Right.EXECUTE),
+    **dict.fromkeys(("CreateFloor", "WatchTasks", "ReportProgress", "FinishTask"), Right.EXECUTE),
 }
-"""The right that each method of the service needs."""
+"""The right that each method of the two services needs."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -259,6 +259,11 @@ def leader(service: str) -> bytes:
     return b"lead/" + service.encode()
 
 
+def named_lease(name: str) -> bytes:
+    """Exists, under a lease, while the named lease has a holder."""
+    return b"lease/" + encode_name(name)
+
+
 def grace_period(service: str) -> bytes:
     """Exists while a grace period of the service runs: the key's lease lasts as long as the period."""
     return b"grace/" + service.encode()

@@ -35,27 +35,34 @@ def load_floor(store: MetaStore, node_id: int, file: GateFile, shard_files: Shar
         raise InvalidInput(f"invalid shard_files: {shard_files!r}", value=shard_files, rule='"intact" or "lost"')
     floor = file.read()
     if floor is not None:
-        _check_identity(floor, store.latest(), node_id, file)
+        check_identity(floor, store.latest(), node_id, str(file.path))
         return floor
+    floor = create_floor(store, node_id, str(file.path), shard_files, is_damaged=file.path.exists())
+    file.write(floor)
+    announce_gate(store, node_id)
+    return floor
+
+
+def create_floor(
+    store: MetaStore, node_id: int, where: str, shard_files: ShardFiles | None, *, is_damaged: bool = False
+) -> Floor:
+    """The floor for a gate that has none. ``where`` names its file in errors."""
     snapshot = read_current(store, None)
     require_readable_groups(snapshot, f"cannot check whether node {node_id} owns shards")
-    has_had_gate = snapshot.node(node_id).uses_gate or file.path.exists()
+    has_had_gate = snapshot.node(node_id).uses_gate or is_damaged
     owned = sum(owner.in_write_set for _, _, owner in snapshot.shards_of(node_id))
     if shard_files == "lost":
         snapshot = _give_up_copies(store, node_id)
     elif owned and has_had_gate and shard_files is None:
         raise GateFileLost(
-            f"{file.path} is missing or damaged, and node {node_id} owns {owned} shard{'s' * (owned > 1)}",
-            value=str(file.path),
+            f"{where} is missing or damaged, and node {node_id} owns {owned} shard{'s' * (owned > 1)}",
+            value=where,
             rule="a node that has lost the file of its gate may have lost points, too",
             remedy='mount the right disk; or start once with shard_files="lost" to copy the shards again, or with '
             '"intact" if you are sure that only this file was lost',
         )
     cluster = require_trusted(snapshot)
-    floor = Floor(cluster.cluster_id, node_id, cluster.epoch, snapshot.generation)
-    file.write(floor)
-    announce_gate(store, node_id)
-    return floor
+    return Floor(cluster.cluster_id, node_id, cluster.epoch, snapshot.generation)
 
 
 def announce_gate(store: MetaStore, node_id: int) -> None:
@@ -77,13 +84,14 @@ def read_current(store: MetaStore, timeout: float | None) -> Snapshot:
     return snapshot
 
 
-def _check_identity(floor: Floor, snapshot: Snapshot, node_id: int, file: GateFile) -> None:
+def check_identity(floor: Floor, snapshot: Snapshot, node_id: int, where: str) -> None:
+    """Raises `WrongCluster` or `NodeIdentityRefused` unless the floor is that of this node."""
     rule, remedy = "a gate's file stays with the shards of its node", "check the path, the cluster and the node's id"
     if snapshot.cluster is not None and snapshot.cluster.cluster_id != floor.cluster_id:
-        message = f"{file.path} belongs to cluster {floor.cluster_id}, not to {snapshot.cluster.cluster_id}"
+        message = f"{where} belongs to cluster {floor.cluster_id}, not to {snapshot.cluster.cluster_id}"
         raise WrongCluster(message, value=floor.cluster_id, rule=rule, remedy=remedy)
     if floor.node_id != node_id:
-        message = f"{file.path} belongs to node {floor.node_id}, not to node {node_id}"
+        message = f"{where} belongs to node {floor.node_id}, not to node {node_id}"
         raise NodeIdentityRefused(message, value=floor.node_id, rule=rule, remedy=remedy)
 
 

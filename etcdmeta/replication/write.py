@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Generic
@@ -182,7 +182,7 @@ class Write(Generic[P]):
         for part in self._open_parts():
             if isinstance(part.route, MissingGroup):
                 with self._noting_errors([part]):
-                    self._create_group(part.route)
+                    create_group(self._store, self._snapshot, part.route, self._call_timeout)
             elif part not in marked:
                 others.append(part)
         if others:
@@ -191,22 +191,11 @@ class Write(Generic[P]):
         with self._noting_errors(self._open_parts()):
             self._pause_if_unchanged(self._store.latest())
 
-    def _create_group(self, missing: MissingGroup) -> None:
-        if _is_expired(self._snapshot, missing) and _is_expired(self._read_consistent([]), missing):
-            raise errors.PointsRefused(
-                f"points beyond retention policy {missing.policy!r}, such as that of {format_time(missing.at)}",
-                value=missing.at,
-                rule="retention would delete them at once",
-                remedy="check the precision of the times, or use a policy that keeps data for longer",
-            )
-        self._store.create_shard_group(missing.database, missing.policy, missing.at, timeout=self._call_timeout())
-
-    def _read_consistent(self, parts: Sequence[_Part[P]]) -> Snapshot:
-        snapshot = self._store.read_consistent(self._call_timeout())
+    def _read_consistent(self, parts: Sequence[_Part[P]]) -> None:
+        self._store.read_consistent(self._call_timeout())
         self._has_read_consistent = True
         for part in parts:
             part.checked.update(send.to for send in part.sends.values() if isinstance(send.error, errors.StaleRoute))
-        return snapshot
 
     def _pause_if_unchanged(self, snapshot: Snapshot) -> None:
         if snapshot.generation == self._snapshot.generation and self._open_parts():
@@ -262,6 +251,19 @@ class Write(Generic[P]):
             rule=f"this write needs {self._min_copies} (min_copies)",
             remedy=f"`etcdmeta shard explain {route.shard.id}` shows what it needs",
         )
+
+
+def create_group(store: MetaStore, snapshot: Snapshot, missing: MissingGroup, timeout: Callable[[], float]) -> None:
+    """Create the group that points lack in the snapshot. Raises `PointsRefused`, and the errors of the store."""
+    if _is_expired(snapshot, missing) and _is_expired(store.read_consistent(timeout()), missing):
+        policy = snapshot.policy(missing.database, missing.policy).name
+        raise errors.PointsRefused(
+            f"points beyond retention policy {policy!r}, such as that of {format_time(missing.at)}",
+            value=missing.at,
+            rule="retention would delete them at once",
+            remedy="check the precision of the times, or use a policy that keeps data for longer",
+        )
+    store.create_shard_group(missing.database, missing.policy, missing.at, timeout=timeout())
 
 
 def _is_expired(snapshot: Snapshot, missing: MissingGroup) -> bool:

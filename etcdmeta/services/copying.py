@@ -22,10 +22,10 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
@@ -35,7 +35,6 @@ from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.kept_files import MergeStep
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
-from etcdmeta.replication.gate import Gate
 from etcdmeta.replication.marks import format_reason
 from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, make_destination
 from etcdmeta.services.catching_up import CatchingUp
@@ -134,6 +133,15 @@ class ShardTransfer(ABC):
 # --- Following the metadata
 
 
+class DropGate(Protocol):
+    """What `Copying` needs of a `Gate`."""
+
+    node_id: int
+
+    def drop(self, shard_id: int) -> AbstractAsyncContextManager[int]:
+        """Keeps all other requests away from a shard while its files are deleted."""
+
+
 class Copying:
     """Makes the copies that the metadata requests of a node, and deletes the files of shards that it no longer owns.
 
@@ -171,7 +179,7 @@ class Copying:
         fence: Callable[[], Fence | None] | None = None,
         clock: Clock | None = None,
         monotonic: Callable[[], float] = time.monotonic,
-        gate: Gate | None = None,
+        gate: DropGate | None = None,
     ) -> None:
         _check_gate(store, node_id, gate)
         self._gate = gate
@@ -203,6 +211,11 @@ class Copying:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"etcdmeta-copying-{node_id}", daemon=True)
+
+    @property
+    def is_running(self) -> bool:
+        """False before `start`, and when the thread has ended."""
+        return self._thread.is_alive()
 
     def start(self) -> None:
         """Start the thread. Call this once."""
@@ -444,7 +457,7 @@ async def _no_report(_done: int | None, _total: int | None) -> None:
     """A merge counts its steps, not their bytes."""
 
 
-def _check_gate(store: MetaStore, node_id: int, gate: Gate | None) -> None:
+def _check_gate(store: MetaStore, node_id: int, gate: DropGate | None) -> None:
     """Raises `ConfigurationInvalid` if the node has a gate, and this is not it."""
     node = store.latest().find_node(node_id) if store.freshness().cluster_id is not None else None
     if gate.node_id != node_id if gate is not None else node is not None and node.uses_gate:

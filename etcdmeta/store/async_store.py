@@ -119,6 +119,8 @@ class AsyncMetaStore:
     outcome = _awaited(MetaStore.outcome)
     verify_password = _awaited(MetaStore.verify_password)
     query = _awaited(MetaStore.query)
+    acquire_lease = _awaited(MetaStore.acquire_lease)
+    release_lease = _awaited(MetaStore.release_lease)
     history = _awaited(MetaStore.history)
     snapshot_at = _awaited(MetaStore.snapshot_at)
     generation_time = _awaited(MetaStore.generation_time)

@@ -35,6 +35,7 @@ from etcdmeta.errors import (
     Defect,
     EtcdMetaError,
     LimitReached,
+    NotInitialised,
     TooStale,
     Unavailable,
     WaitTimedOut,
@@ -53,10 +54,12 @@ from etcdmeta.store.history import (
     read_snapshot,
 )
 from etcdmeta.store.internals import StoreInternals
+from etcdmeta.store.leases import DEFAULT_LEASE_SECONDS, NamedLease, acquire_lease, release_lease
 from etcdmeta.store.ledger import HistoryEntry, PruneResult, TouchedKey
 from etcdmeta.store.listeners import ChangeStream
 from etcdmeta.store.local_cache import Freshness, LocalCache
 from etcdmeta.store.operations import (
+    ACTING_FOR,
     Clock,
     Operation,
     Outcome,
@@ -351,7 +354,7 @@ class MetaStore(CommandMethods):
         # The history sorts operations of one revision by id. Sorted ids keep the order of the commands.
         ids = sorted(new_operation_id() for _ in commands) if operation_id is None else [operation_id]
         operations = [
-            Operation(own_id, command, self._actor, now, operation_id is not None, fence=fence)
+            Operation(own_id, command, ACTING_FOR.get() or self._actor, now, operation_id is not None, fence=fence)
             for own_id, command in zip(ids, commands, strict=True)
         ]
         return self.internal.submit(operations, timeout=timeout)
@@ -410,6 +413,27 @@ class MetaStore(CommandMethods):
                 error.add_note(f"in statement {number}: {statement.text}")
                 raise
         return results
+
+    # --- Named leases.
+
+    def acquire_lease(
+        self, name: str, holder: str, *, ttl: int = DEFAULT_LEASE_SECONDS, timeout: float | None = None
+    ) -> NamedLease:
+        """Take a lease for ``ttl`` seconds, or renew it if ``holder`` has it. A renewal keeps the first ``ttl``.
+
+        ``holder`` must differ between all who compete, as the addresses of nodes do. Nothing renews the lease in the
+        background, and it outlasts this store.
+
+        Raises `LeaseHeld` if another holder has it; `InvalidName`, `InvalidDuration`, `NotInitialised`, `Unavailable`.
+        """
+        deadline = self.internal.deadline(timeout)
+        if self.latest().cluster is None and self._cache.read_consistent(deadline).cluster is None:
+            raise NotInitialised("there is no cluster", remedy="check its name, or run `etcdmeta cluster init`")
+        return acquire_lease(self._strategy, self._keyspace, name, holder, ttl, deadline)
+
+    def release_lease(self, lease: NamedLease, *, timeout: float | None = None) -> None:
+        """End a lease early. Does nothing if it has ended, even if it was taken again since. Raises `Unavailable`."""
+        release_lease(self._strategy, self._keyspace, lease.name, lease.token, self.internal.deadline(timeout))
 
     # --- History.
 

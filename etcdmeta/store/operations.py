@@ -6,6 +6,7 @@ import secrets
 import time
 import uuid
 from collections.abc import Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -104,6 +105,10 @@ def check_operation_id(operation_id: str) -> None:
             rule="the time in an operation id is at most one hour ahead of the clock of the machine that commits it",
             remedy="correct the clock of the machine that created the id, and create a new id",
         )
+
+
+ACTING_FOR = ContextVar("acting_for", default="")
+"""Replaces the store's actor while an agent calls methods of its store for a client."""
 
 
 class Clock(Protocol):

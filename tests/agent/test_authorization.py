@@ -18,7 +18,7 @@ from etcdmeta.agent.authorization import (
 from etcdmeta.agent.config import check_listen_address
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, PermissionDenied, Unauthenticated
-from etcdmeta.rpc.pb import agent_pb2
+from etcdmeta.rpc.pb import agent_pb2, node_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -111,7 +111,8 @@ def test_one_text_can_contain_several_patterns() -> None:
 
 def test_every_method_of_the_service_has_a_right() -> None:
     methods = {method.name for method in agent_pb2.DESCRIPTOR.services_by_name["Metadata"].methods}
-    assert methods == set(METHOD_RIGHTS)
+    node_methods = node_pb2.DESCRIPTOR.services_by_name["DataNode"].methods_by_name
+    assert sorted([*methods, *node_methods]) == sorted(METHOD_RIGHTS)
 
 
 NODE = ("node-1", "node-1.db.example")

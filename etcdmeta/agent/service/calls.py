@@ -18,6 +18,7 @@ from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.position import decode_position, encode_position
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.agent_committer import outcome_to_wire
+from etcdmeta.store.leases import DEFAULT_LEASE_SECONDS, release_lease
 from etcdmeta.store.operations import Operation, operation_time
 
 MAX_OPERATIONS = 100
@@ -58,7 +59,7 @@ class UnaryMethods:
                 rule=f"an actor has at most {_MAX_ACTOR_LENGTH} characters, all of them printable",
                 remedy="use a shorter name without control characters",
             )
-        actor, now = (claimed or "unknown") + self._via(call), time.time_ns()
+        actor, now = (claimed or "unknown") + call.actor_suffix, time.time_ns()
         _check_operations(request.operations)
         operations = [
             Operation(
@@ -117,19 +118,28 @@ class UnaryMethods:
             remedy="read the metadata again; if the restore is not accepted yet: `etcdmeta cluster accept-restore`",
         )
 
-    def _via(self, call: Call) -> str:
-        """Returns the end of the actor in the history: this agent, and the name in the caller's certificate.
+    # --- named leases
 
-        A caller can claim to be "x via y" itself, so only the part after the last " via " is reliable.
-        """
-        return f" via {self._info.name}" + (f", {call.caller}" if call.caller else "")
+    async def acquire_lease(self, call: Call, request: pb.AcquireLeaseRequest) -> pb.AcquireLeaseResponse:
+        ttl = request.ttl or DEFAULT_LEASE_SECONDS
+        lease = await call.run_in_thread(
+            self._store.acquire_lease, request.name, request.holder, ttl=ttl, timeout=call.remaining_seconds()
+        )
+        fence = pb.Fence(key=lease.fence.key, create_revision=lease.token, what=lease.fence.description)
+        return pb.AcquireLeaseResponse(ttl=lease.ttl, token=lease.token, fence=fence)
+
+    async def release_lease(self, call: Call, request: pb.ReleaseLeaseRequest) -> pb.ReleaseLeaseResponse:
+        await call.run_in_thread(
+            release_lease, self._strategy, self._keyspace, request.name, request.token, call.deadline_within()
+        )
+        return pb.ReleaseLeaseResponse()
 
     # --- nodes
 
     async def join(self, call: Call, request: pb.JoinRequest) -> pb.JoinResponse:
         """Adds a node to the cluster, or recognizes one that was a member before. See `join_node`."""
         response = await call.run_in_thread(
-            join_node, self._store, request, via=self._via(call), timeout=call.remaining_seconds()
+            join_node, self._store, request, via=call.actor_suffix, timeout=call.remaining_seconds()
         )
         response.agents[:] = dict.fromkeys(filter(None, (self._info.address, *response.agents)))
         return response
@@ -137,7 +147,7 @@ class UnaryMethods:
     async def leave(self, call: Call, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """Removes a node that owns no shards. See `leave_node`."""
         return await call.run_in_thread(
-            leave_node, self._store, request, via=self._via(call), timeout=call.remaining_seconds()
+            leave_node, self._store, request, via=call.actor_suffix, timeout=call.remaining_seconds()
         )
 
     # --- reading

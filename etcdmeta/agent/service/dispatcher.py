@@ -23,6 +23,7 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 
 import grpc
 from google.protobuf.message import DecodeError, Message
+from google.protobuf.message_factory import GetMessageClass
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 
 from etcdmeta.agent.authorization import CertificateAuthorizer, client_name
@@ -55,11 +56,17 @@ from etcdmeta.rpc.errors import (
 )
 from etcdmeta.rpc.forwarding import MAX_HOPS, ForwardedCall, escape_address, forwarding, read_via
 from etcdmeta.rpc.pb import agent_pb2 as pb
+from etcdmeta.rpc.pb import node_pb2
 from etcdmeta.store import MetaStore
+from etcdmeta.store.operations import ACTING_FOR
 
 log = logging.getLogger("etcdmeta.agent")
 
 SERVICE_NAME = "etcdmeta.agent.v1.Metadata"
+_SERVICES = (*pb.DESCRIPTOR.services_by_name.values(), *node_pb2.DESCRIPTOR.services_by_name.values())
+SERVICE_NAMES = tuple(service.full_name for service in _SERVICES)
+_SCHEMAS = {method.name: method for service in _SERVICES for method in service.methods}
+_NAMES_BY_PATH = {f"/{method.containing_service.full_name}/{name}": name for name, method in _SCHEMAS.items()}
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -71,9 +78,11 @@ one writes to the call."""
 StandardMethod = Callable[[grpc.aio.ServicerContext], Awaitable[None]]
 """Implements a method of gRPC's standard services, which every client may call. Reads and writes by itself."""
 
-_STREAMING_METHODS = frozenset(
-    {"Fetch", "Watch", "/grpc.health.v1.Health/Watch", "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"}
-)
+_STREAMING_METHODS = frozenset(name for name, method in _SCHEMAS.items() if method.server_streaming) | {
+    "/grpc.health.v1.Health/Watch",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+}
+_ANY_DEADLINE = frozenset({"Watch", "WatchShardMap", "WatchTasks", "Status"})
 
 RESPONSE_MARGIN_SECONDS = 0.1
 """An agent answers this long before the caller's deadline, so that the answer arrives in time. If the deadline is
@@ -95,6 +104,14 @@ class Call:
     via: tuple[str, ...]
     """Addresses of the agents that forwarded the call, first to last."""
 
+    @property
+    def actor_suffix(self) -> str:
+        """The end of the actor in the history: this agent, and the name in the caller's certificate.
+
+        A caller can claim to be "x via y" itself, so only the part after the last " via " is reliable.
+        """
+        return f" via {self.dispatcher.info.name}" + (f", {self.caller}" if self.caller else "")
+
     def deadline_within(self, seconds: float = math.inf) -> float:
         """Time by which the method must finish, in monotonic seconds: the caller's deadline less a margin for the
         answer, and at most ``seconds`` from now."""
@@ -114,6 +131,18 @@ class Call:
                 return work(*args, **kwargs)
 
         return await asyncio.wrap_future(self.dispatcher.submit(run, self.client))
+
+    async def commit_in_thread(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `run_in_thread`. The history names the calling database as the author of the work's commands."""
+
+        def run() -> T:
+            before = ACTING_FOR.set(f"database{self.actor_suffix}")
+            try:
+                return work(*args, **kwargs)
+            finally:
+                ACTING_FOR.reset(before)
+
+        return await self.run_in_thread(run)
 
     def write(self, message: bytes) -> Awaitable[None]:
         """Sends a message. Waits until gRPC has accepted it, which can take as long as the client does not read."""
@@ -207,7 +236,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
         """Returns the handler of a method."""
-        name = details.method.removeprefix(f"/{SERVICE_NAME}/")
+        name = _NAMES_BY_PATH.get(details.method, details.method)
 
         async def handle(_: Any, context: grpc.aio.ServicerContext) -> None:
             await self._dispatch(name, context)
@@ -228,7 +257,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
                 if method is None:
                     raise UnsupportedVersion(
                         "this agent does not have the called method",
-                        rule=f"it serves {SERVICE_NAME}, gRPC's health service and reflection",
+                        rule=f"it serves {', '.join(SERVICE_NAMES)}, gRPC's health service and reflection",
                         remedy="upgrade the agent or the client; `etcdmeta agent status` shows the agent's version",
                     )
                 caller = self._authorizer.check(name, context)
@@ -284,7 +313,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
 
     async def _receive(self, name: str, context: grpc.aio.ServicerContext) -> Any:
         """Reads a request, and checks its cluster."""
-        request = await receive(context, getattr(pb, f"{name}Request"), self.limits)
+        request: Any = await receive(context, GetMessageClass(_SCHEMAS[name].input_type), self.limits)
         if request.cluster not in {"", self._store.cluster_name}:
             raise WrongCluster(
                 f"this agent serves the cluster {self._store.cluster_name!r}, not {request.cluster!r}",
@@ -387,12 +416,12 @@ def adds_node(request: pb.ExecuteRequest) -> bool:
 def _check_deadline(name: str, request: Any, context: grpc.aio.ServicerContext, limits: Limits) -> float:
     """Returns the call's deadline in monotonic seconds; infinite without one. Raises `DeadlineInvalid`.
 
-    Watch and Status may have any deadline or none. Fetch needs one only if it waits for changes.
+    Watches and Status may have any deadline or none. Fetch needs one only if it waits for changes.
     """
     left: float | None = context.time_remaining()
-    is_optional = name in {"Watch", "Status"} or (name == "Fetch" and not request.wait)
+    is_optional = name in _ANY_DEADLINE or (name == "Fetch" and not request.wait)
     if (left is None and not is_optional) or (
-        left is not None and left > limits.max_deadline and name not in {"Watch", "Status"}
+        left is not None and left > limits.max_deadline and name not in _ANY_DEADLINE
     ):
         raise DeadlineInvalid(
             f"the call of {name} has no deadline"

@@ -43,6 +43,12 @@ _UPGRADE_ORDER = "(if the caller is an older agent: upgrade delegating agents fi
 """Part of messages, because those agents do not log the remedy of an error."""
 
 
+def is_own_process(call: Call, certificates: ServerCertificates | None) -> bool:
+    """Whether the caller may act for the agent's node: it has the agent's certificate, or clients have none."""
+    certificate = next(iter(call.context.auth_context().get("x509_pem_cert", ())), None)
+    return certificate is None or (certificates is not None and certificates.is_own(certificate))
+
+
 class NodeKeys:
     """Implements the methods Lease and Advise for one agent."""
 
@@ -69,8 +75,7 @@ class NodeKeys:
 
     def _check_caller(self, call: Call, node: pb.NodeIdentity) -> None:
         """Checks a caller that sends no secret. Raises `PermissionDenied`."""
-        certificate = next(iter(call.context.auth_context().get("x509_pem_cert", ())), None)
-        if node.secret or certificate is None or (self._certificates and self._certificates.is_own(certificate)):
+        if node.secret or is_own_process(call, self._certificates):
             return
         raise PermissionDenied(
             f"{call.client} is not allowed to act for the node of this agent {_UPGRADE_ORDER}",

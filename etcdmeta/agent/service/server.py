@@ -14,9 +14,11 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.service.calls import UnaryMethods
-from etcdmeta.agent.service.dispatcher import SERVICE_NAME, Dispatcher, Method, StandardMethod, decode_request, receive
+from etcdmeta.agent.service.dispatcher import SERVICE_NAMES, Dispatcher, Method, StandardMethod, decode_request, receive
 from etcdmeta.agent.service.node_keys import NodeKeys
+from etcdmeta.agent.service.routing import RoutingMethods
 from etcdmeta.agent.service.streams import StreamingMethods
+from etcdmeta.agent.service.tasks import TaskMethods
 from etcdmeta.agent.service.watchcache import FreshnessCheck, WatchCache
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.tls import ServerCertificates
@@ -56,6 +58,8 @@ class AgentServer:
         streaming = self._streaming = StreamingMethods(cache, freshness_check, store.keyspace, limits)
         unary = UnaryMethods(store, cache, freshness_check, info)
         node_keys = NodeKeys(store, info, certificates)
+        routing = RoutingMethods(store, cache, limits)
+        tasks = TaskMethods(store, cache, info, certificates)
         methods: dict[str, Method] = {
             "Fetch": streaming.fetch,
             "Watch": streaming.watch,
@@ -69,6 +73,16 @@ class AgentServer:
             "Lease": node_keys.lease,
             "Advise": node_keys.advise,
             "Status": unary.status,
+            "AcquireLease": unary.acquire_lease,
+            "ReleaseLease": unary.release_lease,
+            "WatchShardMap": routing.watch_shard_map,
+            "CurrentVersion": routing.current_version,
+            "CreateGroup": routing.create_group,
+            "MarkOwner": routing.mark_owner,
+            "CreateFloor": tasks.create_floor,
+            "WatchTasks": tasks.watch_tasks,
+            "ReportProgress": tasks.report_progress,
+            "FinishTask": tasks.finish_task,
         }
         authorizer = authorizer or CertificateAuthorizer(Rules(), None)
         standard_methods = StandardServices(cache, limits).methods()
@@ -139,7 +153,7 @@ class StandardServices:
     def __init__(self, watch_cache: WatchCache, limits: Limits) -> None:
         self._limits = limits
         self._watch_cache = watch_cache
-        names = SERVICE_NAME, health.SERVICE_NAME, reflection.SERVICE_NAME
+        names = *SERVICE_NAMES, health.SERVICE_NAME, reflection.SERVICE_NAME
         self._reflection = reflection.ReflectionServicer(names)
 
     def methods(self) -> dict[str, StandardMethod]:
@@ -171,7 +185,7 @@ class StandardServices:
                 await context.write(response.SerializeToString())
 
     def _status(self, request: Any) -> Any:
-        if request.service not in {"", SERVICE_NAME}:
+        if request.service not in {"", *SERVICE_NAMES}:
             return _Status.SERVICE_UNKNOWN
         return _Status.SERVING if self._watch_cache.is_serving else _Status.NOT_SERVING
 

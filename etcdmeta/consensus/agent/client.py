@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from etcdmeta.records.transaction import ReadResult, Transaction, TxnResult
 
 
-_QUICK_METHODS = frozenset({"Conclude", "Lease", "Status", "VerifyPassword"})
+_QUICK_METHODS = frozenset({"AcquireLease", "Conclude", "Lease", "ReleaseLease", "Status", "VerifyPassword"})
 """Methods that an agent answers at once. If it does not, another one is tried soon."""
 
 

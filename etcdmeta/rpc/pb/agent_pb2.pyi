@@ -446,6 +446,42 @@ class AdviseResponse(_message.Message):
     reads: _containers.RepeatedCompositeFieldContainer[AdviseResponse.Found]
     def __init__(self, succeeded: bool = ..., header: _Optional[_Union[Header, _Mapping]] = ..., reads: _Optional[_Iterable[_Union[AdviseResponse.Found, _Mapping]]] = ...) -> None: ...
 
+class AcquireLeaseRequest(_message.Message):
+    __slots__ = ("cluster", "name", "holder", "ttl")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    name: str
+    holder: str
+    ttl: int
+    def __init__(self, cluster: _Optional[str] = ..., name: _Optional[str] = ..., holder: _Optional[str] = ..., ttl: _Optional[int] = ...) -> None: ...
+
+class AcquireLeaseResponse(_message.Message):
+    __slots__ = ("ttl", "token", "fence")
+    TTL_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    FENCE_FIELD_NUMBER: _ClassVar[int]
+    ttl: int
+    token: int
+    fence: Fence
+    def __init__(self, ttl: _Optional[int] = ..., token: _Optional[int] = ..., fence: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
+
+class ReleaseLeaseRequest(_message.Message):
+    __slots__ = ("cluster", "name", "token")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    name: str
+    token: int
+    def __init__(self, cluster: _Optional[str] = ..., name: _Optional[str] = ..., token: _Optional[int] = ...) -> None: ...
+
+class ReleaseLeaseResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class StatusRequest(_message.Message):
     __slots__ = ("cluster",)
     CLUSTER_FIELD_NUMBER: _ClassVar[int]

@@ -94,6 +94,16 @@ class MetadataStub(object):
                 request_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.StatusRequest.SerializeToString,
                 response_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.StatusResponse.FromString,
                 _registered_method=True)
+        self.AcquireLease = channel.unary_unary(
+                '/etcdmeta.agent.v1.Metadata/AcquireLease',
+                request_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.AcquireLeaseRequest.SerializeToString,
+                response_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.AcquireLeaseResponse.FromString,
+                _registered_method=True)
+        self.ReleaseLease = channel.unary_unary(
+                '/etcdmeta.agent.v1.Metadata/ReleaseLease',
+                request_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.ReleaseLeaseRequest.SerializeToString,
+                response_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.ReleaseLeaseResponse.FromString,
+                _registered_method=True)
 
 
 class MetadataServicer(object):
@@ -187,6 +197,21 @@ class MetadataServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AcquireLease(self, request, context):
+        """Takes a named lease, or renews it for its holder. LEASE_HELD: another holder has it; the error's value names it.
+        Requires the right to execute.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseLease(self, request, context):
+        """Ends a named lease early, if it still has this token. Requires the right to execute.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MetadataServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -249,6 +274,16 @@ def add_MetadataServicer_to_server(servicer, server):
                     servicer.Status,
                     request_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.StatusRequest.FromString,
                     response_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.StatusResponse.SerializeToString,
+            ),
+            'AcquireLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcquireLease,
+                    request_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.AcquireLeaseRequest.FromString,
+                    response_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.AcquireLeaseResponse.SerializeToString,
+            ),
+            'ReleaseLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseLease,
+                    request_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.ReleaseLeaseRequest.FromString,
+                    response_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.ReleaseLeaseResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -575,6 +610,60 @@ class Metadata(object):
             '/etcdmeta.agent.v1.Metadata/Status',
             etcdmeta_dot_agent_dot_v1_dot_agent__pb2.StatusRequest.SerializeToString,
             etcdmeta_dot_agent_dot_v1_dot_agent__pb2.StatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcquireLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdmeta.agent.v1.Metadata/AcquireLease',
+            etcdmeta_dot_agent_dot_v1_dot_agent__pb2.AcquireLeaseRequest.SerializeToString,
+            etcdmeta_dot_agent_dot_v1_dot_agent__pb2.AcquireLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdmeta.agent.v1.Metadata/ReleaseLease',
+            etcdmeta_dot_agent_dot_v1_dot_agent__pb2.ReleaseLeaseRequest.SerializeToString,
+            etcdmeta_dot_agent_dot_v1_dot_agent__pb2.ReleaseLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -350,7 +350,12 @@ def test_reflection_describes_the_service(client: Client) -> None:
     ]
     services, file = stub.ServerReflectionInfo(iter(requests), timeout=SECONDS)
     names = {service.name for service in services.list_services_response.service}
-    assert names == {SERVICE_NAME, "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"}
+    assert names == {
+        SERVICE_NAME,
+        "etcdmeta.agent.v1.DataNode",
+        "grpc.health.v1.Health",
+        "grpc.reflection.v1alpha.ServerReflection",
+    }
     assert file.file_descriptor_response.file_descriptor_proto
 
 

@@ -1,0 +1,93 @@
+"""The methods of ``node.proto`` for routers in other languages: the shard map, new groups, and marks."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from etcdmeta.agent.limits import Limits
+from etcdmeta.agent.service.dispatcher import Call
+from etcdmeta.agent.service.watchcache import WatchCache
+from etcdmeta.commands.base import check_reason
+from etcdmeta.commands.replication import Mark
+from etcdmeta.errors import ClusterProblem, TooManyRequests
+from etcdmeta.model.names import text_from_bytes
+from etcdmeta.model.routing import MissingGroup
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.gate_start import read_current
+from etcdmeta.replication.marks import commit_marks
+from etcdmeta.replication.tickets import require_trusted
+from etcdmeta.replication.write import create_group
+from etcdmeta.rpc.pb import node_pb2 as pb
+from etcdmeta.rpc.shard_map import encode_update, map_version
+from etcdmeta.store import MetaStore
+from etcdmeta.store.local_cache import is_other_history
+
+
+class RoutingMethods:
+    """Implements these methods for one agent. Belongs to its event loop."""
+
+    def __init__(self, store: MetaStore, watch_cache: WatchCache, limits: Limits) -> None:
+        self._store = store
+        self._watch_cache = watch_cache
+        self._limits = limits
+        self._whole_maps = 0
+
+    async def watch_shard_map(self, call: Call, _: pb.WatchShardMapRequest) -> None:
+        """Each update leads to the newest snapshot, so a slow client skips versions and needs no queue."""
+        cache, sent, sent_at = self._watch_cache, None, 0.0
+        while True:
+            snapshot = cache.latest().snapshot
+            if snapshot is sent and time.monotonic() - sent_at < self._limits.heartbeat * 0.75:
+                await cache.wait_for_batch()
+                continue
+            cache.check_max_age()
+            if sent is None or is_other_history(sent, snapshot) or sent.unreadable != snapshot.unreadable:
+                await self._send_whole_map(call, snapshot)
+            elif snapshot is not sent:
+                await self._send_entries(call, sent, snapshot)
+            last = pb.ShardMapUpdate(version=map_version(snapshot), held=snapshot.is_held, freshness=cache.freshness())
+            try:
+                require_trusted(snapshot)
+            except ClusterProblem as problem:
+                last.problem = problem.message
+            await call.write_chunk(last.SerializeToString())
+            sent, sent_at = snapshot, time.monotonic()
+
+    async def _send_whole_map(self, call: Call, snapshot: Snapshot) -> None:
+        if self._whole_maps >= self._limits.max_encoded_snapshots:
+            raise TooManyRequests(
+                f"this agent is already sending {self._whole_maps} complete shard maps",
+                value=self._whole_maps,
+                rule="shard maps are large, so an agent sends only a few at a time",
+                remedy="try again in a moment",
+            )
+        self._whole_maps += 1
+        try:
+            await self._send_entries(call, None, snapshot)
+        finally:
+            self._whole_maps -= 1
+
+    async def _send_entries(self, call: Call, before: Snapshot | None, after: Snapshot) -> None:
+        pieces = encode_update(before, after, self._limits.piece_bytes)
+        while piece := await asyncio.to_thread(next, pieces, b""):
+            self._watch_cache.check_open()
+            await call.write_chunk(piece)
+
+    async def current_version(self, call: Call, _: pb.CurrentVersionRequest) -> pb.MapVersion:
+        return map_version(await call.run_in_thread(read_current, self._store, call.remaining_seconds()))
+
+    async def create_group(self, call: Call, request: pb.CreateGroupRequest) -> pb.MapVersion:
+        missing = MissingGroup(text_from_bytes(request.database), text_from_bytes(request.policy), request.time)
+        # The database may be so new that this agent does not know it yet.
+        snapshot = await call.run_in_thread(read_current, self._store, call.remaining_seconds())
+        await call.commit_in_thread(create_group, self._store, snapshot, missing, call.remaining_seconds)
+        return map_version(self._store.latest())
+
+    async def mark_owner(self, call: Call, request: pb.MarkOwnerRequest) -> pb.MapVersion:
+        check_reason(request.reason, required_for="a mark")
+        marks = [Mark(mark.shard_id, mark.attempt, mark.stored_on) for mark in request.marks]
+        await call.commit_in_thread(
+            commit_marks, self._store, request.node_id, marks, request.reason, call.remaining_seconds
+        )
+        return map_version(self._store.latest())

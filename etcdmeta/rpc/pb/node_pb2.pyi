@@ -1,0 +1,268 @@
+from etcdmeta.rpc.pb import agent_pb2 as _agent_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class MapVersion(_message.Message):
+    __slots__ = ("cluster_id", "epoch", "generation", "revision")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: int
+    epoch: int
+    generation: int
+    revision: int
+    def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., generation: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
+
+class WatchShardMapRequest(_message.Message):
+    __slots__ = ("cluster",)
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    def __init__(self, cluster: _Optional[str] = ...) -> None: ...
+
+class ShardMapUpdate(_message.Message):
+    __slots__ = ("replace", "nodes", "policies", "groups", "removed_policies", "removed_groups", "version", "problem", "held", "freshness")
+    REPLACE_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    POLICIES_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_POLICIES_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    FRESHNESS_FIELD_NUMBER: _ClassVar[int]
+    replace: bool
+    nodes: _containers.RepeatedCompositeFieldContainer[MapNode]
+    policies: _containers.RepeatedCompositeFieldContainer[MapPolicy]
+    groups: _containers.RepeatedCompositeFieldContainer[MapGroup]
+    removed_policies: _containers.RepeatedScalarFieldContainer[int]
+    removed_groups: _containers.RepeatedScalarFieldContainer[int]
+    version: MapVersion
+    problem: str
+    held: bool
+    freshness: _agent_pb2.Freshness
+    def __init__(self, replace: bool = ..., nodes: _Optional[_Iterable[_Union[MapNode, _Mapping]]] = ..., policies: _Optional[_Iterable[_Union[MapPolicy, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[MapGroup, _Mapping]]] = ..., removed_policies: _Optional[_Iterable[int]] = ..., removed_groups: _Optional[_Iterable[int]] = ..., version: _Optional[_Union[MapVersion, _Mapping]] = ..., problem: _Optional[str] = ..., held: bool = ..., freshness: _Optional[_Union[_agent_pb2.Freshness, _Mapping]] = ...) -> None: ...
+
+class MapNode(_message.Message):
+    __slots__ = ("id", "host", "down")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    DOWN_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    host: str
+    down: bool
+    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., down: bool = ...) -> None: ...
+
+class MapPolicy(_message.Message):
+    __slots__ = ("id", "database", "name", "is_default", "incomplete")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    IS_DEFAULT_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    database: bytes
+    name: bytes
+    is_default: bool
+    incomplete: bool
+    def __init__(self, id: _Optional[int] = ..., database: _Optional[bytes] = ..., name: _Optional[bytes] = ..., is_default: bool = ..., incomplete: bool = ...) -> None: ...
+
+class MapGroup(_message.Message):
+    __slots__ = ("id", "policy_id", "start", "end", "write_end", "revision", "shards")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    POLICY_ID_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    WRITE_END_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    policy_id: int
+    start: int
+    end: int
+    write_end: int
+    revision: int
+    shards: _containers.RepeatedCompositeFieldContainer[MapShard]
+    def __init__(self, id: _Optional[int] = ..., policy_id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., write_end: _Optional[int] = ..., revision: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ...) -> None: ...
+
+class MapShard(_message.Message):
+    __slots__ = ("id", "token", "owners")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    token: int
+    owners: _containers.RepeatedCompositeFieldContainer[MapOwner]
+    def __init__(self, id: _Optional[int] = ..., token: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[MapOwner, _Mapping]]] = ...) -> None: ...
+
+class MapOwner(_message.Message):
+    __slots__ = ("node_id", "serves", "takes_writes", "attempt")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    SERVES_FIELD_NUMBER: _ClassVar[int]
+    TAKES_WRITES_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    serves: bool
+    takes_writes: bool
+    attempt: int
+    def __init__(self, node_id: _Optional[int] = ..., serves: bool = ..., takes_writes: bool = ..., attempt: _Optional[int] = ...) -> None: ...
+
+class CurrentVersionRequest(_message.Message):
+    __slots__ = ("cluster",)
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    def __init__(self, cluster: _Optional[str] = ...) -> None: ...
+
+class CreateGroupRequest(_message.Message):
+    __slots__ = ("cluster", "database", "policy", "time")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    database: bytes
+    policy: bytes
+    time: int
+    def __init__(self, cluster: _Optional[str] = ..., database: _Optional[bytes] = ..., policy: _Optional[bytes] = ..., time: _Optional[int] = ...) -> None: ...
+
+class MarkOwnerRequest(_message.Message):
+    __slots__ = ("cluster", "node_id", "marks", "reason")
+    class Mark(_message.Message):
+        __slots__ = ("shard_id", "attempt", "stored_on")
+        SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+        ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+        STORED_ON_FIELD_NUMBER: _ClassVar[int]
+        shard_id: int
+        attempt: int
+        stored_on: int
+        def __init__(self, shard_id: _Optional[int] = ..., attempt: _Optional[int] = ..., stored_on: _Optional[int] = ...) -> None: ...
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    MARKS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    node_id: int
+    marks: _containers.RepeatedCompositeFieldContainer[MarkOwnerRequest.Mark]
+    reason: str
+    def __init__(self, cluster: _Optional[str] = ..., node_id: _Optional[int] = ..., marks: _Optional[_Iterable[_Union[MarkOwnerRequest.Mark, _Mapping]]] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class Floor(_message.Message):
+    __slots__ = ("cluster_id", "node_id", "epoch", "generation")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: int
+    node_id: int
+    epoch: int
+    generation: int
+    def __init__(self, cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., epoch: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
+
+class CreateFloorRequest(_message.Message):
+    __slots__ = ("cluster", "host", "shard_files")
+    class ShardFiles(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        UNKNOWN: _ClassVar[CreateFloorRequest.ShardFiles]
+        INTACT: _ClassVar[CreateFloorRequest.ShardFiles]
+        LOST: _ClassVar[CreateFloorRequest.ShardFiles]
+    UNKNOWN: CreateFloorRequest.ShardFiles
+    INTACT: CreateFloorRequest.ShardFiles
+    LOST: CreateFloorRequest.ShardFiles
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FILES_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    host: str
+    shard_files: CreateFloorRequest.ShardFiles
+    def __init__(self, cluster: _Optional[str] = ..., host: _Optional[str] = ..., shard_files: _Optional[_Union[CreateFloorRequest.ShardFiles, str]] = ...) -> None: ...
+
+class WatchTasksRequest(_message.Message):
+    __slots__ = ("cluster", "floor", "copies_at_once", "grace_seconds")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    FLOOR_FIELD_NUMBER: _ClassVar[int]
+    COPIES_AT_ONCE_FIELD_NUMBER: _ClassVar[int]
+    GRACE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    floor: Floor
+    copies_at_once: int
+    grace_seconds: float
+    def __init__(self, cluster: _Optional[str] = ..., floor: _Optional[_Union[Floor, _Mapping]] = ..., copies_at_once: _Optional[int] = ..., grace_seconds: _Optional[float] = ...) -> None: ...
+
+class Task(_message.Message):
+    __slots__ = ("id", "copy", "drop", "list_shards", "cancel")
+    class Copy(_message.Message):
+        __slots__ = ("shard_id", "source_id", "source_host", "ticket")
+        SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+        SOURCE_ID_FIELD_NUMBER: _ClassVar[int]
+        SOURCE_HOST_FIELD_NUMBER: _ClassVar[int]
+        TICKET_FIELD_NUMBER: _ClassVar[int]
+        shard_id: int
+        source_id: int
+        source_host: str
+        ticket: str
+        def __init__(self, shard_id: _Optional[int] = ..., source_id: _Optional[int] = ..., source_host: _Optional[str] = ..., ticket: _Optional[str] = ...) -> None: ...
+    class Drop(_message.Message):
+        __slots__ = ("shard_id", "ticket")
+        SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+        TICKET_FIELD_NUMBER: _ClassVar[int]
+        shard_id: int
+        ticket: str
+        def __init__(self, shard_id: _Optional[int] = ..., ticket: _Optional[str] = ...) -> None: ...
+    class ListShards(_message.Message):
+        __slots__ = ()
+        def __init__(self) -> None: ...
+    class Cancel(_message.Message):
+        __slots__ = ()
+        def __init__(self) -> None: ...
+    ID_FIELD_NUMBER: _ClassVar[int]
+    COPY_FIELD_NUMBER: _ClassVar[int]
+    DROP_FIELD_NUMBER: _ClassVar[int]
+    LIST_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    copy: Task.Copy
+    drop: Task.Drop
+    list_shards: Task.ListShards
+    cancel: Task.Cancel
+    def __init__(self, id: _Optional[int] = ..., copy: _Optional[_Union[Task.Copy, _Mapping]] = ..., drop: _Optional[_Union[Task.Drop, _Mapping]] = ..., list_shards: _Optional[_Union[Task.ListShards, _Mapping]] = ..., cancel: _Optional[_Union[Task.Cancel, _Mapping]] = ...) -> None: ...
+
+class ReportProgressRequest(_message.Message):
+    __slots__ = ("cluster", "task_id", "bytes_done", "bytes_total")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    BYTES_DONE_FIELD_NUMBER: _ClassVar[int]
+    BYTES_TOTAL_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    task_id: int
+    bytes_done: int
+    bytes_total: int
+    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., bytes_done: _Optional[int] = ..., bytes_total: _Optional[int] = ...) -> None: ...
+
+class ReportProgressResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class FinishTaskRequest(_message.Message):
+    __slots__ = ("cluster", "task_id", "succeeded", "error", "shard_ids")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    SHARD_IDS_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    task_id: int
+    succeeded: bool
+    error: str
+    shard_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., succeeded: bool = ..., error: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class FinishTaskResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

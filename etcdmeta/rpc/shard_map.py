@@ -1,0 +1,99 @@
+"""Encodes the shard map of ``node.proto``: a snapshot, or its difference from an earlier one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from etcdmeta.commands.base import find_unreadable_keys
+from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.names import text_to_bytes
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.tables import Tables
+from etcdmeta.records import keys
+from etcdmeta.rpc.pb import node_pb2 as pb
+
+
+def map_version(snapshot: Snapshot) -> pb.MapVersion:
+    version = pb.MapVersion(generation=snapshot.generation, revision=snapshot.revision)
+    if snapshot.cluster is not None:
+        version.cluster_id, version.epoch = snapshot.cluster.cluster_id, snapshot.cluster.epoch
+    return version
+
+
+def encode_update(before: Snapshot | None, after: Snapshot, piece_bytes: int) -> Iterator[bytes]:
+    """The messages of an update, without its last one. Both snapshots must have the same quarantined records."""
+    piece = bytearray()
+    for entry in _changed_entries(before, after):
+        piece += entry.SerializeToString()  # concatenated protobuf messages are one message
+        if len(piece) >= piece_bytes:
+            yield bytes(piece)
+            piece.clear()
+    if piece:
+        yield bytes(piece)
+
+
+def _changed_entries(before: Snapshot | None, after: Snapshot) -> Iterator[pb.ShardMapUpdate]:
+    old, new = Tables() if before is None else before.tables, after.tables
+    if before is None:
+        yield pb.ShardMapUpdate(replace=True)
+    for node_id in {*new.nodes.keys_that_differ(old.nodes), *new.liveness.keys_that_differ(old.liveness)}:
+        node = _node(after, node_id)
+        if before is None or node != _node(before, node_id):
+            yield pb.ShardMapUpdate(nodes=[node])
+    groups = set(() if before is None or new.groups is old.groups else new.groups.keys_that_differ(old.groups))
+    for database_id in new.databases.keys_that_differ(old.databases):
+        had, has = _policies(before, database_id), _policies(after, database_id)
+        changed = [policy for policy in has.values() if policy != had.get(policy.id)]
+        yield pb.ShardMapUpdate(policies=changed, removed_policies=had.keys() - has.keys())
+        for policy_id in had.keys() ^ has.keys():  # an import shows groups that it has stored earlier
+            groups.update(_group_ids(new if policy_id in has else old, database_id, policy_id))
+    for group_id in groups:
+        yield _group_entry(after, group_id)
+
+
+def _node(snapshot: Snapshot, node_id: int) -> pb.MapNode:
+    node = snapshot.find_node(node_id)
+    host = "" if node is None else text_to_bytes(node.host).decode(errors="replace")
+    return pb.MapNode(id=node_id, host=host, down=snapshot.is_live(node_id) is False)
+
+
+def _policies(snapshot: Snapshot | None, database_id: int) -> dict[int, pb.MapPolicy]:
+    if snapshot is None or (table := snapshot.tables.databases.get(database_id)) is None or table.info is None:
+        return {}
+    return {
+        policy.id: pb.MapPolicy(
+            id=policy.id,
+            database=text_to_bytes(policy.database.name),
+            name=text_to_bytes(policy.name),
+            is_default=policy.is_default,
+            incomplete=bool(find_unreadable_keys(snapshot, *keys.groups_range(database_id, policy.id))),
+        )
+        for policy in snapshot.database_by_id(database_id).policies()
+    }
+
+
+def _group_ids(tables: Tables, database_id: int, policy_id: int) -> Iterable[int]:
+    policy = tables.databases[database_id].policies[policy_id]
+    return (group_id for index in (policy.serving, policy.truncated) for _, _, group_id in index)
+
+
+def _group_entry(snapshot: Snapshot, group_id: int) -> pb.ShardMapUpdate:
+    row, group = snapshot.tables.groups.get(group_id), None
+    if row is not None and snapshot.tables.policy(row[3], row[4]) is not None:
+        group = snapshot.decoder.record(ShardGroup, row, row[3:])  # a whole map would flush the snapshot's cache
+    if group is None or group.is_deleted:
+        return pb.ShardMapUpdate(removed_groups=[group_id])
+    entry = pb.ShardMapUpdate()
+    shards = entry.groups.add(
+        id=group.id,
+        policy_id=group.policy_id,
+        start=group.start,
+        end=group.end,
+        write_end=group.effective_end,
+        revision=group.mod_revision,
+    ).shards
+    for shard in group.shards:
+        add = shards.add(id=shard.id, token=shard.last_attempt).owners.add
+        for owner in shard.owners:
+            add(node_id=owner.node_id, serves=owner.serves, takes_writes=owner.in_write_set, attempt=owner.attempt)
+    return entry
