@@ -10,13 +10,14 @@ import re
 import subprocess
 import sys
 import tomllib
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from google.rpc import error_details_pb2
 
 import etcdmeta
-from etcdmeta import MetaStore, embedded, errors, replication, testing
+from etcdmeta import MetaStore, admin, embedded, errors, replication, testing
 from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
 from etcdmeta.cli.runtime.session import CliSession
@@ -26,6 +27,7 @@ from etcdmeta.report.printed_commands import has_command
 from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.services import copying
 from etcdmeta.testing import plugin
+from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.docs import reference
 from tests.docs.pages import (
     COLUMNS,
@@ -61,7 +63,10 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 @pytest.mark.parametrize("block", find_blocks("python"), ids=lambda block: block.name)
 def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str) -> None:
     text = block.text.replace("localhost:2379", ",".join(etcd_cluster.endpoints)).replace('"prod"', f'"{etcd_prefix}"')
-    exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": "__main__"})
+    with ExitStack() as stack:
+        if block.page == page("admin"):  # it is about a cluster that runs
+            stack.enter_context(simulated_copies(stack.enter_context(small_cluster(None, etcd_cluster, etcd_prefix))))
+        exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": "__main__"})
 
 
 @pytest.mark.timeout(600)  # without mypy's cache, it checks the whole package
@@ -213,10 +218,12 @@ def test_named_parts_of_the_library_exist() -> None:
         text = path.read_text()
         for name in re.findall(r"`store\.(\w+)", text):
             assert hasattr(MetaStore, name), name
+        for name in re.findall(r"`admin\.(\w+)", text):
+            assert hasattr(admin, name), name
         for name in re.findall(r"`((?:etcd|meta|proxy|local)_\w+)`", text):
             assert hasattr(plugin, name) or hasattr(testing, name), name
         for name in re.findall(r"`([A-Z][a-z]\w+)`", text):
-            places = (errors, etcdmeta, embedded, copying, replication, error_details_pb2)
+            places = (errors, etcdmeta, agent, embedded, copying, replication, error_details_pb2)
             assert name in calls or any(hasattr(place, name) for place in places), f"{path.name}: {name}"
 
 
