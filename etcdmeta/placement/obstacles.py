@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection
 from enum import StrEnum
-from typing import NamedTuple
+from typing import NamedTuple, assert_never
 
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, assess_move, describe_down, move_state, nodes_in_active_moves
 from etcdmeta.model.names import pluralize
@@ -136,4 +136,6 @@ def _describe(snapshot: Snapshot, kind: ObstacleKind, node_id: int, shard_ids: t
         case ObstacleKind.SHARDS_LEFT:
             cause = f"{node} still owns {shards} that the plan could not move"
             way_out = f"`etcdmeta shard explain {first}` shows why"
+        case _:
+            assert_never(kind)
     return Obstacle(kind, node_id, shard_ids, cause, way_out)

@@ -292,7 +292,7 @@ def _parse_table(
         if key == "password":
             raise ConfigurationInvalid(
                 f"{location} contains a password",
-                rule="a password must be in a file of its own that only its owner can read",
+                rule="a password must be in a file of its own that strangers cannot read",
                 remedy="write it to such a file, and set password-file to its path",
             )
         if key not in known:
