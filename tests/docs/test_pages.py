@@ -17,7 +17,7 @@ import pytest
 from google.rpc import error_details_pb2
 
 import etcdmeta
-from etcdmeta import MetaStore, admin, embedded, errors, replication, testing
+from etcdmeta import MetaStore, admin, agent, embedded, errors, replication, testing
 from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
 from etcdmeta.cli.runtime.session import CliSession
