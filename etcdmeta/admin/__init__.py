@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from etcdmeta.admin.plans import run_plan
     from etcdmeta.admin.prepared import PreparedChange
     from etcdmeta.admin.recovery import Recovery, Restore, backup, prepare_recovery, prepare_restore
+    from etcdmeta.admin.shards import prepare_cancel, prepare_copy, prepare_owner_removal, prepare_owner_status
     from etcdmeta.admin.status import HealthReport, explain_shard, export_document, health, shard_status
     from etcdmeta.model.plans import PlanLimits
     from etcdmeta.report.plan_progress import PlanProgress
@@ -37,8 +38,12 @@ __all__ = [
     "health",
     "kept_files",
     "merge",
+    "prepare_cancel",
+    "prepare_copy",
     "prepare_drain",
     "prepare_file_release",
+    "prepare_owner_removal",
+    "prepare_owner_status",
     "prepare_recovery",
     "prepare_release",
     "prepare_remove",
@@ -68,8 +73,12 @@ _MODULES = {
     "health": "admin.status",
     "kept_files": "admin.hold",
     "merge": "admin.hold",
+    "prepare_cancel": "admin.shards",
+    "prepare_copy": "admin.shards",
     "prepare_drain": "admin.nodes",
     "prepare_file_release": "admin.hold",
+    "prepare_owner_removal": "admin.shards",
+    "prepare_owner_status": "admin.shards",
     "prepare_recovery": "admin.recovery",
     "prepare_release": "admin.hold",
     "prepare_remove": "admin.nodes",

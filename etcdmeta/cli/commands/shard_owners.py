@@ -9,12 +9,19 @@ from typing import Annotated
 
 import typer
 
+from etcdmeta.admin.prepared import PreparedChange
+from etcdmeta.admin.shards import (
+    describe_owner_copy,
+    prepare_cancel,
+    prepare_copy,
+    prepare_owner_removal,
+    prepare_owner_status,
+)
 from etcdmeta.cli.commands.plan_run import (
     ImmediatePlanOptions,
     process_draft,
     read_current_snapshot,
     resume_plan,
-    warn_of_ungated_copies,
 )
 from etcdmeta.cli.commands.shard import app
 from etcdmeta.cli.commands.shard_options import OptionalShardIds, make_status_view, parse_shard_id
@@ -22,35 +29,32 @@ from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, Force, Reason, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.session import CliSession, Declined, confirm
-from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
-from etcdmeta.errors import CopyCancelled, MoveBlocked, NodeUnavailable, Refused
-from etcdmeta.model.advice import part_to_start
-from etcdmeta.model.entities import ShardOwner
+from etcdmeta.commands.shard import AssignOwner
+from etcdmeta.errors import CopyCancelled, MoveBlocked, Refused
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
+from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
+from etcdmeta.model.states import OWNER_STATUSES, OwnerStatus
 from etcdmeta.placement import choose_first_owners, plan_repair
 from etcdmeta.report.listing import Listing
-from etcdmeta.report.plan_review import describe_left_out, describe_missing_agents, describe_shard_data
+from etcdmeta.report.plan_review import describe_left_out, describe_shard_data
 from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
-from etcdmeta.report.shard_status import ShardFilter, check_no_plan_adds_owner
-from etcdmeta.report.text import describe_copy, format_time_to_second
+from etcdmeta.report.shard_status import ShardFilter
 
 ShardArgument = Annotated[int, typer.Argument(metavar="SHARD", parser=parse_shard_id, help="Id of the shard.")]
 OwnerArgument = Annotated[str, typer.Argument(metavar="NODE", help="The owner's node, by id or host.")]
 
 
-def _change_owners(
-    session: CliSession, command: BeginCopy | CancelCopy | RemoveOwner | SetOwnerStatus, question: str = ""
-) -> None:
+def _change_owners(session: CliSession, shard_id: int, change: PreparedChange) -> None:
     """Execute a command and print the shard; see `execute`."""
 
     def show(snapshot: Snapshot) -> Listing[ShardStatusItem]:
-        return make_status_listing(make_status_view(session, ShardFilter(shards=[command.shard_id]), snapshot))
+        return make_status_listing(make_status_view(session, ShardFilter(shards=[shard_id]), snapshot))
 
-    execute(session, command, show=show, question=question)
+    for warning in change.warnings:
+        session.note(warning, level="warning")
+    execute(session, *change.commands, show=show, question=change.question)
 
 
 # --- ``shard copy``
@@ -74,33 +78,17 @@ def copy(
     wait: Annotated[bool, typer.Option("--wait", help="Wait until the new owner serves the shard.")] = False,
 ) -> None:
     """Copy a shard to one more node."""
-    snapshot, _ = session.read_snapshot()
-    source_id, target_id = snapshot.node(source).id, snapshot.node(target).id
-    command = BeginCopy(shard_id=shard, source=source_id, target=target_id)
-    _check_copy(session, snapshot, command)
+    change = prepare_copy(session.store(), shard, source, target)
+    target_id = session.store().snapshot().node(target).id
     waits = wait and not session.dry_run
     if not waits or session.output.is_table:
-        _change_owners(session, command)
+        _change_owners(session, shard, change)
     else:  # JSON is one document, which is printed after the copy
-        session.store().execute(command, timeout=session.remaining_seconds())
+        for warning in change.warnings:
+            session.note(warning, level="warning")
+        change.run(timeout=session.remaining_seconds())
     if waits:
         _wait_for_copy(session, shard, target_id)
-
-
-def _check_copy(session: CliSession, snapshot: Snapshot, command: BeginCopy) -> None:
-    """Raise `NodeUnavailable` if source or target is down. Warn if the target has no agent, or a node no gate."""
-    session.store().plan(command)  # its errors come first
-    for node in map(snapshot.node, (command.target, command.source)):
-        if snapshot.is_live(node.id) is False:
-            raise NodeUnavailable(
-                f"cannot copy shard {command.shard_id}: node {node.id} ({node.host}) is down",
-                value=node.id,
-                rule="a copy needs a source and a target that are up",
-                remedy=f"start its {part_to_start(snapshot, node.id)}, or choose another node: `etcdmeta node list`",
-            )
-    warn_of_ungated_copies(session, snapshot, [Move(command.shard_id, to_node=command.target)])
-    for warning in describe_missing_agents(snapshot, {command.target}):
-        session.note(warning, level="warning")
 
 
 def _wait_for_copy(session: CliSession, shard_id: int, node_id: int) -> None:
@@ -120,7 +108,7 @@ def _wait_for_copy(session: CliSession, shard_id: int, node_id: int) -> None:
                 value=node_id,
                 remedy=f"etcdmeta shard explain {shard_id}",
             )
-        progress = _describe_copy(snapshot, shard_id, owner)
+        progress = describe_owner_copy(snapshot, shard_id, owner)
         return "" if owner.serves else f"shard {shard_id} to node {node_id}: {progress}"
 
     remedy = f"the copy continues; to wait for it: `etcdmeta shard wait {shard_id} --for active`"
@@ -133,15 +121,6 @@ def _wait_for_copy(session: CliSession, shard_id: int, node_id: int) -> None:
     session.output.print_result(
         f"node {node_id} serves shard {shard_id}", make_status_listing(view), view.snapshot_info
     )
-
-
-def _describe_copy(snapshot: Snapshot, shard_id: int, owner: ShardOwner) -> str:
-    """``copying, 43 %, 12 MiB/s, 4 min left``; only the status if the node reports no progress."""
-    progress = snapshot.progress(shard_id, owner.node_id)
-    facts = [str(owner.status)]
-    if owner.status == OwnerStatus.COPYING and progress is not None and progress.attempt == owner.attempt:
-        facts += describe_copy(progress)
-    return ", ".join(facts)
 
 
 # --- ``shard cancel``
@@ -168,19 +147,7 @@ def cancel(
 
     Asks for confirmation.
     """
-    snapshot, _ = session.read_snapshot()
-    record = snapshot.node(node)
-    owner = snapshot.shard(shard).owner(record.id)
-    # Cancel only the attempt that the question names, not one that begins while the user thinks.
-    command = CancelCopy(shard_id=shard, node_id=record.id, attempt=None if owner is None else owner.attempt)
-    if not force:
-        check_no_plan_adds_owner(snapshot, shard, record.id)
-    copy_state = "" if owner is None else f" ({_describe_copy(snapshot, shard, owner)})"
-    question = (
-        f"this removes node {record.id} ({record.host}) as an owner of shard {shard}{copy_state}; "
-        "it may delete what it has of the shard"
-    )
-    _change_owners(session, command, question)
+    _change_owners(session, shard, prepare_cancel(session.store(), shard, node, force=force))
 
 
 # --- ``shard repair``
@@ -340,47 +307,11 @@ def set_status(
 
     Only changes that the life cycle of an owner allows are accepted.
     """
-    snapshot, _ = session.read_snapshot()
-    record = snapshot.node(node)
-    command = SetOwnerStatus(
-        shard_id=shard,
-        node_id=record.id,
-        status=status,
-        source=None if source is None else snapshot.node(source).id,
-        reason=reason,
-        force=force,
+    _change_owners(
+        session,
+        shard,
+        prepare_owner_status(session.store(), shard, node, status, source=source, reason=reason, force=force),
     )
-    serving = [owner.node_id for owner in snapshot.shard(shard).owners if owner.serves]
-    question = ""
-    if record.id in serving and status not in SERVING_STATUSES:
-        question = (
-            f"node {record.id} ({record.host}) will no longer serve shard {shard}; "
-            f"{pluralize(len(serving) - 1, 'other owner')} will"
-        )
-    if status == OwnerStatus.COPYING:
-        session.store().plan(command)  # its errors come first
-        warn_of_ungated_copies(session, snapshot, [Move(shard, to_node=record.id)])
-    if force and status == OwnerStatus.ACTIVE:
-        question = _describe_forced_owner(snapshot, shard, record.id)
-    if status == OwnerStatus.COPYING and snapshot.is_live(record.id) is False:
-        for warning in describe_missing_agents(snapshot, {record.id}):
-            session.note(warning, level="warning")
-    _change_owners(session, command, question)
-
-
-def _describe_forced_owner(snapshot: Snapshot, shard_id: int, node_id: int) -> str:
-    """What is given up if this owner is forced to active; "" unless it has failed."""
-    shard = snapshot.shard(shard_id)
-    owner = shard.owner(node_id)
-    if owner is None or owner.status != OwnerStatus.FAILED:
-        return ""
-    text = f"this gives up the points of {describe_shard_data(snapshot, [shard_id])} that node {node_id} lacks"
-    if owner.source is not None:
-        text += ": its copy was not finished, so any may be missing"
-    elif owner.since:
-        text += f": at least all written since {format_time_to_second(owner.since)}"
-    others = [f"n{other.node_id} ({other.status})" for other in shard.owners if other.status != OwnerStatus.FAILED]
-    return text + (f"; {', '.join(others)} will be set to failed" if others else "")
 
 
 # --- ``shard remove-owner``
@@ -409,19 +340,8 @@ def remove_owner(
 
     The node may then delete its data of the shard. Asks for confirmation.
     """
-    snapshot, _ = session.read_snapshot()
-    record = snapshot.node(node)
-    command = RemoveOwner(shard_id=shard, node_id=record.id, force=force, reason=reason, allow_last=allow_last)
-    if not force:
-        check_no_plan_adds_owner(snapshot, shard, record.id)
-    remaining = _describe_remaining_owners(snapshot, shard, record.id)
     _change_owners(
-        session, command, f"this removes node {record.id} ({record.host}) as an owner of shard {shard}; {remaining}"
+        session,
+        shard,
+        prepare_owner_removal(session.store(), shard, node, force=force, reason=reason, allow_last=allow_last),
     )
-
-
-def _describe_remaining_owners(snapshot: Snapshot, shard_id: int, node_id: int) -> str:
-    others = [owner for owner in snapshot.shard(shard_id).owners if owner.node_id != node_id]
-    if serving := sum(owner.serves for owner in others):
-        return f"{pluralize(serving, 'owner')} will serve it"
-    return "no owner will serve it" if others else "no owner is left, and its data is lost"

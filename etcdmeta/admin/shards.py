@@ -1,0 +1,144 @@
+"""Changes the owners of one shard by hand, with the checks and warnings that the bare commands lack."""
+
+from __future__ import annotations
+
+import time
+
+from etcdmeta.admin.prepared import PreparedChange
+from etcdmeta.commands.shard import BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
+from etcdmeta.errors import NodeUnavailable
+from etcdmeta.model.advice import part_to_start
+from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.plans import Move
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
+from etcdmeta.model.ungated import find_ungated_copies
+from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data
+from etcdmeta.report.shard_status import check_no_plan_adds_owner
+from etcdmeta.report.text import describe_copy, format_time_to_second
+from etcdmeta.store import MetaStore
+from etcdmeta.store.arguments import parse_enum
+from etcdmeta.store.reading import require_cluster
+
+
+def prepare_copy(store: MetaStore, shard: int, source: int | str, target: int | str) -> PreparedChange:
+    """Prepare to copy a shard to one more node. Raises `NodeUnavailable` if source or target is down."""
+    snapshot = require_cluster(store, store.snapshot())
+    command = BeginCopy(shard_id=shard, source=snapshot.node(source).id, target=snapshot.node(target).id)
+    store.plan(command)  # its errors come first
+    for node in map(snapshot.node, (command.target, command.source)):
+        if snapshot.is_live(node.id) is False:
+            raise NodeUnavailable(
+                f"cannot copy shard {command.shard_id}: node {node.id} ({node.host}) is down",
+                value=node.id,
+                rule="a copy needs a source and a target that are up",
+                remedy=f"start its {part_to_start(snapshot, node.id)}, or choose another node: `etcdmeta node list`",
+            )
+    warnings = _describe_ungated_copy(snapshot, shard, command.target)
+    return PreparedChange(store, [command], "", warnings + describe_missing_agents(snapshot, {command.target}))
+
+
+def prepare_cancel(store: MetaStore, shard: int, node: int | str, *, force: bool = False) -> PreparedChange:
+    """Prepare to cancel a copy. Raises `Refused` if a running plan would begin it again, unless ``force``."""
+    snapshot = require_cluster(store, store.snapshot())
+    record = snapshot.node(node)
+    owner = snapshot.shard(shard).owner(record.id)
+    # Cancel only the attempt that the question names, not one that begins while the user thinks.
+    command = CancelCopy(shard_id=shard, node_id=record.id, attempt=None if owner is None else owner.attempt)
+    if not force:
+        check_no_plan_adds_owner(snapshot, shard, record.id)
+    copy_state = "" if owner is None else f" ({describe_owner_copy(snapshot, shard, owner)})"
+    question = (
+        f"this removes node {record.id} ({record.host}) as an owner of shard {shard}{copy_state}; "
+        "it may delete what it has of the shard"
+    )
+    return PreparedChange(store, [command], question)
+
+
+def prepare_owner_status(
+    store: MetaStore,
+    shard: int,
+    node: int | str,
+    status: OwnerStatus | str,
+    *,
+    source: int | str | None = None,
+    reason: str = "",
+    force: bool = False,
+) -> PreparedChange:
+    """Prepare to set the status of an owner. ``force`` with a ``reason`` makes a failed one active, with its gaps."""
+    status, warnings = parse_enum(OwnerStatus, status), []
+    snapshot = require_cluster(store, store.snapshot())
+    record = snapshot.node(node)
+    command = SetOwnerStatus(
+        shard_id=shard,
+        node_id=record.id,
+        status=status,
+        source=None if source is None else snapshot.node(source).id,
+        reason=reason,
+        force=force,
+    )
+    serving = [owner.node_id for owner in snapshot.shard(shard).owners if owner.serves]
+    question = ""
+    if record.id in serving and status not in SERVING_STATUSES:
+        question = (
+            f"node {record.id} ({record.host}) will no longer serve shard {shard}; "
+            f"{pluralize(len(serving) - 1, 'other owner')} will"
+        )
+    if status == OwnerStatus.COPYING:
+        store.plan(command)  # its errors come first
+        warnings += _describe_ungated_copy(snapshot, shard, record.id)
+    if force and status == OwnerStatus.ACTIVE:
+        question = _describe_forced_owner(snapshot, shard, record.id)
+    if status == OwnerStatus.COPYING and snapshot.is_live(record.id) is False:
+        warnings += describe_missing_agents(snapshot, {record.id})
+    return PreparedChange(store, [command], question, warnings)
+
+
+def prepare_owner_removal(
+    store: MetaStore, shard: int, node: int | str, *, force: bool = False, reason: str = "", allow_last: bool = False
+) -> PreparedChange:
+    """Prepare `MetaStore.remove_owner`. Raises `Refused` if a running plan would add it again, unless ``force``."""
+    snapshot = require_cluster(store, store.snapshot())
+    record = snapshot.node(node)
+    command = RemoveOwner(shard_id=shard, node_id=record.id, force=force, reason=reason, allow_last=allow_last)
+    if not force:
+        check_no_plan_adds_owner(snapshot, shard, record.id)
+    remaining = _describe_remaining_owners(snapshot, shard, record.id)
+    question = f"this removes node {record.id} ({record.host}) as an owner of shard {shard}; {remaining}"
+    return PreparedChange(store, [command], question)
+
+
+def _describe_ungated_copy(snapshot: Snapshot, shard_id: int, target: int) -> list[str]:
+    return list(find_ungated_copies(snapshot, [Move(shard_id, to_node=target)], time.time_ns()).warnings)
+
+
+def describe_owner_copy(snapshot: Snapshot, shard_id: int, owner: ShardOwner) -> str:
+    """``copying, 43 %, 12 MiB/s, 4 min left``; only the status if the node reports no progress."""
+    progress = snapshot.progress(shard_id, owner.node_id)
+    facts = [str(owner.status)]
+    if owner.status == OwnerStatus.COPYING and progress is not None and progress.attempt == owner.attempt:
+        facts += describe_copy(progress)
+    return ", ".join(facts)
+
+
+def _describe_forced_owner(snapshot: Snapshot, shard_id: int, node_id: int) -> str:
+    """What is given up if this owner is forced to active; "" unless it has failed."""
+    shard = snapshot.shard(shard_id)
+    owner = shard.owner(node_id)
+    if owner is None or owner.status != OwnerStatus.FAILED:
+        return ""
+    text = f"this gives up the points of {describe_shard_data(snapshot, [shard_id])} that node {node_id} lacks"
+    if owner.source is not None:
+        text += ": its copy was not finished, so any may be missing"
+    elif owner.since:
+        text += f": at least all written since {format_time_to_second(owner.since)}"
+    others = [f"n{other.node_id} ({other.status})" for other in shard.owners if other.status != OwnerStatus.FAILED]
+    return text + (f"; {', '.join(others)} will be set to failed" if others else "")
+
+
+def _describe_remaining_owners(snapshot: Snapshot, shard_id: int, node_id: int) -> str:
+    others = [owner for owner in snapshot.shard(shard_id).owners if owner.node_id != node_id]
+    if serving := sum(owner.serves for owner in others):
+        return f"{pluralize(serving, 'owner')} will serve it"
+    return "no owner will serve it" if others else "no owner is left, and its data is lost"

@@ -1,0 +1,41 @@
+import pytest
+
+from etcdmeta import admin
+from etcdmeta.errors import InvalidInput, Refused
+from etcdmeta.model.plans import Move
+from tests.services.applying.plans import make_draft, start_plan
+
+
+def test_a_cancellation_applies_to_the_copy_that_was_reviewed(cluster):
+    store = cluster.store
+    copy = admin.prepare_copy(store, 1, min(cluster.owners(1)), "db-5:1")
+    assert any("no agent runs on n5" in warning for warning in copy.review()[1])
+    copy.run()
+    cancel = admin.prepare_cancel(store, 1, 5)
+    cancel.run()
+    assert 5 not in cluster.owners(1)
+    copy.run()
+    with pytest.raises(Refused):
+        cancel.run()
+    assert cluster.owners(1)[5] == "copying"
+
+
+def test_an_owner_that_a_plan_would_add_again_stays(cluster):
+    store, source = cluster.store, min(cluster.owners(1))
+    start_plan(store, make_draft(Move(1, source, 5)))
+    store.begin_copy(1, source, 5)
+    for prepare in (admin.prepare_cancel, admin.prepare_owner_removal):
+        with pytest.raises(Refused, match="plan 1"):
+            prepare(store, 1, 5)
+
+
+def test_what_is_given_up_is_named(cluster):
+    store, (first, second) = cluster.store, cluster.owners(1)
+    with pytest.raises(InvalidInput):
+        admin.prepare_owner_status(store, 1, first, "broken")
+    failure = admin.prepare_owner_status(store, 1, first, "failed", reason="disk")
+    assert "will no longer serve shard 1; 1 other owner will" in failure.review()[0]
+    failure.run()
+    removal = admin.prepare_owner_removal(store, 1, second, force=True, reason="fire", allow_last=True)
+    assert "no owner will serve it" in removal.review()[0]
+    assert cluster.owners(1) == {first: "failed", second: "active"}
