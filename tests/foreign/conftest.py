@@ -1,0 +1,42 @@
+"""Agents on a real etcd, and clients that are made from the packaged schemas."""
+
+from contextlib import ExitStack
+from importlib import resources
+
+import grpc
+import pytest
+
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.embedded.ports import PortLease
+from tests.foreign.node import compile_service, connect
+
+
+@pytest.fixture(scope="session")
+def service(tmp_path_factory):
+    return compile_service(resources.files("etcdmeta") / "schemas", tmp_path_factory.mktemp("proto") / "descriptors")
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as entered:
+        yield entered
+
+
+@pytest.fixture
+def start_agent(etcd_cluster, etcd_store, tmp_path, stack):
+    """Starts the agent of a new node. ``through``: the address of an agent to which it delegates."""
+
+    def start(through=None):
+        lease = PortLease("127.0.0.1", 2)
+        stack.callback(lease.release)
+        host, listen = (f"127.0.0.1:{port}" for port in lease.ports)
+        source = {"join": (through,), "delegate": True} if through else {"endpoints": tuple(etcd_cluster.endpoints)}
+        options = {"cluster": etcd_store.cluster_name, "services": (), "timeout": 30, "ttl": 60, **source}
+        return stack.enter_context(Agent(AgentConfig(data_dir=tmp_path / host, host=host, listen=listen, **options)))
+
+    return start
+
+
+@pytest.fixture
+def client(service, stack):
+    return lambda agent: connect(service, stack.enter_context(grpc.insecure_channel(agent.address)))

@@ -1,0 +1,396 @@
+"""A database node that knows only the .proto files and etcdmeta/docs/languages.md. It must not import etcdmeta.
+
+Between nodes it speaks the HTTP of the reference node, so that both kinds can share a cluster. A point is a tuple of
+time, measurement and tags; a row is what the reference node stores.
+"""
+
+import fcntl
+import json
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection, HTTPException
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib import resources
+from urllib.parse import parse_qs, urlsplit
+
+import grpc
+from google.protobuf import descriptor_pb2, descriptor_pool
+from google.protobuf.message_factory import GetMessageClass
+from grpc_tools import protoc
+
+SECONDS = 30
+PAUSE = 0.05
+
+
+class Refusal(Exception):
+    """Its text is a reason, such as STALE_ROUTE."""
+
+
+FAILURES = (Refusal, OSError, HTTPException, grpc.RpcError)
+
+
+# --- Connect
+
+
+def compile_service(schemas, output):
+    includes = [f"-I{schemas}", f"-I{resources.files('grpc_tools') / '_proto'}"]
+    assert protoc.main(["protoc", *includes, "--include_imports", f"-o{output}", "etcdmeta/agent/v1/node.proto"]) == 0
+    pool = descriptor_pool.DescriptorPool()
+    for file in descriptor_pb2.FileDescriptorSet.FromString(output.read_bytes()).file:
+        pool.Add(file)
+    return pool.FindServiceByName("etcdmeta.agent.v1.DataNode")
+
+
+def connect(service, channel):
+    """Returns a function that calls a method by its name."""
+
+    def call(name, **fields):
+        method = service.methods_by_name[name]
+        request = GetMessageClass(method.input_type)(**fields).SerializeToString()
+        kind = channel.unary_stream if method.server_streaming else channel.unary_unary
+        stub = kind(f"/{service.full_name}/{name}", None, GetMessageClass(method.output_type).FromString)
+        return stub(request, timeout=None if method.server_streaming else SECONDS)
+
+    return call
+
+
+# --- The shard map
+
+
+class ShardMap:
+    """One version of the map, made from the one before and the next update of a stream."""
+
+    def __init__(self, before, stream):
+        tables = [dict(table) for table in before.tables] if before else None
+        for message in stream:
+            if message.replace:
+                tables = [{}, {}, {}]
+            changed = message.nodes, message.policies, message.groups
+            removed = (), message.removed_policies, message.removed_groups
+            for table, entries, ids in zip(tables, changed, removed, strict=True):
+                table.update((entry.id, entry) for entry in entries)
+                for gone in ids:
+                    table.pop(gone, None)
+            if message.HasField("version"):
+                break
+        else:
+            raise ConnectionError("the stream has ended")
+        self.nodes, self.policies, self.groups = self.tables = tables
+        self.version, self.problem, self.held = message.version, message.problem, message.held
+        self.shards = {shard.id: shard for group in self.groups.values() for shard in group.shards}
+
+    def has(self, version):
+        return self.version.epoch == version.epoch and self.version.generation >= version.generation
+
+    def ticket(self, group, shard, node_id):
+        return f"{self.version.cluster_id}.{self.version.epoch}.{node_id}.{shard.id}.{shard.token}.{group.revision}"
+
+    def default_groups(self, database):
+        """The database's default policy, and its groups."""
+        if self.problem:
+            raise Refusal("CLUSTER_RESTORED")
+        policy = next((p for p in self.policies.values() if p.database == database and p.is_default), None)
+        return policy, [group for group in self.groups.values() if policy and group.policy_id == policy.id]
+
+
+def series_key(measurement, tags):
+    def escape(text, special):
+        return "".join("\\" + c if c in special else c for c in text).encode()
+
+    pairs = sorted((escape(key, ", ="), escape(value, ", =")) for key, value in tags.items() if value)
+    return escape(measurement, ", ") + b"".join(b",%s=%s" % pair for pair in pairs)
+
+
+def series_hash(key):
+    result = 0xCBF29CE484222325
+    for byte in key:
+        result = (result ^ byte) * 0x100000001B3 % 2**64
+    return result
+
+
+class Node:
+    def __init__(self, service, agent, host, folder, *, shard_files="UNKNOWN"):
+        self.folder, self.map, self.running = folder, None, []
+        self.lock, self.disk, self.stopped = threading.Condition(), threading.Lock(), threading.Event()
+        self.channel = grpc.insecure_channel(agent)
+        self.call = connect(service, self.channel)
+        folder.mkdir(exist_ok=True)
+        self.directory = os.open(folder, os.O_RDONLY)
+        fcntl.flock(self.directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if not (folder / "floor").exists():
+            floor = self.call("CreateFloor", host=host, shard_files=shard_files)
+            self.store_floor({name: getattr(floor, name) for name in floor.DESCRIPTOR.fields_by_name})
+        self.floor = json.loads((folder / "floor").read_text())
+        self.id = self.floor["node_id"]
+        address, _, port = host.rpartition(":")
+        self.server = ThreadingHTTPServer((address, int(port)), PeerHandler)
+        self.server.node, self.server.daemon_threads = self, False
+        self.threads = ThreadPoolExecutor(3)
+        self.loops = [self.threads.submit(self.repeat, self.watch_map)]
+        with self.lock:
+            self.lock.wait_for(lambda: self.map)
+        self.loops.append(self.threads.submit(self.repeat, self.watch_tasks))
+        self.loops.append(self.threads.submit(self.server.serve_forever, PAUSE))
+
+    def close(self):
+        if not self.stopped.is_set():
+            self.stopped.set()
+            self.server.shutdown()
+            self.server.server_close()
+            self.channel.close()
+            self.threads.shutdown()
+            os.close(self.directory)
+            for loop in self.loops:
+                loop.result()
+
+    def repeat(self, watch):
+        while not self.stopped.is_set():
+            with suppress(*FAILURES, ValueError):  # gRPC raises the last one on a closed channel
+                watch()
+            self.stopped.wait(PAUSE)
+
+    def watch_map(self):
+        stream = self.call("WatchShardMap")
+        while True:
+            new = ShardMap(self.map, stream)
+            with self.lock:
+                self.map = new
+                self.lock.notify_all()
+
+    def call_and_wait(self, name, **fields):
+        version = self.call(name, **fields)
+        with self.lock:
+            if not self.lock.wait_for(lambda: self.map.has(version), SECONDS):
+                raise TimeoutError(f"the map lacks the result of {name}")
+        return version
+
+    # --- The router
+
+    def write(self, database, point):
+        deadline, refused = time.monotonic() + SECONDS, set()
+        while not self.write_round(used := self.map, database, point, refused):
+            if time.monotonic() > deadline:
+                raise TimeoutError("the point is not acknowledged")
+            with self.lock:
+                self.lock.wait_for(lambda: self.map is not used, PAUSE)
+
+    def write_round(self, used, database, point, refused):
+        """Whether the point is acknowledged."""
+        at, key = point[0], series_key(*point[1:])
+        group = next((g for g in used.default_groups(database)[1] if g.start <= at < g.write_end), None)
+        if group is None:
+            self.call_and_wait("CreateGroup", database=database, time=at)
+            return False
+        shard = group.shards[series_hash(key) % len(group.shards)]
+        serving, failed = [], []
+        for owner in (owner for owner in shard.owners if owner.takes_writes):
+            ticket = used.ticket(group, shard, owner.node_id)
+            try:
+                ask(used.nodes[owner.node_id].host, "write", ticket, json.dumps([(at, key.decode(), "v", 0, "1")]))
+                serving += [owner.node_id] if owner.serves else []
+            except FAILURES as error:
+                if str(error) in ("CLUSTER_RESTORED", "POINTS_REFUSED"):
+                    raise
+                failed.append((owner, ticket, str(error)))
+        for owner, ticket, reason in failed:
+            with suppress(grpc.RpcError):
+                if reason == "STALE_ROUTE" and ticket not in refused:
+                    self.call_and_wait("CurrentVersion")
+                    refused.add(ticket)
+                elif serving:
+                    mark = {"shard_id": shard.id, "attempt": owner.attempt, "stored_on": serving[0]}
+                    self.call_and_wait("MarkOwner", node_id=owner.node_id, marks=[mark], reason="missed writes")
+        return bool(serving) and not failed
+
+    def read(self, database):
+        """The rows of all times."""
+        self.call_and_wait("CurrentVersion")
+        policy, groups = (used := self.map).default_groups(database)
+        if policy is None or policy.incomplete:
+            raise Refusal("SHARD_UNAVAILABLE")
+        return [row for group in groups for shard in group.shards for row in read_shard(used, group, shard)]
+
+    # --- The gate
+
+    @contextmanager
+    def gate(self, use, ticket):
+        cluster_id, epoch, node_id, shard_id, token, revision = map(int, ticket.split("."))
+        request, deadline = (use, shard_id, epoch, token), time.monotonic() + SECONDS
+        while True:
+            if time.monotonic() > deadline:
+                raise TimeoutError("the gate stays closed")
+            with self.lock:
+                version, floor = self.map.version, self.floor
+                if self.map.problem:
+                    raise Refusal("CLUSTER_RESTORED")
+                if not cluster_id == floor["cluster_id"] == version.cluster_id or node_id != floor["node_id"]:
+                    raise Refusal("STALE_ROUTE")
+                if epoch == floor["epoch"] == version.epoch:
+                    if version.revision >= revision and version.generation >= floor["generation"]:
+                        self.check_owner(use, shard_id, token)
+                        if use in ("export", "drop"):
+                            self.store_floor(floor | {"generation": version.generation})
+                        if not any(must_wait(request, other) for other in self.running):
+                            self.running.append(request)
+                            break
+                    self.lock.wait(1)
+                    continue
+            self.settle_epoch(floor, epoch)
+        try:
+            yield shard_id
+        finally:
+            with self.lock:
+                self.running.remove(request)
+                self.lock.notify_all()
+
+    def settle_epoch(self, floor, epoch):
+        current = self.call_and_wait("CurrentVersion")
+        with self.lock:
+            if self.floor is floor and floor["epoch"] != current.epoch:
+                self.store_floor(floor | {"epoch": current.epoch, "generation": current.generation})
+        if epoch != current.epoch:
+            raise Refusal("STALE_ROUTE")
+
+    def check_owner(self, use, shard_id, token):
+        shard = self.map.shards.get(shard_id)
+        owner = shard and next((owner for owner in shard.owners if owner.node_id == self.id), None)
+        conditions = {
+            "write": owner and owner.takes_writes and token >= shard.token,
+            "read": owner and owner.serves,
+            "export": (owner and owner.serves) or (token == 0 and self.map.held),
+            "drop": not owner,
+        }
+        if not conditions[use]:
+            raise Refusal("STALE_ROUTE")
+
+    def store_floor(self, floor):
+        self.replace_file("floor", floor)
+        self.floor = floor
+
+    # --- Tasks
+
+    def watch_tasks(self):
+        stream, cancelled = self.call("WatchTasks", floor=self.floor, grace_seconds=0), {}
+        with ThreadPoolExecutor(8) as threads:
+            try:
+                for task in stream:
+                    if task.HasField("cancel"):
+                        cancelled.get(task.id, threading.Event()).set()
+                    elif task.id:
+                        cancelled[task.id] = threading.Event()
+                        threads.submit(self.run_task, stream, task, cancelled)
+            finally:
+                for event in list(cancelled.values()):
+                    event.set()
+
+    def run_task(self, stream, task, cancelled):
+        result = {"succeeded": True}
+        try:
+            match task.WhichOneof("kind"):
+                case "copy":
+                    self.copy(task, cancelled[task.id])
+                case "drop":
+                    with self.gate("drop", task.drop.ticket) as shard_id:
+                        (self.folder / f"{shard_id}.shard").unlink(missing_ok=True)
+                case "list_shards":
+                    result["shard_ids"] = self.shards()
+                case _:
+                    result = {"error": "unknown task"}
+        except FAILURES as error:
+            result = {"error": str(error)}
+        del cancelled[task.id]
+        try:
+            self.call("FinishTask", task_id=task.id, **result)
+        except grpc.RpcError:
+            stream.cancel()
+
+    def copy(self, task, cancelled):
+        body = ask(task.copy.source_host, "export", task.copy.ticket)
+        with suppress(grpc.RpcError):
+            self.call("ReportProgress", task_id=task.id, bytes_done=len(body))
+        if cancelled.is_set():
+            raise Refusal("COPY_CANCELLED")
+        self.merge(task.copy.shard_id, decode_pages(body))
+
+    # --- Storage: one JSON file for each shard
+
+    def shards(self):
+        return [int(path.stem) for path in self.folder.glob("*.shard")]
+
+    def rows(self, shard_id):
+        path = self.folder / f"{shard_id}.shard"
+        return json.loads(path.read_text()) if path.exists() else []
+
+    def merge(self, shard_id, rows):
+        with self.disk:
+            self.replace_file(f"{shard_id}.shard", list({*map(tuple, self.rows(shard_id) + rows)}))
+
+    def replace_file(self, name, value):
+        with (new := self.folder / f"{name}.new").open("w") as file:
+            print(json.dumps(value), file=file, flush=True)
+            os.fsync(file.fileno())
+        new.replace(self.folder / name)
+        os.fsync(self.directory)
+
+
+def must_wait(request, other):
+    (use, shard_id, epoch, token), (other_use, other_shard, other_epoch, other_token) = request, other
+    is_older_write = other_use == "write" and (other_token < token or other_epoch != epoch)
+    return shard_id == other_shard and ("drop" in (use, other_use) or (use == "export" and is_older_write))
+
+
+def read_shard(used, group, shard):
+    for owner in shard.owners:
+        if owner.serves and not (node := used.nodes[owner.node_id]).down:
+            with suppress(*FAILURES):
+                return decode_pages(ask(node.host, "read", used.ticket(group, shard, node.id)))
+    raise Refusal("SHARD_UNAVAILABLE")
+
+
+# --- HTTP between nodes
+
+
+def ask(host, use, ticket, body=None):
+    with closing(HTTPConnection(host, timeout=SECONDS)) as connection:
+        connection.request("POST" if body else "GET", f"/shard/{use}?ticket={ticket}", body)
+        response = connection.getresponse()
+        if response.status not in (200, 204):
+            raise Refusal(response.getheader("X-Reason"))
+        return response.read()
+
+
+def decode_pages(body):
+    """Each page follows its length, and an empty one marks the end."""
+    rows = []
+    while body != bytes(8):
+        end = 8 + int.from_bytes(body[:8])
+        if len(body) < end:
+            raise ConnectionError("the answer is cut off")
+        rows, body = rows + json.loads(body[8:end]), body[end:]
+    return rows
+
+
+class PeerHandler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        node, url, answer, reason = self.server.node, urlsplit(self.path), b"", ""
+        use, body = url.path.removeprefix("/shard/"), self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        try:
+            with node.gate(use, parse_qs(url.query)["ticket"][0]) as shard_id:
+                if use == "write":
+                    node.merge(shard_id, json.loads(body))
+                else:
+                    page = json.dumps(node.rows(shard_id)).encode()
+                    answer = len(page).to_bytes(8) + page + bytes(8)
+        except FAILURES as error:
+            reason = str(error) if isinstance(error, Refusal) else type(error).__name__
+        self.send_response_only(503 if reason else 200)
+        self.send_header("X-Reason", reason)
+        self.send_header("Content-Length", str(len(answer)))
+        self.end_headers()
+        self.wfile.write(answer)
+
+    def do_POST(self):
+        self.do_GET()

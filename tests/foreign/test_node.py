@@ -1,0 +1,200 @@
+"""A node that follows the page "A node in any language" loses no point."""
+
+import itertools
+import json
+import re
+import shutil
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from importlib import resources
+from pathlib import Path
+
+import pytest
+
+from etcdmeta import errors, point_hash
+from etcdmeta.agent import Agent
+from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.model.kept_files import kept_files
+from etcdmeta.services.merging import merge_copies
+from tests.agent.client import expect_error, wait_until
+from tests.foreign import node as foreign
+
+NOW = time.time_ns()
+
+
+@pytest.fixture
+def start_node(service, stack):
+    def start(agent, kind=foreign.Node, **options):
+        node = kind(service, agent.address, agent.config.host, agent.config.data_dir / "shards", **options)
+        stack.callback(node.close)
+        wait_until(lambda: agent.store.latest().node(node.id).uses_gate, "the gate is recorded")
+        return node
+
+    return start
+
+
+def point(number):
+    return NOW, "cpu", {"n": str(number)}
+
+
+def numbers(rows):
+    return {int(row[1].removeprefix("cpu,n=")) for row in rows}
+
+
+def wait_serving(store, shard_id, node):
+    store.read_consistent()
+    store.wait_for(lambda snapshot: snapshot.shard(shard_id).owner(node.id).serves)
+
+
+def test_the_client_imports_nothing_of_this_project():
+    assert not re.search(r"^\s*(from|import) (etcdmeta|tests|\.)", Path(foreign.__file__).read_text(), re.MULTILINE)
+
+
+def test_the_vectors_of_the_page_hold_for_the_client_and_the_library():
+    page = (resources.files("etcdmeta") / "docs" / "languages.md").read_text()
+    vectors = [json.loads(line) for line in page.splitlines() if line.startswith('["')]
+    assert len(vectors) == 9
+    for measurement, tags, key, hashed, index in vectors:
+        assert foreign.series_key(measurement, tags) == key.encode()
+        assert foreign.series_hash(key.encode()) == point_hash(measurement, tags) == int(hashed, 16)
+        assert int(hashed, 16) % 7 == index
+
+
+class SlowNode(foreign.Node):
+    """Finishes a copy only after `may_finish`, so that writes fall between the export and its end."""
+
+    def __init__(self, *arguments):
+        self.has_fetched, self.may_finish = threading.Event(), threading.Event()
+        super().__init__(*arguments)
+
+    def copy(self, task, cancelled):
+        super().copy(task, cancelled)
+        self.has_fetched.set()
+        self.may_finish.wait(foreign.SECONDS)
+
+
+@contextmanager
+def writing(acknowledged, *routers):
+    """Each router writes until the block ends. Yields a function that waits for more points of each."""
+    counter, counts, stopped = itertools.count(1), dict.fromkeys(routers, 0), threading.Event()
+
+    def run(write):
+        while not stopped.is_set():
+            write(number := next(counter))
+            acknowledged.add(number)
+            counts[write] += 1
+
+    def wait_for_more():
+        before = dict(counts)
+        wait_until(lambda: all(counts[router] >= before[router] + 5 for router in routers), "all routers write")
+
+    with ThreadPoolExecutor(len(routers)) as threads:
+        writers = [threads.submit(run, router) for router in routers]
+        try:
+            yield wait_for_more
+        finally:
+            stopped.set()
+            for writer in writers:
+                writer.result()
+
+
+def test_it_routes_points_and_takes_over_a_hot_shard(etcd_cluster, etcd_store, stack, start_agent, start_node):
+    """From a node in Python to one of ours, and on to one whose agent delegates."""
+    store, acknowledged = etcd_store, set()
+    (python,) = stack.enter_context(reference_nodes(1))
+    python.start("--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", store.cluster_name, "--ttl", "60")
+    store.create_database("metrics")
+    (shard,) = store.create_shard_group("metrics", "", NOW).shards
+    first, second = start_node(start_agent(), SlowNode), start_node(start_agent(python.agent), SlowNode)
+
+    def write_in_python(number):
+        with closing(HTTPConnection(python.host, timeout=foreign.SECONDS)) as connection:
+            connection.request("POST", "/write?db=metrics", f"cpu,n={number} v=1 {NOW}")
+            assert connection.getresponse().status == 204
+
+    routers = [lambda number, node=node: node.write(b"metrics", point(number)) for node in (first, second)]
+    with writing(acknowledged, write_in_python, *routers) as wait_for_more:
+        for source, target in ((python, first), (first, second)):
+            wait_for_more()
+            lagging = target.map
+            store.begin_copy(shard.id, source.id, target.id)
+            assert target.has_fetched.wait(foreign.SECONDS)
+            assert not target.write_round(lagging, b"metrics", point(0), set())
+            store.wait_for(lambda snapshot, node=target: snapshot.progress(shard.id, node.id).bytes_done)
+            wait_for_more()
+            target.may_finish.set()
+            wait_serving(store, shard.id, target)
+            store.remove_owner(shard.id, source.id)
+        wait_until(lambda: first.shards() == [], "the former owner has deleted its file")
+        wait_for_more()
+    assert numbers(second.rows(shard.id)) == numbers(first.read(b"metrics")) == acknowledged
+
+
+def test_it_puts_points_where_the_library_looks_for_them(etcd_store, start_agent, start_node):
+    nodes = {node.id: node for node in (start_node(start_agent()) for _ in range(3))}
+    etcd_store.create_database("metrics")
+    for number in range(12):
+        if number == 6:
+            etcd_store.truncate_shard_groups(NOW)
+            nodes[1].call_and_wait("CurrentVersion")
+        nodes[1].write(b"metrics", point(number))
+        route = etcd_store.read_consistent().route("metrics", "", *point(number))
+        assert len(route.group.shards) == 3
+        assert number in numbers(nodes[route.owners[0].node_id].rows(route.shard.id))
+    assert numbers(nodes[2].read(b"metrics")) == set(range(12))
+
+
+def test_it_catches_up_after_a_mark_and_after_a_lost_disk(etcd_store, stack, start_agent, start_node, client):
+    store, agent = etcd_store, start_agent()
+    node, router = start_node(agent), start_node(start_agent())
+    store.create_database("metrics", replicas=2)
+    node.write(b"metrics", point(1))
+    (shard_id,) = node.shards()
+    agent.stop()
+    node.write(b"metrics", point(2))  # needs no agent
+    node.close()
+    router.write(b"metrics", point(3))
+    assert store.read_consistent().shard(shard_id).owner(node.id).is_catching_up
+    assert store.history(commands=["mark missed writes"])[0].actor == f"database via n{router.id}"
+
+    agent = stack.enter_context(Agent(agent.config))
+    node = start_node(agent)
+    wait_serving(store, shard_id, node)
+    assert numbers(node.rows(shard_id)) == {1, 2, 3}
+
+    node.close()
+    shutil.rmtree(node.folder)
+    call = client(agent)
+    wait_until(
+        lambda: isinstance(expect_error(lambda: call("CreateFloor", host=agent.config.host))[0], errors.GateFileLost),
+        "a node without its floor is refused",
+    )
+    node = start_node(agent, shard_files="LOST")
+    wait_serving(store, shard_id, node)
+    assert numbers(node.rows(shard_id)) == {1, 2, 3}
+
+
+def test_after_a_restore_it_keeps_and_merges_files(etcd_store, start_agent, start_node):
+    store, owner = etcd_store, start_node(start_agent())
+    store.create_database("metrics")
+    owner.write(b"metrics", point(1))
+    (shard_id,) = owner.shards()
+    other = start_node(agent := start_agent())
+    other.close()
+    # What a lost move and a lost group leave behind.
+    for lost in (shard_id, shard_id + 1):
+        (other.folder / f"{lost}.shard").write_text(json.dumps([(NOW, "cpu,n=2", "v", 0, "1")]))
+    store.accept_restore()
+    other = start_node(agent)
+    store.wait_for(lambda snapshot: snapshot.file_report(owner.id) and snapshot.file_report(other.id))
+    assert set(kept_files(store.latest())[other.id]) == {shard_id, shard_id + 1}
+
+    assert merge_copies(store, timeout=foreign.SECONDS).is_complete
+    other.write(b"metrics", point(3))
+    assert numbers(other.read(b"metrics")) == {1, 2, 3}
+    store.release_cluster()
+    store.release_files(other.id, [shard_id])
+    wait_until(lambda: other.shards() == [shard_id + 1], "only the released file is deleted")
