@@ -8,7 +8,6 @@ classes, so their docstrings are read by people who write scripts.
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, WithJsonSchema
@@ -26,7 +25,7 @@ Id = Annotated[
 ]
 Time = Annotated[
     int,
-    PlainSerializer(lru_cache(256)(format_time), return_type=str),  # the shards of a group repeat its times
+    PlainSerializer(format_time, return_type=str),
     WithJsonSchema({"type": "string", "format": "date-time"}),
 ]
 NULL_IF_EMPTY = BeforeValidator(lambda value: value or None)

@@ -111,6 +111,7 @@ class Listing(Generic[ItemT]):
     - ``columns``: the columns of ``table`` and ``wide``
     - ``name``: what ``-o name`` prints for an item: its name or id, as commands accept it; default: the first column
     - ``csv_cells``: functions for the fields whose ``csv`` cell is not simply their value
+    - ``make_dicts``: a faster way to the result of `dicts`
     """
 
     model: type[ItemT]
@@ -120,6 +121,11 @@ class Listing(Generic[ItemT]):
     csv_cells: Mapping[str, Callable[[ItemT], str]] = field(default_factory=dict)
     summary: JsonObject = field(default_factory=dict)
     warnings: Sequence[str] = ()
+    make_dicts: Callable[[], Iterator[JsonObject]] | None = None
+
+    def dicts(self) -> Iterator[JsonObject]:
+        """The items as JSON objects."""
+        return self.make_dicts() if self.make_dicts else (item.to_dict() for item in self.items)
 
 
 def make_envelope(

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import cache
+from collections.abc import Iterator, Sequence
+from functools import cache, lru_cache, partial
+from itertools import groupby
 from typing import Annotated, Any
 
 from pydantic import AliasPath, Field, PlainSerializer
 
 from etcdmeta.model.health import Health, HealthSummary, ShardStatus
+from etcdmeta.model.times import format_time
+from etcdmeta.records.codec import parse_group
 from etcdmeta.report.hold_notices import summarise_hold
 from etcdmeta.report.items import Id, Item, OptionalText, OptionalTime, Time
-from etcdmeta.report.listing import LazyItems, Listing
+from etcdmeta.report.listing import JsonObject, LazyItems, Listing
 from etcdmeta.report.shard_overview import overview_json
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.text import format_owner_words
@@ -110,7 +113,52 @@ def make_status_listing(view: StatusView, statuses: Sequence[ShardStatus] | None
         csv_cells={"owners": lambda item: ",".join(map(format_owner_words, owners()[item.shard_id]))},
         summary=summary_json(view.summary) | (overview_json(view) if statuses is None else {}) | hold,
         warnings=view.warnings,
+        make_dicts=partial(_make_status_dicts, view) if statuses is None else None,
     )
+
+
+def _make_status_dicts(view: StatusView) -> Iterator[JsonObject]:
+    """Yield each `ShardStatusItem` as a dict. Models would take ten times as long.
+
+    Only the first shard of a cohort becomes an item. The others fill in what shards that are alike do not share.
+    """
+    to_time = lru_cache(256)(lambda time: None if time is None else format_time(time))
+    templates: dict[tuple[int, int], JsonObject] = {}
+    for group_id, (first, *others) in groupby(view.statuses.outlines(), lambda status: status.group_id):
+        stored = {shard.id: shard for shard in parse_group(view.snapshot.tables.groups[group_id][0]).shards[:]}
+        of_group = {
+            "database": first.database,
+            "policy": first.policy,
+            "groupId": str(group_id),
+            "start": to_time(first.start),
+            "end": to_time(first.end),
+            "expires": to_time(first.expires),
+            "truncatedAt": to_time(first.truncated_at),
+            "deletedAt": to_time(first.deleted_at),
+            "heat": str(first.heat),
+            "revision": first.revision,
+        }
+        for status in (first, *others):
+            cohort = id(status.owners), status.wanted  # its outlines share one tuple; all share the empty one
+            if (template := templates.get(cohort)) is None:
+                template = templates[cohort] = ShardStatusItem.model_validate(status).to_dict()
+            shard = stored[status.shard_id]
+            owners = [
+                {
+                    **common,
+                    "source": str(owner.source) if owner.source else None,
+                    "attempt": owner.attempt,
+                    "since": to_time(owner.since) if owner.HasField("since") else None,
+                }
+                for common, owner in zip(template["owners"], shard.owners[:], strict=True)
+            ]
+            yield {
+                **template,
+                **of_group,
+                "shardId": str(shard.id),
+                "owners": owners,
+                "lastAttempt": shard.last_attempt,
+            }
 
 
 def summary_json(summary: HealthSummary) -> dict[str, Any]:

@@ -8,11 +8,13 @@ from __future__ import annotations
 import csv
 import json
 import shutil
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, TextIO, TypeVar
+
+from pydantic_core import to_json
 
 from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.display.text import escape_unprintable, fit_to_terminal, to_ascii
@@ -72,14 +74,14 @@ class Output:
             name = listing.name or listing.columns[0].text
             self.print_lines(str(name(item)) for item in listing.items)
         elif self.format == "jsonl":
-            self.print_lines(self.to_json_line(item.to_dict()) for item in listing.items)
+            self.print_lines(map(self.to_json_line, listing.dicts()))
         elif self.format in ("csv", "tsv"):
             self._print_separated(listing)
         else:
             distinct = dict.fromkeys([*self.warnings, *listing.warnings])
             warnings = [add_connection_flags(warning, self.flags) for warning in distinct]
             envelope = make_envelope(listing.model.KIND, (), info, listing.summary, warnings)
-            (self._print_yaml if self.format == "yaml" else self._print_json)(envelope, listing.items)
+            (self._print_yaml if self.format == "yaml" else self._print_json)(envelope, listing)
 
     def print_table(self, columns: Sequence[Column[T]], items: Sequence[T]) -> None:
         """Print a table, whatever the selected format is."""
@@ -121,14 +123,14 @@ class Output:
     def print_lines(self, lines: Iterable[str]) -> None:
         """Print lines. In formats for people, the commands that they suggest get the connection flags."""
         flags = self.flags if self.is_table else {}
-        for line in lines:
-            self.stream.write(add_connection_flags(line, flags) + "\n")
+        for batch in _batches(lines):
+            self.stream.write("\n".join([add_connection_flags(line, flags) for line in batch]) + "\n")
 
     def to_json_line(self, value: JsonObject) -> str:
         """Return a JSON object as one line."""
         return json.dumps(value, ensure_ascii=not self.utf8)
 
-    def _print_yaml(self, envelope: JsonObject, items: Sequence[Item]) -> None:
+    def _print_yaml(self, envelope: JsonObject, listing: Listing[ItemT]) -> None:
         """Print the items into the empty envelope, one by one."""
         import yaml
 
@@ -137,41 +139,45 @@ class Output:
             yaml.dump(value, self.stream, Dumper=dumper, sort_keys=False, allow_unicode=self.utf8, width=110)
 
         for key, value in envelope.items():
-            if key == "items" and items:
+            if key == "items" and listing.items:
                 self.stream.write("items:\n")
-                for item in items:
-                    dump([item.to_dict()])
+                for item in listing.dicts():
+                    dump([item])
             else:
                 dump({key: value})
 
-    def _print_json(self, envelope: JsonObject, items: Sequence[Item]) -> None:
-        """Print the items into the empty envelope, one by one."""
+    def _print_json(self, envelope: JsonObject, listing: Listing[ItemT]) -> None:
+        """Print the items into the empty envelope, a few at a time."""
         before, opening, after = json.dumps(envelope, indent=2, ensure_ascii=not self.utf8).partition('\n  "items": [')
         self.stream.write(before + opening)
-        for number, item in enumerate(items):
-            self.stream.write(f"{',' if number else ''}\n{self._to_indented_json(item)}".replace("\n", "\n    "))
-        self.stream.write(("\n  " if items else "") + after + "\n")
+        for number, batch in enumerate(_batches(listing.dicts())):
+            elements = self._to_indented_json([batch]).removeprefix("[\n  [").removesuffix("\n  ]\n]")
+            self.stream.write("," + elements if number else elements)
+        self.stream.write(("\n  " if listing.items else "") + after + "\n")
 
-    def _to_indented_json(self, item: Item) -> str:
+    def _to_indented_json(self, value: object) -> str:
         """pydantic is much faster than `json`, but refuses names that are not UTF-8, and writes nothing else."""
         with suppress(ValueError):
-            text = item.model_dump_json(indent=2, by_alias=True)
+            text = to_json(value, indent=2).decode()
             if self.utf8 or text.isascii():
                 return text
-        return json.dumps(item.to_dict(), indent=2, ensure_ascii=not self.utf8)
+        return json.dumps(value, indent=2, ensure_ascii=not self.utf8)
 
     def _print_separated(self, listing: Listing[ItemT]) -> None:
         names = [field.alias or name for name, field in listing.model.model_fields.items()]
-
-        def make_row(item: ItemT) -> list[str]:
-            values = item.to_dict()
-            return [_csv_cell(listing, item, values, name) for name in names]
-
-        rows = chain([names], map(make_row, listing.items))
+        both = zip(listing.items, listing.dicts(), strict=True)
+        rows = chain([names], ([_csv_cell(listing, item, values, name) for name in names] for item, values in both))
         if self.format == "tsv":
             self.print_lines("\t".join(cell.translate(_TSV_ESCAPES) for cell in row) for row in rows)
         else:
             csv.writer(self.stream, lineterminator="\n").writerows(rows)
+
+
+def _batches(values: Iterable[T]) -> Iterator[list[T]]:
+    """With PYTHONUNBUFFERED, which many containers set, each write is a system call."""
+    left = iter(values)
+    while batch := list(islice(left, 50)):
+        yield batch
 
 
 def _csv_cell(listing: Listing[ItemT], item: ItemT, values: JsonObject, name: str) -> str:
