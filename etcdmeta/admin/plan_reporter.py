@@ -65,20 +65,25 @@ class PlanReporter:
         if previous is not None and progress.states != previous.states:
             self._changed_at = started
             self._print_failures(snapshot, previous, progress)
-        self._operator.show_progress(progress, f"plan {plan.id}: {self._describe_progress(self._first, progress)}")
-        self._warn_of_obstacles(snapshot, progress)
+        is_hindered = self._warn_of_obstacles(snapshot, progress) or progress.has_failures
+        text = progress.describe() if is_hindered else self._describe_progress(self._first, progress)
+        self._operator.show_progress(progress, f"plan {plan.id}: {text}")
         idle = started - self._changed_at >= SECONDS_BEFORE_REASONS
         if idle and not progress.counts[MoveState.COPYING] and plan.state in RUNNING_STATES:
             self._print_if_new("obstacles", self._describe_obstacles(snapshot, progress))
         self._next_count_at = time.monotonic() + _PAUSE_PER_COUNTING_TIME * (time.monotonic() - started)
 
-    def _warn_of_obstacles(self, snapshot: Snapshot, progress: PlanProgress) -> None:
+    def _warn_of_obstacles(self, snapshot: Snapshot, progress: PlanProgress) -> bool:
+        """Return whether there are any."""
         copying = (progress.moves[number] for number in progress.moves_in_state(MoveState.COPYING))
-        obstacles = find_plan_obstacles(snapshot, progress.plan)
-        for text in obstacles or describe_stalled_copy(snapshot, copying, time.time_ns()):
+        obstacles = find_plan_obstacles(snapshot, progress.plan) or describe_stalled_copy(
+            snapshot, copying, time.time_ns()
+        )
+        for text in obstacles:
             if text not in self._warned:
                 self._warned.add(text)
                 self._operator.warn(text)
+        return bool(obstacles)
 
     def _print_if_new(self, topic: str, text: str) -> None:
         """Print the text, unless it was the last one about this topic."""
@@ -92,7 +97,9 @@ class PlanReporter:
         done = progress.settled_count - first.settled_count
         if done < _MIN_MOVES_FOR_ESTIMATE:
             return text
-        seconds = (len(progress.moves) - progress.settled_count) * (time.monotonic() - self._started_at) / done
+        seconds = (len(progress.moves) - progress.settled_count) * (self._changed_at - self._started_at) / done
+        # An estimate that has run out without a change was wrong.
+        seconds = max(seconds - (time.monotonic() - self._changed_at), progress.copies.seconds_left or 0)
         return f"{text}, about {format_seconds(seconds)} left" if seconds >= 1 else text
 
     def _print_failures(self, snapshot: Snapshot, previous: PlanProgress, progress: PlanProgress) -> None:

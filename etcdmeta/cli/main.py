@@ -88,7 +88,9 @@ def _parse_and_run(session: CliSession, arguments: list[str]) -> int:
     command = make_root_command()
     try:
         with closing(session), command.make_context(PROGRAM, arguments, obj=session) as ctx:
-            return command.invoke(ctx) or 0
+            code = command.invoke(ctx) or 0
+            session.repeat_old_data_warning()
+            return code
     except typer.Exit as exit_:
         return exit_.exit_code
     except TyperException as error:

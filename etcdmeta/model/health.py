@@ -331,6 +331,8 @@ class ShardStatusBuilder:
             last = _last_progress(owner, progress)
             if last is not None and availability in _MAY_BE_UP and not self._stale:
                 stalled = self._now - last > COPY_STALL_TIMEOUT
+            if progress is not None and (stalled or self._stale or availability not in _MAY_BE_UP):
+                progress = progress.model_copy(update={"bytes_per_second": None})  # nor is the time left known
         return OwnerDetails(
             owner,
             availability,
@@ -479,11 +481,12 @@ class TotalCopyProgress(NamedTuple):
     def of(cls, copies: Iterable[CopyProgress]) -> TotalCopyProgress:
         copies = list(copies)
         sizes = [(copy.fraction, copy.bytes_total) for copy in copies if copy.fraction is not None and copy.bytes_total]
+        known = [left for copy in copies if (left := copy.seconds_left) is not None]
         total = sum(size for _, size in sizes)
         return cls(
             fraction=sum(fraction * size for fraction, size in sizes) / total if total else None,
             bytes_per_second=sum(copy.bytes_per_second or 0 for copy in copies) or None,
-            seconds_left=max((left for copy in copies if (left := copy.seconds_left) is not None), default=None),
+            seconds_left=max(known) if known and len(known) == len(copies) else None,
         )
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from etcdmeta.errors import EtcdMetaError, NotEtcd, Unavailable
+from etcdmeta.model.health import format_seconds
 
 MAJORITY_RULE = "etcd has a leader only while a majority of its members run and reach each other"
 NO_MAJORITY = "etcd has no majority"
@@ -29,3 +31,9 @@ def combine_failures(failures: Mapping[str, EtcdMetaError], server: str, remedy:
     details = ", ".join(dict.fromkeys(error.message for error in errors))
     kind = NotEtcd if all(isinstance(error, NotEtcd) for error in errors) else Unavailable
     return kind(f"{summary}: {details}", value=",".join(failures), rule=cause.rule, remedy=remedy)
+
+
+def describe_old_data(age: float, problem: str, subject: str = "the data shown is") -> str:
+    """``the data shown is 24 s old: etcd has no majority``."""
+    how_old = f"{format_seconds(age)} old" if math.isfinite(age) else "of unknown age"
+    return f"{subject} {how_old}" + (f": {problem}" if problem else "")

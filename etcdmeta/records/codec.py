@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError, Message
 
 from etcdmeta.errors import RecordTooLarge
 from etcdmeta.model.entities import (
+    MAX_FAILED_COPIES,
     ClusterRecord,
     ContinuousQuery,
     CopyProgress,
@@ -427,7 +428,7 @@ def _special_owner(shard: pb.Shard, o: pb.ShardOwner) -> tuple[int, Hashable]:
     if o.status == OwnerStatus.COPYING:
         return o.node_id, shard.id
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
-    return o.node_id, (o.status, o.reason, o.source, missed_writes, o.has_served)
+    return o.node_id, (o.status, o.reason, o.source, missed_writes, o.has_served, min(o.retries, MAX_FAILED_COPIES))
 
 
 def group_messages(snapshot: Snapshot, database_id: int, policy_id: int) -> Iterator[pb.ShardGroup]:

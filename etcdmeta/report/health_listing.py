@@ -51,6 +51,8 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
     if isinstance(found.cache.problem, ClusterDestroyed):
         return [Advice("etcdmeta help recovery", "keep the agents running")]
     advice = advise_on_endpoints(found)
+    if found.cache.problem is not None:  # what the cache says about nodes and shards may be outdated
+        return advice or [Advice(remark=f"The data is not current: {found.cache.problem}.")]
     if found.nodes.down:
         advice += advise_on_down_nodes(store.snapshot(), found.nodes.down, time.time_ns())
     if found.hold["held"]:

@@ -31,7 +31,9 @@ class PlanProgress:
         self.moves = snapshot.plan_moves(plan.id)
         self.states = [move_state(snapshot, move) for move in self.moves]
         self.counts = Counter(self.states)
-        copying = (self.moves[number] for number in self.moves_in_state(MoveState.COPYING))
+        copying = [self.moves[number] for number in self.moves_in_state(MoveState.COPYING)]
+        targets = (snapshot.shard(move.shard_id).owner(move.to_node) for move in copying)
+        self.has_failures = MoveState.FAILED in self.counts or any(owner and owner.failed_copies for owner in targets)
         copies = (snapshot.progress(move.shard_id, move.to_node) for move in copying)
         self.copies = TotalCopyProgress.of(copy for copy in copies if copy is not None)
 

@@ -9,13 +9,14 @@ from collections.abc import Collection, Iterable, Sequence
 from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
-from etcdmeta.model.moves import MoveState, find_silent_targets, move_state, needs_new_target
+from etcdmeta.model.moves import MoveState, find_silent_targets, move_state
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
-from etcdmeta.placement import LeftOutShard, PlanDraft, choose_new_targets
+from etcdmeta.placement import LeftOutShard, PlanDraft
+from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.report.text import format_period, format_size, list_some
 
 SHORT_DOWNTIME = HOUR
@@ -144,19 +145,10 @@ def find_plan_obstacles(snapshot: Snapshot, plan: MovePlan) -> list[str]:
         return [f"plan {plan.id} waits, because the cluster is held after a restore; see `etcdmeta cluster files`"]
     if plan.state != PlanState.RUNNING:
         return []
-    moves = snapshot.plan_moves(plan.id)
-    obstacles = [
-        f"{text}; to give up instead: `etcdmeta plan abort {plan.id}`"
-        for text in describe_missing_agents(snapshot, find_silent_targets(snapshot, moves))
-    ]
-    solved = choose_new_targets(snapshot, plan.id)
-    lost = {move.to_node for n, move in enumerate(moves) if n not in solved and needs_new_target(snapshot, move)}
-    if lost:
-        obstacles.append(
-            f"shards cannot move to {_list_nodes(lost)} any more, and no other node is free for them: add a node; "
-            f"to give up instead: `etcdmeta plan abort {plan.id}`"
-        )
-    return obstacles
+    obstacles = find_obstacles(snapshot, plan, time.time_ns())
+    silent = find_silent_targets(snapshot, snapshot.plan_moves(plan.id)) - {obstacle.node_id for obstacle in obstacles}
+    texts = [*map(str, obstacles), *describe_missing_agents(snapshot, silent)]
+    return [f"{text}; to give up instead: `etcdmeta plan abort {plan.id}`" for text in texts]
 
 
 def describe_stalled_copy(snapshot: Snapshot, moves: Iterable[Move], now: int) -> list[str]:

@@ -7,6 +7,7 @@ each move. All output is made from these: the JSON, the lists, and the screens (
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
@@ -28,6 +29,7 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import ENDED_PLAN_STATES, Move, MovePlan, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import LeftOutShard, PlanDraft, measure_balance
+from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.report.items import Id, Item, OptionalId, OptionalTime
 from etcdmeta.report.listing import Column, Listing, SnapshotInfo
 from etcdmeta.report.plan_progress import MOVE_STATE_ORDER
@@ -129,6 +131,7 @@ class MovePlanItem(Item, kind="MovePlanList", plural="plans"):
     - ``subjects``: the nodes that are drained or replaced.
     - ``leftOut``: shards that the planner could not move; null for a stored plan.
     - ``moveList``: all moves; null in a list.
+    - ``obstacles``: what blocks a running plan, each with the way out. It continues by itself when they are gone.
     """
 
     id: OptionalId
@@ -150,6 +153,7 @@ class MovePlanItem(Item, kind="MovePlanList", plural="plans"):
     balance: BalanceItem
     left_out: list[LeftOutItem] | None
     move_list: list[MoveItem] | None
+    obstacles: tuple[str, ...] = ()
 
 
 # --- Listings
@@ -165,7 +169,7 @@ def make_plan_listing(
         columns=(
             Column("PLAN", lambda plan: plan.id, right=True),
             Column("KIND", lambda plan: plan.kind),
-            Column("STATE", lambda plan: plan.state),
+            Column("STATE", lambda plan: "blocked" if plan.obstacles else plan.state),
             Column("MOVES", lambda plan: plan.moves, right=True),
             Column("DONE", _count_done, right=True),
             Column("CREATED", lambda plan: plan.created_at and format_time_to_second(plan.created_at), drop_priority=1),
@@ -370,6 +374,7 @@ def describe_plan(
         balance=_describe_balance(snapshot, plan, zone_label),
         left_out=left_out,
         move_list=moves,
+        obstacles=tuple(map(str, find_obstacles(snapshot, plan, time.time_ns()))),
     )
 
 

@@ -32,6 +32,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import Listing
+from etcdmeta.report.plan_troubles import find_plan_troubles
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_json import summary_json
 from etcdmeta.report.shard_status import StatusView
@@ -142,6 +143,8 @@ def explain_shard(
     """
     nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
     advice = advise_on_shard(snapshot, status, plans, now)
+    if plans and status.health is not Health.UNKNOWN:
+        advice[:0] = [found.advice for found in find_plan_troubles(snapshot, now) if status.shard_id in found.shard_ids]
 
     def explain_owner(node_id: int, state: str, waits_for: Sequence[str] = ()) -> OwnerExplanationItem:
         return OwnerExplanationItem(

@@ -99,6 +99,8 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
         if owner.stalled and not status.is_deleted:
             yield "stalled", owner.node_id, ""
     if status.health is Health.OK:
+        failed = [] if status.is_deleted else [owner for owner in status.owners if owner.condition == "failed"]
+        yield from (("failed", owner.node_id, owner.record.reason) for owner in failed)
         return
     conditions = [(owner.condition, owner) for owner in status.owners]
     bad_owners = [(condition, owner) for condition, owner in conditions if condition in _OWNER_PROBLEMS]
@@ -232,6 +234,7 @@ def overview_json(view: StatusView) -> dict[str, Any]:
     - ``wrong``: the kinds of problems (keys of `PROBLEM_NAMES`), with the nodes and reasons of the owners concerned.
     - ``where``: the databases with shards that are not ok.
     - ``moving.plans``: the active plans; null with a filter, because they may move other shards than the selected ones.
+    - ``moving.troubles``: sentences about blocked plans and their failed copies; null with a filter.
     - ``moving.copies``: the running copies per target node; the ``nodeId`` of a source is null if it is not known.
     """
     plans = [plan for plan in view.snapshot.plans() if plan.is_active]
@@ -250,6 +253,7 @@ def overview_json(view: StatusView) -> dict[str, Any]:
             for name, shards in count_unhealthy_by_database(view.statuses).most_common()
         ],
         "moving": {
+            "troubles": None if view.filtered else [trouble.advice.remark for trouble in view.troubles],
             "plans": None if view.filtered else [_plan_json(view.snapshot, plan) for plan in plans],
             "copies": [
                 {

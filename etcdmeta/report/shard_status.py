@@ -25,13 +25,16 @@ from etcdmeta.model.health import (
     summarise_health,
 )
 from etcdmeta.model.moves import find_active_moves
+from etcdmeta.model.outages import describe_old_data
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
 from etcdmeta.report.hold_notices import advise_on_hold, find_file_warnings
 from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.parse import check_time_range, parse_policy
+from etcdmeta.report.plan_troubles import PlanTrouble, find_plan_troubles
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
@@ -47,6 +50,7 @@ class StatusView(NamedTuple):
     - ``filtered``: the user asked for some shards only.
     - ``past``: the snapshot is an old one (``--at-generation``), so no commands are suggested.
     - ``warnings``: records that could not be decoded, and files that are kept after a restore.
+    - ``troubles``: those of running plans; none with a filter.
     """
 
     snapshot: Snapshot
@@ -59,6 +63,11 @@ class StatusView(NamedTuple):
     filtered: bool = False
     past: bool = False
     warnings: Sequence[str] = ()
+    troubles: Sequence[PlanTrouble] = ()
+
+    def describe_causes(self) -> list[str]:
+        """Return what lowers the verdict, although all shards may be ok."""
+        return ["held after a restore"] * self.snapshot.is_held + [trouble.headline for trouble in self.troubles[:1]]
 
     def select(self, shard_ids: Iterable[int]) -> list[ShardStatus]:
         """Return the statuses of these shards in this order, each once."""
@@ -72,19 +81,27 @@ class StatusView(NamedTuple):
         if self.snapshot.has_unaccepted_restore:
             return list(AFTER_RESTORE)
         if self.problem or self.summary.verdict is Health.UNKNOWN:
-            return [CHECK_ETCD]
+            return [Advice(remark=describe_old_data(self.snapshot_info.age, self.problem, "This is") + "."), CHECK_ETCD]
         advice = advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
+        for trouble in self.troubles[:1]:
+            show = Advice(f"etcdmeta plan show {trouble.plan_id}", "it cannot continue" if trouble.is_blocked else "")
+            others = [step for step in advice if step.command != show.command]
+            is_urgent = self.summary.by_health.keys() <= {Health.OK}
+            advice = [trouble.advice, show, *others] if is_urgent else [*others, show._replace(remark=trouble.headline)]
         return [*advise_on_hold(self.snapshot), *advice]
 
 
 def evaluate_current_shards(
-    store: MetaStore, snapshot: Snapshot, shard_filter: ShardFilter, *, max_age: float | None = None
+    store: MetaStore, snapshot: Snapshot, shard_filter: ShardFilter, *, max_age: float | None = None, outage: str = ""
 ) -> StatusView:
-    """Like `evaluate_shards`, for the current snapshot of a store."""
+    """Like `evaluate_shards`, for the current snapshot of a store.
+
+    ``outage``: what the caller knows about etcd. It is shown if the store's agent is cut off, which does not say why.
+    """
     freshness = store.freshness()
     problem = ""
     if freshness.problem is not None:
-        problem = freshness.problem.message
+        problem = outage or freshness.problem.message
     elif freshness.state is not FollowerState.LIVE:
         problem = f"cache {freshness.state}"
     info = SnapshotInfo.of(snapshot, freshness.age)
@@ -104,6 +121,7 @@ def evaluate_shards(
     """Evaluate the health of the shards that the filter selects.
 
     If the snapshot is older than ``max_age`` seconds, or from a restored etcd, the health of every shard is unknown.
+    With a ``problem`` the verdict is at best unknown at once, unless ``max_age`` accepts older data than the default.
 
     Raises what `ShardSelector` raises.
     """
@@ -111,17 +129,23 @@ def evaluate_shards(
     down_databases = snapshot.down_databases()
     builder = ShardStatusBuilder.of(snapshot, now, stale=stale)
     statuses = ShardSelector(snapshot, shard_filter).evaluate(builder)
+    summary = summarise_health(
+        statuses, builder.availability, stale=stale, down_databases=down_databases, held=snapshot.is_held
+    )
+    filtered = astuple(shard_filter) != astuple(ShardFilter())
+    is_cut_off = problem and not past and (max_age or 0) <= MAX_CACHE_AGE_SECONDS
+    troubles = [] if filtered or stale else find_plan_troubles(snapshot, now)
+    best = Health.UNKNOWN if is_cut_off else Health.DEGRADED if troubles else Health.OK
     return StatusView(
         snapshot=snapshot,
         snapshot_info=info,
-        summary=summarise_health(
-            statuses, builder.availability, stale=stale, down_databases=down_databases, held=snapshot.is_held
-        ),
+        summary=summary._replace(verdict=min(summary.verdict, best, key=lambda health: health.severity)),
+        troubles=troubles,
         statuses=statuses,
         availability=builder.availability,
         now=now,
         problem=problem,
-        filtered=astuple(shard_filter) != astuple(ShardFilter()),
+        filtered=filtered,
         past=past,
         warnings=[
             f"{key.decode('ascii', 'backslashreplace')} cannot be decoded and is left out: {reason}"

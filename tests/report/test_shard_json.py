@@ -62,7 +62,11 @@ def test_json_matches_the_schema() -> None:
             {"kind": "copying", "shards": 1, "nodes": [{"nodeId": "2", "owners": 1}], "reasons": []},
         ],
         "where": [{"database": "logs", "shards": 1}, {"database": "metrics", "shards": 1}],
-        "moving": {"plans": [], "copies": [{"nodeId": "2", "copies": 1, "sources": [{"nodeId": "1", "copies": 1}]}]},
+        "moving": {
+            "troubles": [],
+            "plans": [],
+            "copies": [{"nodeId": "2", "copies": 1, "sources": [{"nodeId": "1", "copies": 1}]}],
+        },
     }
 
 
@@ -83,6 +87,7 @@ def test_the_summary_has_the_progress_of_plans() -> None:
     assert sum(plan["moveStates"].values()) == 11
     some = evaluate_shards(snapshot, SNAPSHOT_INFO, ShardFilter(shards=(2,)), now=NOW)
     assert make_status_listing(some).summary["moving"] == {
+        "troubles": None,
         "plans": None,
         "copies": [{"nodeId": "4", "copies": 1, "sources": [{"nodeId": "2", "copies": 1}]}],
     }

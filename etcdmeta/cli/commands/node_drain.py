@@ -120,11 +120,14 @@ def undrain(
         undrains = [command for command in undrains if command.node_id not in drained_by_plan]
     elif plans:
         confirm(session, "; ".join(abort_question(snapshot, plan) for plan in plans))
-    execute(session, *aborts, *undrains, show=list_nodes(*node_ids))
+    execute(session, *aborts, *undrains, show=list_nodes(*node_ids), only_changes=bool(plans))
+    for node in store.snapshot().nodes() if session.output.is_table else ():
+        if node.id in drained_by_plan and node.takes_shards:
+            session.output.print_message(f"node {node.id} ({node.host}) takes new shards again")
     for plan in plans:
         after = store.snapshot().find_plan(plan.id)
         if after is not None and after.state == PlanState.ABORTING:
-            session.note(f"plan {plan.id} is still aborting; to watch it: `etcdmeta plan abort {plan.id}`")
+            session.note(f"plan {plan.id} is still aborting; to see how far it is: `etcdmeta plan show {plan.id}`")
 
 
 # --- ``node replace``

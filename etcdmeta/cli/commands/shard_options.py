@@ -40,7 +40,7 @@ def make_status_view(
         if session.at_generation is not None:
             now = info.as_of or time.time_ns()
             return evaluate_shards(snapshot, info, shard_filter, now=now, problem="past snapshot", past=True)
-    return evaluate_current_shards(session.store(), snapshot, shard_filter, max_age=max_age)
+    return evaluate_current_shards(session.store(), snapshot, shard_filter, max_age=max_age, outage=session.outage)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -80,7 +80,8 @@ def headline(plan: MovePlanItem) -> str:
     if plan.id is None:
         return f"draft of a plan ({plan.kind}), not stored: {moves}"
     counts = describe_move_counts(plan, plan.move_states or {})
-    return f"plan {plan.id} ({plan.kind}) is {plan.state}: {', '.join([moves, *counts])}"
+    state = f"{plan.state}, but blocked" if plan.obstacles else plan.state
+    return f"plan {plan.id} ({plan.kind}) is {state}: {', '.join([moves, *counts])}"
 
 
 def _header(plan: MovePlanItem, options: RenderOptions) -> list[str]:

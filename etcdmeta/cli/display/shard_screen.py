@@ -111,8 +111,7 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
         facts.append(f"{format_age(info.age)} behind")
     if view.snapshot.cluster is not None and view.snapshot.cluster.is_read_only_by_operator:
         facts.append("read-only")
-    if view.snapshot.is_held:
-        facts.append("held after a restore")
+    facts += view.describe_causes()
     if view.problem:
         facts.append(view.problem)
     return [

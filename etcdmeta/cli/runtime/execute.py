@@ -26,14 +26,20 @@ if TYPE_CHECKING:
 ListingFactory = Callable[["Snapshot"], Listing[Any]]
 
 
-def execute(session: CliSession, *commands: Command, show: ListingFactory | Listing[Any], question: str = "") -> None:
+def execute(
+    session: CliSession,
+    *commands: Command,
+    show: ListingFactory | Listing[Any],
+    question: str = "",
+    only_changes: bool = False,
+) -> None:
     """Execute commands in order, each with all its steps, and print the result.
 
     ``show`` provides the records for formats such as ``-o json``: a function of the snapshot after the change, or, for
     records that the commands delete, a listing made before. With ``--dry-run`` nothing is executed.
 
     If there is a ``question``, it is asked first; see `confirm`. If a command is refused, the error comes before the
-    question.
+    question. ``only_changes``: do not tell people of commands whose work an earlier one has done.
 
     Raises what the commands raise, or `PartlyDone` if an earlier one had already changed something.
     """
@@ -60,6 +66,8 @@ def execute(session: CliSession, *commands: Command, show: ListingFactory | List
             raise
         _print_outcomes(session, outcomes, show)
         raise PartlyDone(f"{pluralize(changed, 'operation')} had already been done", error) from error
+    if only_changes and session.output.is_table:
+        outcomes = [outcome for outcome in outcomes if outcome.changed]
     _print_outcomes(session, outcomes, show)
 
 

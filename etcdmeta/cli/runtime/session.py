@@ -54,6 +54,8 @@ class CliSession:
         self.stderr = stderr or sys.stderr
         self.flags: dict[str, Any] = {}  # the global options that were given, by name with underscores
         self._warnings: deque[str] = deque(maxlen=1000)  # bounded, because a watch may run for days
+        self.outage = ""  # why agents are used instead of etcd, if the cause is known
+        self._old_data = ""
         self._started_at = time.monotonic()
         self._store: MetaStore | None = None
         self._resources = ExitStack()
@@ -152,6 +154,12 @@ class CliSession:
 
         return fit_to_terminal(text, self.stderr)
 
+    def repeat_old_data_warning(self) -> None:
+        """For the end of a command: on a terminal, its output may have pushed the first warning out of sight."""
+        if self._old_data and self.stdout.isatty():
+            self.stdout.flush()
+            self.note(self._old_data, level="warning")
+
     def trace(self, text: str) -> None:
         """Write a message to stderr if ``--verbose`` was given."""
         if self.verbosity:
@@ -212,7 +220,7 @@ class CliSession:
         self._show_log()
         with self.show_progress(f"connecting to {settings.endpoints}"):
             from etcdmeta.cli.runtime.known_agents import KnownAgents, wait_for_agent_data
-            from etcdmeta.model.health import format_seconds
+            from etcdmeta.model.outages import MAJORITY_RULE, NO_MAJORITY, describe_old_data
             from etcdmeta.store import MetaStore
 
             agents = KnownAgents(settings, self.environ)
@@ -242,7 +250,7 @@ class CliSession:
                         error.remedy = f"{error.remedy}; {hint}" if error.remedy else hint
                     raise
                 self.note(f"{error.message}; showing what the agents know", level="warning")
-                store = fallback
+                store, self.outage = fallback, NO_MAJORITY if error.rule == MAJORITY_RULE else ""
             self._resources.enter_context(store)
         if wait:
             agents.remember(store.latest())
@@ -250,9 +258,10 @@ class CliSession:
             position = f"generation {fresh.generation}, revision {fresh.revision}"
             self.trace(f"{fresh.endpoint}: {position}, {time.monotonic() - self._started_at:.3f} s")
             if fresh.state != "live":  # an agent that has lost its connection to etcd still serves what it has
-                age = f"{format_seconds(fresh.age)} old" if math.isfinite(fresh.age) else "of unknown age"
-                reason = f": {fresh.problem.message}" if fresh.problem is not None else ""
-                self.note(f"the data shown is {age}{reason}", level="warning")
+                self._old_data = describe_old_data(
+                    fresh.age, self.outage or (fresh.problem.message if fresh.problem else "")
+                )
+                self.note(self._old_data, level="warning")
             elif store.latest().has_unaccepted_restore:
                 self.note("the data shown is from a restored etcd; see `etcdmeta health`", level="warning")
         return store
@@ -274,6 +283,7 @@ class CliSession:
         """See `etcdmeta.store.reading.watch_snapshots`. Ends after ``--timeout``."""
         from etcdmeta.store.reading import watch_snapshots
 
+        self._old_data = ""  # it may be outdated itself at the end
         return watch_snapshots(self.store(), lambda: self.remaining_seconds(math.inf))
 
     def watch_changes(self, snapshot: Snapshot) -> Iterator[Change | Lagged | None]:
@@ -281,6 +291,7 @@ class CliSession:
 
         Ends after ``--timeout``, or when nobody reads stdout any more.
         """
+        self._old_data = ""
         while (left := self.remaining_seconds(math.inf)) and has_reader(self.stdout):
             for change in self.store().changes(since=snapshot, timeout=min(left, _REFRESH_SECONDS)):
                 snapshot = change.snapshot

@@ -92,7 +92,8 @@ def test_abort_option_aborts_the_plan(cluster: DrainedCluster) -> None:
     result = cluster.cli(*undrain, "--yes")
     assert result.code == 0
     assert f"plan {plan} (decommission) is aborting; it was running: it works again" in result.out
-    assert f"to watch it: `etcdmeta plan abort {plan}`" in result.messages
+    assert f"`etcdmeta plan show {plan}`" in result.messages
+    assert ("nothing changed" in result.out, result.out.count("takes new shards again")) == (False, 2)
     assert cluster.store.read_consistent().plan(plan).state == "aborting"
     assert cluster.states() == ["joined"] * 4
 
