@@ -637,7 +637,9 @@ def open_committer(strategy: Strategy, keyspace: Keyspace, cache: LocalCache, cl
 
 
 @uninterrupted
-def read_member_statuses(strategy: Strategy, deadline: float) -> dict[str, MemberStatus | EtcdMetaError]:
+def read_member_statuses(
+    strategy: Strategy, deadline: float, without: str = ""
+) -> dict[str, MemberStatus | EtcdMetaError]:
     """Ask all endpoints for their status at the same time. Returns, by endpoint, the status or the error."""
 
     def read_status(endpoint: str) -> MemberStatus | EtcdMetaError:
@@ -646,6 +648,6 @@ def read_member_statuses(strategy: Strategy, deadline: float) -> dict[str, Membe
         except EtcdMetaError as error:
             return error
 
-    endpoints = strategy.endpoints
+    endpoints = [endpoint for endpoint in strategy.endpoints if endpoint != without]
     with ThreadPoolExecutor(len(endpoints), thread_name_prefix="etcdmeta-status") as pool:
         return dict(zip(endpoints, pool.map(read_status, endpoints), strict=True))
