@@ -9,7 +9,7 @@ instead of the models.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple, TypeVar
 
@@ -18,7 +18,6 @@ from google.protobuf.message import DecodeError, Message
 
 from etcdmeta.errors import RecordTooLarge
 from etcdmeta.model.entities import (
-    MAX_FAILED_COPIES,
     ClusterRecord,
     ContinuousQuery,
     CopyProgress,
@@ -45,6 +44,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
 from etcdmeta.records import keys
+from etcdmeta.records.group_patterns import read_group_patterns
 from etcdmeta.records.keys import RecordKind, format_key
 from etcdmeta.records.pb import records_pb2 as pb
 
@@ -409,26 +409,12 @@ class RecordDecoder:
         return tuple([(s.id, {o.node_id: o.status or OwnerStatus.ACTIVE for o in s.owners}) for s in m.shards])
 
     def group_patterns(self, value: bytes) -> GroupPatterns:
-        m = parse_group(value)
-        # Slices are faster: a loop over a repeated field itself ends with an exception.
-        shards = [
-            (s.id, tuple([_special_owner(s, o) if o.status or o.reason else o.node_id for o in s.owners[:]]))
-            for s in m.shards[:]
-        ]
-        return GroupPatterns(m.id, m.start, m.HasField("deleted_at"), shards)
+        return read_group_patterns(value)
 
     def part_of_group(self, row: PolicyChildRow, shard_ids: Collection[int]) -> ShardGroup:
         m = parse_group(row[0])
         fields = _read_group(m, [s for s in m.shards[:] if s.id in shard_ids] if shard_ids else ())
         return ShardGroup(mod_revision=row[1], create_revision=row[2], database_id=row[3], policy_id=row[4], **fields)
-
-
-def _special_owner(shard: pb.Shard, o: pb.ShardOwner) -> tuple[int, Hashable]:
-    """An entry of an `OwnerPattern`. It must have every field on which `etcdmeta.model.health` depends."""
-    if o.status == OwnerStatus.COPYING:
-        return o.node_id, shard.id
-    missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
-    return o.node_id, (o.status, o.reason, o.source, missed_writes, o.has_served, min(o.retries, MAX_FAILED_COPIES))
 
 
 def group_messages(snapshot: Snapshot, database_id: int, policy_id: int) -> Iterator[pb.ShardGroup]:

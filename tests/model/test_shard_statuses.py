@@ -21,6 +21,7 @@ VARIANTS = {
     "attempt": [0, 1],
     "catch_up_attempt": [None, 0, 1],
     "has_served": [False, True],
+    "retries": [0, 1, 50, 51],
     "since": [None, NOW, NOW - DAY],
 }
 
@@ -38,7 +39,7 @@ def random_cluster(random):
         return {name: random.choice(VARIANTS[name]) for name in random.sample(list(VARIANTS), count)}
 
     patterns = [
-        {node: some_fields(random.choice([0, 7])) for node in random.sample(range(1, 6), size)}
+        {node: some_fields(random.choice([0, len(VARIANTS)])) for node in random.sample(range(1, 6), size)}
         for size in (2, 3, random.randrange(3))
     ]
     for group in random.sample(range(1, 13), random.randrange(13)):

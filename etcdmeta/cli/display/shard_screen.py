@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import chain
 from math import isfinite
+from operator import attrgetter
 
 from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.display.table import (
@@ -216,14 +217,14 @@ def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> Ite
         return owner_texts[key]
 
     columns: tuple[Column[ShardStatus], ...] = (
-        Column("SHARD", lambda s: s.shard_id, right=True),
+        Column("SHARD", attrgetter("shard_id"), right=True),
         Column("DB.POLICY", lambda s: policy_name(s.database, s.policy), can_shorten=True),
-        Column("GROUP", lambda s: s.group_id, right=True, drop_priority=5),
+        Column("GROUP", attrgetter("group_id"), right=True, drop_priority=5),
         Column("SPAN", lambda s: format_period(s.start, s.end), drop_priority=4, instead=_START),
         Column("HEAT", lambda s: f"({s.heat})" if s.is_deleted else s.heat, drop_priority=3),
         Column("READY", lambda s: "-" if s.is_deleted else f"{s.ready}/{s.wanted}"),
         Column("OWNERS", format_owners, style=lambda _: MARK_COLOURS, drop_priority=2, below=format_owners),
-        Column("HEALTH", lambda s: s.health, style=lambda s: HEALTH_COLOURS[s.health]),
+        Column("HEALTH", attrgetter("health"), style=lambda s: HEALTH_COLOURS[s.health]),
         Column("START", lambda s: format_time(s.start), wide=True),
         Column("END", lambda s: format_time(s.end), wide=True),
         Column("EXPIRES", lambda s: format_optional_time(s.expires) or "never", wide=True),
@@ -235,8 +236,8 @@ def status_table(statuses: Sequence[ShardStatus], options: RenderOptions) -> Ite
         _copy_column("UPDATED", lambda owner: owner.progress and format_time(owner.progress.updated)),
         _copy_column("RATE", lambda owner: owner.progress and format_rate(owner.progress.bytes_per_second)),
         _copy_column("ETA", _format_time_left),
-        Column("REVISION", lambda s: s.revision, right=True, wide=True),
-        Column("REASON", lambda s: s.reason, drop_priority=6, min_width=MIN_REASON_WIDTH, below=_reason_below_owners),
+        Column("REVISION", attrgetter("revision"), right=True, wide=True),
+        Column("REASON", attrgetter("reason"), drop_priority=6, min_width=MIN_REASON_WIDTH, below=_reason_below_owners),
     )
     return table_lines(columns, statuses, options)
 

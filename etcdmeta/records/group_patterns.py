@@ -1,0 +1,45 @@
+"""Reads the pattern of each shard's owners from a stored shard group, for `etcdmeta.model.shard_index`."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from functools import lru_cache
+
+from etcdmeta.model.entities import MAX_FAILED_COPIES
+from etcdmeta.model.shard_index import GroupPatterns, OwnerPattern
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.records.pb import records_pb2 as pb
+from etcdmeta.records.pb.views_pb2 import EncodedShardsView, OwnersView, ShardIdsView
+
+
+def read_group_patterns(value: bytes) -> GroupPatterns:
+    """Raises DecodeError. Only a group with an owner that is not simply active is read owner by owner."""
+    group, owners = ShardIdsView.FromString(value), OwnersView.FromString(value)
+    owners.DiscardUnknownFields()
+    ids = group.shards.ids[:]
+    patterns = list(map(_plain_pattern, EncodedShardsView.FromString(owners.SerializeToString()).shards[:]))
+    if all(patterns) and len(ids) == len(patterns):
+        shards = list(zip(ids, patterns, strict=True))
+    else:
+        stored = pb.ShardGroup.FromString(value).shards
+        shards = [(shard.id, plain or _pattern(shard)) for shard, plain in zip(stored, patterns, strict=True)]
+    return GroupPatterns(group.id, group.start, group.HasField("deleted_at"), shards)
+
+
+@lru_cache(maxsize=16_384)
+def _plain_pattern(encoded: bytes) -> OwnerPattern:
+    """Empty unless all owners are simply active."""
+    owners = OwnersView.Shard.FromString(encoded).owners[:]
+    return () if any(o.status or o.reason for o in owners) else tuple([o.node_id for o in owners])
+
+
+def _pattern(shard: pb.Shard) -> OwnerPattern:
+    return tuple([(o.node_id, _peculiarity(shard, o)) if o.status or o.reason else o.node_id for o in shard.owners])
+
+
+def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
+    """This must have every field of an owner on which `etcdmeta.model.health` depends."""
+    if o.status == OwnerStatus.COPYING:
+        return shard.id
+    missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
+    return o.status, o.reason, o.source, missed_writes, o.has_served, min(o.retries, MAX_FAILED_COPIES)

@@ -1,0 +1,50 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class OwnersView(_message.Message):
+    __slots__ = ("shards",)
+    class Owner(_message.Message):
+        __slots__ = ("node_id", "status", "reason")
+        NODE_ID_FIELD_NUMBER: _ClassVar[int]
+        STATUS_FIELD_NUMBER: _ClassVar[int]
+        REASON_FIELD_NUMBER: _ClassVar[int]
+        node_id: int
+        status: str
+        reason: str
+        def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+    class Shard(_message.Message):
+        __slots__ = ("owners",)
+        OWNERS_FIELD_NUMBER: _ClassVar[int]
+        owners: _containers.RepeatedCompositeFieldContainer[OwnersView.Owner]
+        def __init__(self, owners: _Optional[_Iterable[_Union[OwnersView.Owner, _Mapping]]] = ...) -> None: ...
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedCompositeFieldContainer[OwnersView.Shard]
+    def __init__(self, shards: _Optional[_Iterable[_Union[OwnersView.Shard, _Mapping]]] = ...) -> None: ...
+
+class EncodedShardsView(_message.Message):
+    __slots__ = ("shards",)
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, shards: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class ShardIdsView(_message.Message):
+    __slots__ = ("id", "start", "deleted_at", "shards")
+    class Shards(_message.Message):
+        __slots__ = ("ids",)
+        IDS_FIELD_NUMBER: _ClassVar[int]
+        ids: _containers.RepeatedScalarFieldContainer[int]
+        def __init__(self, ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    ID_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    DELETED_AT_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    start: int
+    deleted_at: int
+    shards: ShardIdsView.Shards
+    def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., deleted_at: _Optional[int] = ..., shards: _Optional[_Union[ShardIdsView.Shards, _Mapping]] = ...) -> None: ...
