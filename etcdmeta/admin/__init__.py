@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from etcdmeta.admin.hold import kept_files, merge, prepare_file_release, prepare_release
+    from etcdmeta.admin.maintenance import end_maintenance, ok_to_stop, start_maintenance
     from etcdmeta.admin.nodes import NodeChange, drain, prepare_drain, prepare_remove, prepare_replace, remove, replace
     from etcdmeta.admin.operator import AgentTls
     from etcdmeta.admin.plans import run_plan
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from etcdmeta.model.plans import PlanLimits
     from etcdmeta.report.plan_progress import PlanProgress
     from etcdmeta.report.shard_status import ShardFilter
+    from etcdmeta.report.stop_check import StopCheck
 
 __all__ = [
     "AgentTls",
@@ -31,13 +33,16 @@ __all__ = [
     "Recovery",
     "Restore",
     "ShardFilter",
+    "StopCheck",
     "backup",
     "drain",
+    "end_maintenance",
     "explain_shard",
     "export_document",
     "health",
     "kept_files",
     "merge",
+    "ok_to_stop",
     "prepare_cancel",
     "prepare_copy",
     "prepare_drain",
@@ -53,6 +58,7 @@ __all__ = [
     "replace",
     "run_plan",
     "shard_status",
+    "start_maintenance",
 ]
 
 # Imported when they are first used, so that a command loads only its own operation.
@@ -66,13 +72,16 @@ _MODULES = {
     "Recovery": "admin.recovery",
     "Restore": "admin.recovery",
     "ShardFilter": "report.shard_status",
+    "StopCheck": "report.stop_check",
     "backup": "admin.recovery",
     "drain": "admin.nodes",
+    "end_maintenance": "admin.maintenance",
     "explain_shard": "admin.status",
     "export_document": "admin.status",
     "health": "admin.status",
     "kept_files": "admin.hold",
     "merge": "admin.hold",
+    "ok_to_stop": "admin.maintenance",
     "prepare_cancel": "admin.shards",
     "prepare_copy": "admin.shards",
     "prepare_drain": "admin.nodes",
@@ -88,6 +97,7 @@ _MODULES = {
     "replace": "admin.nodes",
     "run_plan": "admin.plans",
     "shard_status": "admin.status",
+    "start_maintenance": "admin.maintenance",
 }
 
 

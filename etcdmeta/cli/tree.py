@@ -55,7 +55,9 @@ COMMANDS: tuple[TopLevelCommand, ...] = (
         "The cluster itself: create it, show it, block changes to it.",
         ("cluster", "recover", "cluster_hold"),
     ),
-    TopLevelCommand("node", "Database nodes: join, label, drain, replace, remove.", ("node", "node_drain")),
+    TopLevelCommand(
+        "node", "Database nodes: join, label, drain, replace, remove.", ("node", "node_drain", "node_maintenance")
+    ),
     TopLevelCommand("agent", "The agent that runs beside each database node.", ("agent", "agent_status")),
     TopLevelCommand("db", "Databases."),
     TopLevelCommand("rp", "Retention policies: how long data is kept, in how many copies."),
@@ -86,6 +88,7 @@ COMMAND_SUGGESTIONS: Final[Mapping[str, str]] = MappingProxyType(
         "plan resume": "plan apply",
         "plan run": "plan apply",
         "node decommission": "node drain",
+        "node maintenance": "node start-maintenance",
         "node repair": "shard repair",
         "node status": "node list",
         "node add": "node join",

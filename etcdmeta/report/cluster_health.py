@@ -19,6 +19,7 @@ from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, Schema
 from etcdmeta.model.health import Health, NodeCondition, ShardStatusBuilder, condition_of
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.shard_statuses import evaluate_statuses
+from etcdmeta.report.compaction import find_compaction_warnings
 from etcdmeta.report.hold_notices import HELD, find_file_warnings, summarise_hold
 from etcdmeta.report.text import format_age, list_some
 
@@ -43,6 +44,7 @@ class NodeCounts:
     """The nodes that are not being removed. Those that never reported their liveness are only part of ``total``.
 
     ``down``, ``flapping``: ids. ``databases_down``: those of ``down`` whose agent runs.
+    ``in_maintenance``: the nodes that may be down or flapping, because their maintenance period is running.
     """
 
     total: int = 0
@@ -50,6 +52,16 @@ class NodeCounts:
     down: Sequence[int] = ()
     flapping: Sequence[int] = ()
     databases_down: Sequence[int] = ()
+    in_maintenance: Sequence[int] = ()
+
+    def unplanned(self, node_ids: Sequence[int]) -> list[int]:
+        """Those that are not in maintenance."""
+        return [node_id for node_id in node_ids if node_id not in self.in_maintenance]
+
+    def describe(self) -> list[str]:
+        """``2 of 3 nodes live``, ``n2 in maintenance``."""
+        facts = [f"{self.live} of {self.reporting} nodes live"] if self.reporting else []
+        return [*facts, f"{_node_names(self.in_maintenance)} in maintenance"] if self.in_maintenance else facts
 
     @property
     def reporting(self) -> int:
@@ -131,6 +143,9 @@ def collect_health(
     except EtcdMetaError:  # `cache.problem` has the reason
         return ClusterHealth(members, cache, are_agents=are_agents, warnings=warnings)
     warnings += [*find_snapshot_warnings(snapshot), *find_file_warnings(snapshot)]
+    if cache.state is FollowerState.LIVE:
+        newest = max(cache.revision, *(0 if isinstance(m, EtcdMetaError) else m.revision for m in members.values()))
+        warnings += find_compaction_warnings(store, newest, deadline)
     hold = summarise_hold(snapshot)
     nodes, (unavailable, catching_up) = count_nodes(snapshot), count_troubled_shards(snapshot)
     return ClusterHealth(
@@ -163,7 +178,8 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
         liveness = snapshot.liveness(node.id)
         if liveness is not None and liveness.is_flapping(now):
             flapping.append(node.id)
-    return NodeCounts(total, live, down, flapping, tuple(filter(snapshot.database_problem, down)))
+    planned = tuple(node.id for node in snapshot.nodes() if node.is_in_maintenance(now))
+    return NodeCounts(total, live, down, flapping, tuple(filter(snapshot.database_problem, down)), planned)
 
 
 def count_troubled_shards(snapshot: Snapshot) -> tuple[int, int]:
@@ -254,14 +270,15 @@ def _judge_cache(found: ClusterHealth) -> Iterator[tuple[Health, str]]:
 
 
 def _judge_nodes(nodes: NodeCounts) -> Iterator[tuple[Health, str]]:
-    if nodes.down and not nodes.live:
+    down, databases_down, flapping = map(nodes.unplanned, (nodes.down, nodes.databases_down, nodes.flapping))
+    if down and not nodes.live:
         yield Health.UNAVAILABLE, f"all nodes that report their liveness are down: {_node_names(nodes.down)}"
-    elif silent := [node_id for node_id in nodes.down if node_id not in nodes.databases_down]:
+    elif silent := [node_id for node_id in down if node_id not in databases_down]:
         yield Health.DEGRADED, f"down: {_node_names(silent)}"
-    if nodes.databases_down:
-        yield Health.DEGRADED, f"database down: {_node_names(nodes.databases_down)}"
-    if nodes.flapping:
-        yield Health.DEGRADED, f"flapping: {_node_names(nodes.flapping)}"
+    if databases_down:
+        yield Health.DEGRADED, f"database down: {_node_names(databases_down)}"
+    if flapping:
+        yield Health.DEGRADED, f"flapping: {_node_names(flapping)}"
 
 
 def _node_names(ids: Sequence[int]) -> str:

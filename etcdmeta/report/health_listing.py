@@ -53,8 +53,8 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
     advice = advise_on_endpoints(found)
     if found.cache.problem is not None:  # what the cache says about nodes and shards may be outdated
         return advice or [Advice(remark=f"The data is not current: {found.cache.problem}.")]
-    if found.nodes.down:
-        advice += advise_on_down_nodes(store.snapshot(), found.nodes.down, time.time_ns())
+    if down := found.nodes.unplanned(found.nodes.down):
+        advice += advise_on_down_nodes(store.snapshot(), down, time.time_ns())
     if found.hold["held"]:
         advice += advise_on_hold(store.snapshot())
     if found.unavailable_shards:
@@ -118,6 +118,7 @@ def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str
                 "down": list(map(str, nodes.down)),
                 "flapping": list(map(str, nodes.flapping)),
                 "databasesDown": list(map(str, nodes.databases_down)),
+                "inMaintenance": list(map(str, nodes.in_maintenance)),
             },
             "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
             "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,

@@ -36,6 +36,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
       ``flapping``.
     - ``databaseProblem``: null unless the node is down because the check of its database fails.
     - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
+    - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.
 
     What only the node itself can report is null while its agent does not run.
     """
@@ -61,6 +62,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     down_since: Time | None = None
     database_problem: str | None = None
     uses_gate: bool = False
+    maintenance_until: Time | None = None
+    maintenance_reason: str | None = None
 
 
 def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
@@ -104,6 +107,8 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int) -> Nod
         owners=owners,
         condition=condition_of(node, live, now),
         joined_at=node.joined_at or None,
+        maintenance_until=node.maintenance_until if node.is_in_maintenance(now) else None,
+        maintenance_reason=node.maintenance_reason if node.is_in_maintenance(now) else None,
     )
     if liveness is None:
         return item
@@ -126,6 +131,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int) -> Nod
 def format_node_state(item: NodeItem) -> str:
     """``live``, ``down``, …; ``live (flapping)``, ``down (database)``."""
     remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
+    remarks += ["maintenance"] * bool(item.maintenance_until)
     return f"{item.condition} ({', '.join(remarks)})" if remarks else item.condition
 
 

@@ -106,8 +106,7 @@ def describe_health(found: ClusterHealth) -> tuple[int, str]:
         facts += [f"{member.endpoint} is a learner" for member in found.answering if member.is_learner]
     facts.append(f"cache {found.cache.state}, {format_age(found.cache.age)} behind")
     facts += found.unchecked
-    if found.nodes.reporting:
-        facts.append(f"{found.nodes.live} of {found.nodes.reporting} nodes live")
+    facts += found.nodes.describe()
     return status, ", ".join(facts)
 
 
@@ -131,8 +130,8 @@ def format_performance_data(found: ClusterHealth, *, quota: int) -> list[str]:
         f"quarantined={found.quarantined};0;;0",
         f"nodes={nodes.total};;;0",
         f"nodes_live={nodes.live};;;0",
-        f"nodes_down={len(nodes.down)};0;;0",
-        f"nodes_flapping={len(nodes.flapping)};0;;0",
+        f"nodes_down={len(nodes.unplanned(nodes.down))};0;;0",
+        f"nodes_flapping={len(nodes.unplanned(nodes.flapping))};0;;0",
     ]
 
 

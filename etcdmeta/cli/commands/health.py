@@ -71,7 +71,6 @@ def _format_facts(found: ClusterHealth) -> Iterator[str]:
         yield "cache empty"
     else:
         yield f"cache {cache.state}, generation {cache.generation}, {format_age(cache.age)} behind"
-    if found.nodes.reporting:
-        yield f"{found.nodes.live} of {found.nodes.reporting} nodes live"
+    yield from found.nodes.describe()
     if found.catching_up:
         yield f"{pluralize(found.catching_up, 'shard')} catching up"

@@ -249,6 +249,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
         "down": [],
         "flapping": [],
         "databasesDown": [],
+        "inMaintenance": [],
     }
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")

@@ -1,0 +1,134 @@
+"""Planned restarts: whether nodes can be stopped, and the period in which they may be down."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+
+from etcdmeta.commands.node import get_unremoved_node
+from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
+from etcdmeta.errors import InvalidInput, Unavailable, WaitTimedOut
+from etcdmeta.model.entities import Node
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.stop_check import StopCheck, check_stop, describe_absence
+from etcdmeta.store import MetaStore
+from etcdmeta.store.arguments import AnyDuration, to_duration
+from etcdmeta.store.reading import require_cluster, watch_snapshots
+
+DEFAULT_PERIOD = "1h"
+_READ_SECONDS = 5.0
+
+OnWait = Callable[[str], None]
+"""Is told what is missing, whenever that changes."""
+
+
+def ok_to_stop(
+    store: MetaStore,
+    *nodes: int | str,
+    min_copies: int = 1,
+    wait: bool = False,
+    timeout: float | None = None,
+    on_wait: OnWait | None = None,
+) -> StopCheck:
+    """Whether each shard of these nodes keeps ``min_copies`` complete serving copies if they all stop now.
+
+    It asks etcd, so an old cache never says yes. It reserves nothing. With ``wait`` it returns only a yes, and waits
+    for that without a limit unless there is a ``timeout``.
+    Raises `NodeNotFound`, `InvalidInput`, `Unavailable`, `WaitTimedOut`.
+    """
+    if min_copies < 1:
+        raise InvalidInput(f"invalid number of copies: {min_copies}", value=min_copies, rule="it is at least 1")
+
+    def check(snapshot: Snapshot) -> StopCheck:
+        return check_stop(snapshot, find_node_ids(snapshot, nodes), time.time_ns(), min_copies=min_copies)
+
+    def find_missing(snapshot: Snapshot) -> str:
+        answer = check(snapshot)
+        return "" if answer else str(answer)
+
+    return check(_wait(store, find_missing, timeout, on_wait) if wait else _read(store, timeout))
+
+
+def start_maintenance(
+    store: MetaStore,
+    *nodes: int | str,
+    duration: AnyDuration = DEFAULT_PERIOD,
+    reason: str = "",
+    timeout: float | None = None,
+) -> list[Node]:
+    """For ``duration`` from now, nothing is repaired away from these nodes, and their absence raises no alert.
+
+    Raises `NodeNotFound`, `InvalidDuration`.
+    """
+    length, deadline = to_duration(duration), store.internal.deadline(timeout)
+    node_ids = find_node_ids(_read(store, timeout), nodes)
+    for node_id in node_ids:
+        store.execute(StartMaintenance(node_id=node_id, duration=length, reason=reason), timeout=_left(deadline))
+    return [store.latest().node(node_id) for node_id in node_ids]
+
+
+def end_maintenance(
+    store: MetaStore,
+    *nodes: int | str,
+    wait: bool = False,
+    timeout: float | None = None,
+    on_wait: OnWait | None = None,
+) -> list[Node]:
+    """End the maintenance periods of these nodes; with ``wait``, only when they are live and have caught up.
+
+    Raises `NodeNotFound`, and `WaitTimedOut`, after which the periods continue.
+    """
+    deadline = store.internal.deadline(timeout)
+    snapshot = wait_until_back(store, *nodes, timeout=timeout, on_wait=on_wait) if wait else _read(store, timeout)
+    node_ids = find_node_ids(snapshot, nodes)
+    for node_id in node_ids:
+        store.execute(EndMaintenance(node_id=node_id), timeout=None if timeout is None else _left(deadline))
+    return [store.latest().node(node_id) for node_id in node_ids]
+
+
+def wait_until_back(
+    store: MetaStore, *nodes: int | str, timeout: float | None = None, on_wait: OnWait | None = None
+) -> Snapshot:
+    """Wait until these nodes are not down, and have caught up. Raises `NodeNotFound`, `WaitTimedOut`."""
+
+    def find_missing(snapshot: Snapshot) -> str:
+        absences = (describe_absence(snapshot, node_id, time.time_ns()) for node_id in find_node_ids(snapshot, nodes))
+        return "; ".join(filter(None, absences))
+
+    return _wait(store, find_missing, timeout, on_wait)
+
+
+def find_node_ids(snapshot: Snapshot, nodes: Sequence[int | str]) -> list[int]:
+    """The ids of nodes that are given by id or host, each once. Raises `NodeNotFound`, `InvalidInput`."""
+    if not nodes:
+        raise InvalidInput("no node is given", rule="at least one is needed", remedy="give ids or hosts")
+    return sorted({get_unremoved_node(snapshot, snapshot.node(node).id).id for node in nodes})
+
+
+def _read(store: MetaStore, timeout: float | None) -> Snapshot:
+    return require_cluster(store, store.read_consistent(timeout))
+
+
+def _left(deadline: float) -> float:
+    return max(0.0, deadline - time.monotonic())
+
+
+def _wait(
+    store: MetaStore, find_missing: Callable[[Snapshot], str], timeout: float | None, on_wait: OnWait | None
+) -> Snapshot:
+    """The first consistent snapshot in which nothing is missing. Outlasts an outage: etcd may be restarting, too."""
+    deadline, missing = math.inf if timeout is None else time.monotonic() + timeout, ""
+    for _ in watch_snapshots(store, lambda: _left(deadline)):
+        before = missing
+        try:
+            snapshot = _read(store, min(_READ_SECONDS, _left(deadline)))
+        except (Unavailable, WaitTimedOut) as error:
+            if _left(deadline) or not missing:  # otherwise this read only had too little time
+                missing = f"no current metadata: {error.message}"
+        else:
+            if not (missing := find_missing(snapshot)):
+                return snapshot
+        if on_wait is not None and missing != before:
+            on_wait(missing)
+    raise WaitTimedOut(f"the wait has timed out: {missing}", remedy="remove the cause, or use a longer timeout")

@@ -1,0 +1,83 @@
+"""``etcdmeta node ok-to-stop``, ``start-maintenance`` and ``end-maintenance``: planned restarts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated
+
+import typer
+
+from etcdmeta.admin import maintenance
+from etcdmeta.cli.commands.node import app
+from etcdmeta.cli.runtime.app import DRY_RUN, subcommand
+from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.exit_codes import REFUSED
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
+from etcdmeta.model.durations import Duration
+from etcdmeta.report.listing import Listing
+from etcdmeta.report.nodes import list_nodes
+from etcdmeta.report.stop_check import StopCheck
+
+Nodes = Annotated[list[str], typer.Argument(metavar="NODE", help="Nodes, by id or host.")]
+
+
+@subcommand(app, "ok-to-stop", epilog="Exit code: 0 yes, 4 no, 124 no yes within --timeout.")
+def ok_to_stop(
+    session: CliSession,
+    nodes: Nodes,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until the answer is yes.")] = False,
+    min_copies: Annotated[int, typer.Option(metavar="N", help="Copies that each shard must keep.")] = 1,
+) -> int:
+    """Check that all shards stay served if these nodes stop."""
+    with _show_wait(session) as show:
+        answer = maintenance.ok_to_stop(
+            session.store(), *nodes, min_copies=min_copies, wait=wait, timeout=session.remaining_seconds(), on_wait=show
+        )
+    for warning in answer.warnings:
+        session.note(warning, level="warning")
+    if session.output.is_table:
+        for line in (answer.headline, *(f"  {reason}" for reason in answer.reasons)):
+            session.output.print_message(line)
+    else:
+        listing = Listing(StopCheck, [answer], name=lambda item: "yes" if item else "no")
+        session.output.print_listing(listing, session.read_snapshot()[1])
+    return 0 if answer else REFUSED
+
+
+@subcommand(app, "start-maintenance", DRY_RUN, epilog="The period ends by itself. Starting it again sets a new end.")
+def start_maintenance(
+    session: CliSession,
+    nodes: Nodes,
+    period: Annotated[str, typer.Option("--for", metavar="DURATION", help="At most 7d.")] = maintenance.DEFAULT_PERIOD,
+    reason: Annotated[str, typer.Option(metavar="TEXT", help="Why; shown with the node and in the history.")] = "",
+) -> None:
+    """Let nodes be down without a repair or an alert."""
+    duration, ids = Duration.parse(period), maintenance.find_node_ids(session.read_snapshot()[0], nodes)
+    commands = (StartMaintenance(node_id=node_id, duration=duration, reason=reason) for node_id in ids)
+    execute(session, *commands, show=list_nodes(*ids))
+
+
+@subcommand(app, "end-maintenance", DRY_RUN, epilog="Exit code: 124 if they are not back within --timeout.")
+def end_maintenance(
+    session: CliSession,
+    nodes: Nodes,
+    wait: Annotated[bool, typer.Option("--wait", help="First wait until they are live and have caught up.")] = False,
+) -> None:
+    """End the maintenance period of nodes."""
+    ids = maintenance.find_node_ids(session.read_snapshot()[0], nodes)
+    if wait and not session.dry_run:
+        with _show_wait(session) as show:
+            maintenance.wait_until_back(session.store(), *ids, timeout=session.remaining_seconds(), on_wait=show)
+    execute(session, *(EndMaintenance(node_id=node_id) for node_id in ids), show=list_nodes(*ids))
+
+
+@contextmanager
+def _show_wait(session: CliSession) -> Iterator[maintenance.OnWait]:
+    """The first cause stays on the screen, and in the log of a script. Later ones replace each other."""
+    first = iter([session.note])
+    try:
+        yield lambda missing: next(first, session.status_line.draw)(f"waiting: {missing}")
+    finally:
+        session.status_line.draw("")

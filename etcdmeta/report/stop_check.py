@@ -1,0 +1,149 @@
+"""Whether nodes can be stopped, and whether they are back: the two questions of a rolling restart."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
+
+from etcdmeta.model.health import OwnerDetails, ShardStatus, ShardStatusBuilder
+from etcdmeta.model.moves import describe_down
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.plans import PlanState
+from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_node_shards, evaluate_statuses
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.report.items import Id, Item
+from etcdmeta.report.text import list_some
+
+_MAX_SHARDS_NAMED = 100
+_MAX_CAUSES = 8
+
+
+class StopCheck(Item, kind="StopCheckList", plural="checks"):
+    """Whether ``nodes`` can be stopped together. In Python, it is true only if ``ok`` is.
+
+    - ``shards``: how many they own. ``shardsAtRisk``: how many of them would keep fewer than ``minCopies`` complete
+      serving copies. ``examples``: the ids of up to 100 of these.
+    - ``reasons``: why it is not ok. ``warnings``: what the answer does not cover.
+    """
+
+    ok: bool
+    nodes: list[Id]
+    min_copies: int
+    shards: int
+    shards_at_risk: int
+    examples: list[Id]
+    reasons: list[str]
+    warnings: list[str]
+
+    def __bool__(self) -> bool:
+        return self.ok
+
+    def __str__(self) -> str:
+        return "; ".join([self.headline, *self.reasons])
+
+    @property
+    def headline(self) -> str:
+        """The answer, without its reasons."""
+        answer = f"{'ok' if self.ok else 'NOT ok'} to stop {_names(self.nodes)}"
+        copies = "a complete serving copy" if self.min_copies == 1 else f"{self.min_copies} complete serving copies"
+        if self.shards_at_risk:
+            return f"{answer}: {pluralize(self.shards_at_risk, 'shard')} would not keep {copies}"
+        if not self.ok:
+            return answer
+        if not self.shards:
+            return f"{answer}: no shards are stored there"
+        return f"{answer}: {pluralize(self.shards, 'shard')} will keep {copies} elsewhere"
+
+
+def check_stop(snapshot: Snapshot, node_ids: Collection[int], now: int, *, min_copies: int = 1) -> StopCheck:
+    """Judge the shards that these nodes own, in any status. ``now`` is in nanoseconds."""
+    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now))
+    owned = statuses.where(lambda status: len(_others(status, node_ids)) < len(status.owners))
+    at_risk = owned.where(lambda status: _count_lasting_copies(_others(status, node_ids)) < min_copies)
+    reasons = [*_find_doubts(snapshot), *_describe_risks(at_risk, node_ids)]
+    warnings = list(_find_warnings(snapshot, owned, node_ids, now)) if owned else []
+    if elsewhere := statuses.where(lambda s: not s.ready and len(_others(s, node_ids)) == len(s.owners)):
+        warnings.append(f"already unavailable: {pluralize(len(elsewhere), 'other shard')}; see `etcdmeta shard status`")
+    return StopCheck(
+        ok=not reasons,
+        nodes=sorted(node_ids),
+        min_copies=min_copies,
+        shards=len(owned),
+        shards_at_risk=len(at_risk),
+        examples=[status.shard_id for status in at_risk[:_MAX_SHARDS_NAMED]],
+        reasons=reasons,
+        warnings=warnings,
+    )
+
+
+def describe_absence(snapshot: Snapshot, node_id: int, now: int) -> str:
+    """What is missing until a node is back: it is down, or still catches up. Empty if it is back."""
+    if snapshot.is_live(node_id) is False:
+        return describe_down(snapshot, node_id)
+    behind = evaluate_node_shards(snapshot, node_id, now).where(
+        lambda status: any(owner.node_id == node_id and owner.catching_up for owner in status.owners)
+    )
+    return f"n{node_id} is catching up at {pluralize(len(behind), 'shard')}" if behind else ""
+
+
+def _others(status: ShardStatus, node_ids: Collection[int]) -> list[OwnerDetails]:
+    return [owner for owner in status.owners if owner.node_id not in node_ids]
+
+
+def _count_lasting_copies(owners: Collection[OwnerDetails]) -> int:
+    """A leaving owner can go at any moment. So it counts only together with a successor that is not being stopped."""
+    serving = Counter(owner.status for owner in owners if owner.serves)
+    successors = sum(owner.condition == OwnerStatus.COPYING for owner in owners)
+    return serving[OwnerStatus.ACTIVE] + min(serving[OwnerStatus.LEAVING], successors)
+
+
+def _find_doubts(snapshot: Snapshot) -> Iterator[str]:
+    if snapshot.has_unaccepted_restore or snapshot.is_held:
+        yield "after a restore, copies may lack points until the cluster is released; see `etcdmeta health`"
+    if snapshot.unreadable:
+        yield f"{pluralize(len(snapshot.unreadable), 'record')} cannot be decoded; see `etcdmeta shard status`"
+
+
+def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int]) -> Iterator[str]:
+    """One sentence for each cause, with the way out."""
+    counts, examples = Counter[str](), dict[str, ShardStatus]()
+    for status, number in at_risk.counted():
+        others = sorted(_others(status, node_ids), key=lambda owner: owner.node_id)
+        cause = ", ".join(f"n{o.node_id} is {o.condition}" for o in others if o.condition != OwnerStatus.ACTIVE)
+        cause = cause or ("too few other nodes have a copy" if others else "no other node has a copy")
+        counts[cause] += number
+        examples.setdefault(cause, status)
+    for cause, number in islice(counts.items(), _MAX_CAUSES):
+        status = examples[cause]
+        stopped = [owner.node_id for owner in status.owners if owner.node_id in node_ids]
+        if status.ready < max(status.wanted, len(status.owners)) or any(
+            owner.status == OwnerStatus.LEAVING for owner in status.owners
+        ):
+            way_out = f"see `etcdmeta shard explain {status.shard_id}`"
+        elif len(stopped) > 1:
+            way_out = "stop fewer nodes at once"
+        else:
+            way_out = f"keep more replicas, or run `etcdmeta node drain {stopped[0]}`"
+        yield f"{pluralize(number, 'shard')}: {cause}; {way_out}"
+    if len(counts) > _MAX_CAUSES:
+        yield f"and {pluralize(len(counts) - _MAX_CAUSES, 'more cause')}"
+
+
+def _find_warnings(snapshot: Snapshot, owned: ShardStatuses, node_ids: Collection[int], now: int) -> Iterator[str]:
+    partners = {owner.node_id for status, _ in owned.counted() for owner in _others(status, node_ids) if owner.serves}
+    if unreported := [node_id for node_id in partners if snapshot.is_live(node_id) is None]:
+        yield f"liveness is not reported by {_names(unreported)}: check yourself that the database runs there"
+    if planned := [node_id for node_id in partners if snapshot.node(node_id).is_in_maintenance(now)]:
+        yield f"in maintenance, and counted as running: {_names(planned)}"
+    if ungated := [node_id for node_id in node_ids if not snapshot.node(node_id).uses_gate]:
+        yield f"the database on {_names(ungated)} does not use the gate: it must fetch the writes that it misses itself"
+    if snapshot.cluster is not None and snapshot.cluster.is_read_only_by_operator:
+        yield "the cluster is read-only: missed writes cannot be recorded, so writes to these shards will fail"
+    if plans := [plan.id for plan in snapshot.plans() if plan.state == PlanState.RUNNING]:
+        yield f"plan {plans[0]} is running, and can change this answer; stop it with `etcdmeta plan pause {plans[0]}`"
+
+
+def _names(node_ids: Iterable[int]) -> str:
+    return list_some([f"n{node_id}" for node_id in sorted(node_ids)])
