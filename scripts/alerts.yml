@@ -1,10 +1,22 @@
 # Prometheus alert rules for the metrics of `etcdmeta agent run --metrics`.
+# Give each cluster a job of its own, with only its agents in it.
 # To check them: promtool check rules alerts.yml
 groups:
   - name: etcdmeta
     rules:
+      # Remembers the node of an agent that no longer answers, for as long as it is a target.
+      - record: instance:etcdmeta_node_id
+        expr: >-
+          max by (job, instance) (etcdmeta_node_id or etcdmeta_start_time_seconds * 0)
+          or last_over_time(instance:etcdmeta_node_id[6h]) and on (job, instance) up
+      - record: instance:etcdmeta_in_maintenance
+        expr: >-
+          count_values by (job, instance) ("node", instance:etcdmeta_node_id)
+          and on (job, node) etcdmeta_maintenance_end_timestamp_seconds
       - alert: EtcdmetaStaleData
-        expr: etcdmeta_cache_age_seconds > 60
+        expr: >-
+          etcdmeta_cache_age_seconds > 60
+          unless on (job, instance) instance:etcdmeta_in_maintenance
         for: 1m
         labels:
           severity: warning
@@ -12,7 +24,9 @@ groups:
           summary: "{{ $labels.instance }} serves metadata that is {{ $value | humanizeDuration }} old"
           description: "It gets changes neither from etcd nor from another agent. See `etcdmeta agent status` and `etcdmeta health`."
       - alert: EtcdmetaNotServing
-        expr: etcdmeta_state{state=~"cold|syncing"} == 1
+        expr: >-
+          etcdmeta_state{state=~"cold|syncing"} == 1
+          unless on (job, instance) instance:etcdmeta_in_maintenance
         for: 2m
         labels:
           severity: critical
@@ -20,7 +34,9 @@ groups:
           summary: "{{ $labels.instance }} has no metadata yet"
           description: "It is waiting for etcd or another agent. Its log has the reasons."
       - alert: EtcdmetaThroughPeer
-        expr: etcdmeta_source{source="agent"} == 1
+        expr: >-
+          etcdmeta_source{source="agent"} == 1
+          unless on (job, instance) instance:etcdmeta_in_maintenance
         for: 15m
         labels:
           severity: info
@@ -28,15 +44,20 @@ groups:
           summary: "{{ $labels.instance }} gets its data from another agent"
           description: "That is normal for agents with --delegate. Otherwise the agent cannot reach etcd."
       - alert: EtcdmetaProblem
-        expr: etcdmeta_problem == 1
+        expr: >-
+          etcdmeta_problem == 1
+          unless (etcdmeta_problem{reason="UNAVAILABLE"} and on (job, instance) instance:etcdmeta_in_maintenance)
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.reason }}"
-          description: "CLUSTER_RESTORED: run `etcdmeta cluster accept-restore`. CLUSTER_DESTROYED: restore a backup."
+          description: "`etcdmeta agent status` explains the problem, and `etcdmeta health` shows the next step."
+      # The second part is for older agents, which know no maintenance.
       - alert: EtcdmetaNodeDown
-        expr: max by (job) (etcdmeta_nodes{liveness="down"}) > 0
+        expr: >-
+          (max by (job) (etcdmeta_nodes_down{cause="agent"})
+          or max by (job) (etcdmeta_nodes{liveness="down"} unless on (job, instance) etcdmeta_node_id)) > 0
         for: 1m
         labels:
           severity: critical
@@ -44,7 +65,9 @@ groups:
           summary: "{{ $value }} database nodes are down"
           description: "`etcdmeta node list` shows the nodes, `etcdmeta shard status` the affected shards."
       - alert: EtcdmetaNotLive
-        expr: etcdmeta_live == 0
+        expr: >-
+          etcdmeta_live == 0
+          unless on (job, instance) instance:etcdmeta_in_maintenance
         for: 1m
         labels:
           severity: warning
@@ -52,21 +75,25 @@ groups:
           summary: "{{ $labels.instance }} does not hold its node's lease"
           description: "Other nodes consider its node down."
       - alert: EtcdmetaFlapping
-        expr: increase(etcdmeta_lease_losses_total[10m]) >= 3
+        expr: >-
+          increase(etcdmeta_lease_losses_total[10m]) >= 3
+          unless on (job, instance) instance:etcdmeta_in_maintenance
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} lost its lease {{ $value | humanize }} times in ten minutes"
           description: "The machine may be paused or overloaded, or its connection to etcd unreliable."
       - alert: EtcdmetaReconnecting
-        expr: sum by (instance) (rate(etcdmeta_reconnects_total[10m])) > 0.05
+        expr: >-
+          sum by (job, instance) (rate(etcdmeta_reconnects_total[10m])) > 0.05
+          unless on (job, instance) instance:etcdmeta_in_maintenance
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} keeps switching between etcd members or agents"
       - alert: EtcdmetaRelisting
-        expr: sum by (instance) (increase(etcdmeta_relists_total[30m])) > 3
+        expr: sum by (job, instance) (increase(etcdmeta_relists_total[30m])) > 3
         labels:
           severity: warning
         annotations:
@@ -78,8 +105,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot decode {{ $value }} records"
           description: "A newer version has written them, or they are damaged. They are kept, and commands do not change them."
+      # The parts: any incident; one before the first scrape; one at an older agent.
       - alert: EtcdmetaCommandsUnknown
-        expr: sum by (instance) (increase(etcdmeta_command_seconds_count{outcome=~"unknown|defect"}[15m])) > 0
+        expr: >-
+          sum by (job, instance) (increase(etcdmeta_commands_total{outcome=~"unknown|defect"}[15m])) > 0
+          or sum by (job, instance) (etcdmeta_commands_total{outcome=~"unknown|defect"}) > 0
+          and on (job, instance) time() - etcdmeta_start_time_seconds < 900
+          or sum by (job, instance) (increase(etcdmeta_command_seconds_count{outcome=~"unknown|defect"}[15m])) > 0
         labels:
           severity: warning
         annotations:
@@ -87,19 +119,24 @@ groups:
           description: "The log has the operation ids; `etcdmeta history --operation ID` shows the outcome of each."
       - alert: EtcdmetaCommandsSlow
         expr: >-
-          histogram_quantile(0.99, sum by (instance, le) (rate(etcdmeta_command_seconds_bucket{outcome="done"}[10m]))) > 1
+          histogram_quantile(0.99, sum by (job, instance, le) (rate(etcdmeta_command_seconds_bucket{outcome="done"}[10m]))) > 1
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }}: 1 % of the commands take more than a second"
+      # Agents are scraped at different moments, so each is compared with what the others had earlier.
       - alert: EtcdmetaGenerationsDiffer
-        expr: max by (job) (etcdmeta_generation) - min by (job) (etcdmeta_generation) > 0
+        expr: >-
+          max by (job, epoch) (etcdmeta_epoch_generation offset 3m)
+          - on (job, epoch) group_right () etcdmeta_epoch_generation > 0
+          unless on (job, instance) instance:etcdmeta_in_maintenance
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "agents of one cluster have been at different generations for five minutes"
+          summary: "{{ $labels.instance }} lacks {{ $value }} commits that other agents had three minutes ago"
+          description: "`etcdmeta agent status` shows where it gets its data."
       - alert: EtcdmetaServiceNotRun
         expr: sum by (job, service) (etcdmeta_service_leads) == 0
         for: 5m
@@ -123,3 +160,176 @@ groups:
         annotations:
           summary: "the service {{ $labels.service }} needs an operator for {{ $value }} items"
           description: "For example shard groups above the limit of retention, stuck copies, or repairs with too many nodes down. `etcdmeta agent status` shows them and the commands to run."
+      - alert: EtcdmetaAgentDown
+        expr: >-
+          up == 0 and on (job) instance:etcdmeta_node_id
+          unless on (job, instance) instance:etcdmeta_in_maintenance
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus cannot read the metrics of {{ $labels.instance }}"
+          description: "The agent or its machine is down, or the network is. See `etcdmeta agent status`."
+      - alert: EtcdmetaDatabaseDown
+        expr: max by (job) (etcdmeta_nodes_down{cause="database"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the database is down on {{ $value }} nodes whose agents run"
+          description: "`etcdmeta node list` shows the nodes, and `etcdmeta node show` why the check fails."
+      - alert: EtcdmetaShardsUnavailable
+        expr: max by (job) (etcdmeta_shards{health="unavailable"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} shards can be neither read nor written"
+          description: "Run `etcdmeta shard status`, and follow the lines after Next."
+      - alert: EtcdmetaShardsDegraded
+        expr: max by (job) (etcdmeta_troubled_shards{trouble="too-few-copies"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} shards have fewer serving copies than their policies want"
+          description: "Run `etcdmeta shard status`, and follow the lines after Next."
+      - alert: EtcdmetaTooFewNodes
+        expr: max by (job) (etcdmeta_troubled_shards{trouble="too-few-nodes"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the cluster has too few nodes for the replicas of {{ $value }} shards"
+          description: "Add a node, or lower the replicas. `etcdmeta shard status` names the policies."
+      - alert: EtcdmetaCopyFailed
+        expr: max by (job) (etcdmeta_troubled_shards{trouble="failed-copy"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} shards have a copy that is lost or has failed"
+          description: "`etcdmeta shard status --state failed` shows why, and `etcdmeta shard repair` replaces them."
+      - alert: EtcdmetaCopyStalled
+        expr: max by (job) (etcdmeta_troubled_shards{trouble="stalled-copy"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "copies of {{ $value }} shards make no progress"
+          description: "`etcdmeta shard status --copying` shows them. Check that the database runs on their targets."
+      - alert: EtcdmetaCatchUpSlow
+        expr: max by (job) (etcdmeta_troubled_shards{trouble="catching-up"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "running nodes still lack writes of {{ $value }} shards"
+          description: "They catch up by themselves. `etcdmeta shard status --state catching-up` shows why a try has failed."
+      - alert: EtcdmetaPlanBlocked
+        expr: max by (job) (etcdmeta_plans{state="blocked"}) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} plans cannot continue"
+          description: "`etcdmeta plan list` shows them, and `etcdmeta plan show` the cause and the way out."
+      - alert: EtcdmetaRetentionOverdue
+        expr: max by (job) (etcdmeta_overdue_groups unless etcdmeta_held == 1) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} shard groups have expired hours ago, and still take space"
+          description: "`etcdmeta agent status` shows whether the service retention runs, and what it waits for."
+      - alert: EtcdmetaClusterRestored
+        expr: max by (job, reason) (etcdmeta_problem{reason=~"CLUSTER_RESTORED|CLUSTER_DESTROYED"}) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "etcd has lost metadata, and changes are refused: {{ $labels.reason }}"
+          description: "Keep the agents running: they have what was lost. See `etcdmeta help recovery`."
+      - alert: EtcdmetaClusterHeld
+        expr: max by (job) (etcdmeta_held) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the cluster is held after a restore: reads can miss points, and plans, repair and retention wait"
+          description: "`etcdmeta health` shows the steps that are left."
+      - alert: EtcdmetaFilesKept
+        expr: max by (job) (etcdmeta_kept_files) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "the files of {{ $value }} copies from before a restore are kept, and not served"
+          description: "They take space, and may have points that no owner has. See `etcdmeta cluster files`."
+      - alert: EtcdmetaReadOnly
+        expr: max by (job) (etcdmeta_read_only) == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the cluster is read-only, so writes fail as soon as they need a new shard group"
+          description: "`etcdmeta cluster read-only off` ends that."
+      - alert: EtcdmetaEpochsDiffer
+        expr: >-
+          count by (job) (count by (job, epoch) (
+          etcdmeta_epoch_generation unless on (job, instance) instance:etcdmeta_in_maintenance)) > 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "some agents still serve the metadata from before a restore"
+          description: "`etcdmeta agent status` shows them."
+      - alert: EtcdmetaCertificateExpires
+        expr: etcdmeta_certificate_expiry_timestamp_seconds - time() < 21 * 86400 >= 2 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }}: the certificate in --{{ $labels.setting }} expires in {{ $value | humanizeDuration }}"
+          description: "Renew it. With the systemd unit, restart the agent afterwards."
+      - alert: EtcdmetaCertificateExpiresNow
+        expr: etcdmeta_certificate_expiry_timestamp_seconds < time() + 2 * 86400
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }}: the certificate in --{{ $labels.setting }} is valid only until {{ $value | humanizeTimestamp }}"
+          description: "No new connection works after that. Renew it. With the systemd unit, restart the agent afterwards."
+      - alert: EtcdmetaEtcdUnavailable
+        expr: min by (job) (etcdmeta_cache_age_seconds) > 30
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "no agent has current metadata: etcd has no majority, or cannot be reached"
+          description: "Nothing can be changed, and the health of shards is unknown. See `etcdmeta health`."
+      - alert: EtcdmetaEtcdNotCompacted
+        expr: >-
+          max by (job) (etcdmeta_etcd_kept_revisions > 1000000
+          or etcdmeta_etcd_kept_revisions > 100000 and etcdmeta_etcd_oldest_revision == 1)
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "etcd keeps {{ $value | humanize }} revisions, and stops accepting writes when they fill it"
+          description: "Run its members with --auto-compaction-mode=revision --auto-compaction-retention=50000."
+      # Before 3.6, etcd does not report its quota. If yours is not the default, replace 2 * 2^30.
+      - alert: EtcdmetaEtcdNearlyFull
+        expr: >-
+          max by (job) (etcdmeta_etcd_size_bytes
+          / (etcdmeta_etcd_quota_bytes or etcdmeta_etcd_size_bytes * 0 + 2 * 2^30)) > 0.8
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "etcd uses {{ $value | humanizePercentage }} of its quota"
+          description: "Compact and defragment it, or raise --quota-backend-bytes. See `etcdmeta health`."
+      - alert: EtcdmetaEtcdAlarm
+        expr: max by (job) (etcdmeta_etcd_alarms) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "etcd has raised an alarm, and accepts no writes"
+          description: "`etcdmeta health` shows the alarm and the way out."

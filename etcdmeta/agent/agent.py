@@ -25,6 +25,7 @@ from aiohttp import web
 
 from etcdmeta import __version__
 from etcdmeta.agent.authorization import CertificateAuthorizer
+from etcdmeta.agent.certificate_expiry import find_expiries, read_file
 from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port
 from etcdmeta.agent.database_check import DatabaseMonitor, DatabaseState
 from etcdmeta.agent.datadir import DataDirectory
@@ -100,7 +101,7 @@ class Agent:
         self.config = config
         self._routes = routes
         self._info = AgentInfo(version=__version__, host=config.host)
-        self._metrics = AgentMetrics(self._info)
+        self._metrics = AgentMetrics(self._info, self._certificate_expiries)
         self.health = HealthMonitor(self._info)
         self._directory: DataDirectory | None = None
         self._membership: NodeMembership | None = None
@@ -421,6 +422,12 @@ class Agent:
             services = [SERVICE_CLASSES[name]() for name in config.services]
             self._info.services = ServiceRunner(store, services, holder=f"agent {self.address}", node_id=self.node_id)
             self._info.services.start()
+
+    def _certificate_expiries(self) -> dict[str, float]:
+        served = (None, None) if self._certificates is None else self._certificates.expiries()
+        times = *served, *find_expiries(read_file(self.config.cert), read_file(self.config.cacert))
+        settings = "tls-cert", "tls-client-ca", "cert", "cacert"
+        return {setting: end for setting, end in zip(settings, times, strict=True) if end is not None}
 
     def _on_database_state(self, state: DatabaseState) -> None:
         self._info.database = state

@@ -12,20 +12,20 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
-from typing import Any, cast
 
 from prometheus_client import CollectorRegistry, Histogram, ProcessCollector
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client import Counter as CounterMetric
+from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from etcdmeta import errors
+from etcdmeta.agent.cluster_metrics import etcd_metrics, shard_metrics, trouble_metrics
+from etcdmeta.agent.etcd_usage import EtcdUsageProbe
+from etcdmeta.agent.metric_families import counter, gauge
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.model.health import Health
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
-from etcdmeta.report.shard_overview import OWNER_SYMBOLS
-from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards
+from etcdmeta.report.shard_status import ShardFilter, evaluate_current_shards
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
@@ -71,7 +71,8 @@ def outcome_label(error: BaseException | None) -> str:
 class AgentMetrics(Collector):
     """All metrics of one agent, in a registry of their own. The agent's state is read at each scrape."""
 
-    def __init__(self, info: AgentInfo) -> None:
+    def __init__(self, info: AgentInfo, expiries: Callable[[], Mapping[str, float]] = dict) -> None:
+        """``expiries``: returns when the certificates expire, in seconds since 1970, by the name of their setting."""
         self.registry = CollectorRegistry(auto_describe=False)
         self.commands = Histogram(
             "etcdmeta_command_seconds",
@@ -80,6 +81,12 @@ class AgentMetrics(Collector):
             buckets=DURATION_BUCKETS,
             registry=self.registry,
         )
+        # Prometheus sees no increase in a series that begins at 1, and the histogram has too many to create them all.
+        self._outcomes = CounterMetric("etcdmeta_commands", "Commands.", ("outcome",), registry=self.registry)
+        for outcome in ("done", "error", *(label for _, label in _OUTCOME_LABELS)):
+            self._outcomes.labels(outcome)
+        self._expiries = expiries
+        self._etcd_usage = EtcdUsageProbe()
         self._events = 0
         self._info = info
         self.registry.register(self)
@@ -100,6 +107,7 @@ class AgentMetrics(Collector):
             raise
         finally:
             seconds, outcome = time.monotonic() - started_at, outcome_label(failure)
+            self._outcomes.labels(outcome).inc(len(operations))
             for operation in operations:  # committed in one transaction, so the duration is the same
                 self.commands.labels(operation.command.NAME, outcome).observe(seconds)
 
@@ -111,43 +119,48 @@ class AgentMetrics(Collector):
         build = GaugeMetricFamily("etcdmeta_build_info", "Version of the agent.", labels=("version", "python"))
         build.add_metric((info.version, platform.python_version()), 1)
         yield build
-        yield _gauge("start_time_seconds", "Time at which the agent started.", info.started / 1e9)
-        yield _gauge("streams", "Open streams of all clients.", status.streams)
-        yield _gauge("requests_in_flight", "Unary requests in progress.", status.requests)
-        yield _counter("bytes_sent", "Size of messages sent to clients, before encryption.", info.bytes_sent)
+        yield gauge("start_time_seconds", "Time at which the agent started.", info.started / 1e9)
+        yield gauge("node_id", "Id of the agent's node; 0: it has none.", info.node_id)
+        text = "When the certificate in each setting expires."
+        yield gauge("certificate_expiry_timestamp_seconds", text, self._expiries(), "setting")
+        yield gauge("streams", "Open streams of all clients.", status.streams)
+        yield gauge("requests_in_flight", "Unary requests in progress.", status.requests)
+        yield counter("bytes_sent", "Size of messages sent to clients, before encryption.", info.bytes_sent)
         if info.store is not None and status.state != FollowerState.CLOSED:
             yield from self._cache_metrics(info.store, status)
         if info.heartbeat is not None:
-            yield _gauge("live", "1: this node holds its liveness lease.", status.live_revision > 0)
-            yield _counter("lease_renewals", "Renewals of this node's lease.", info.heartbeat.key.renewals)
-            yield _counter("lease_losses", "Times this node lost its lease.", info.heartbeat.losses)
-            yield _counter("lease_failures", "Failed attempts to get or renew the lease.", info.heartbeat.failures)
+            yield gauge("live", "1: this node holds its liveness lease.", status.live_revision > 0)
+            yield counter("lease_renewals", "Renewals of this node's lease.", info.heartbeat.key.renewals)
+            yield counter("lease_losses", "Times this node lost its lease.", info.heartbeat.losses)
+            yield counter("lease_failures", "Failed attempts to get or renew the lease.", info.heartbeat.failures)
         if status.services:
             yield from _service_metrics(status.services)
 
     def _cache_metrics(self, store: MetaStore, status: pb.StatusResponse) -> Iterator[Metric]:
         counters, age = status.counters, status.freshness.age if status.freshness.HasField("age") else math.inf
-        yield _gauge("generation", "Number of commits in the agent's snapshot.", status.generation)
-        yield _gauge("revision", "etcd revision of the agent's snapshot.", status.revision)
-        yield _gauge("cache_age_seconds", "Time since the snapshot was last known to be current; +Inf: never.", age)
+        yield gauge("generation", "Number of commits in the agent's snapshot.", status.generation)
+        yield gauge("revision", "etcd revision of the agent's snapshot.", status.revision)
+        yield gauge("cache_age_seconds", "Time since the snapshot was last known to be current; +Inf: never.", age)
         states = {str(state): state == status.state for state in FollowerState if state is not FollowerState.CLOSED}
-        yield _gauge("state", "State of the agent's cache. 1 for the current one.", states, "state")
+        yield gauge("state", "State of the agent's cache. 1 for the current one.", states, "state")
         source = pb.Freshness.Source.Name(status.freshness.source).lower()
         sources = {name: name == source for name in ("etcd", "agent", "cache")}
-        yield _gauge("source", "Where the agent currently gets its data. 1 for the current one.", sources, "source")
+        yield gauge("source", "Where the agent currently gets its data. 1 for the current one.", sources, "source")
         problem = store.freshness().problem
         problems = {} if problem is None else {problem.reason: 1}
-        yield _gauge("problem", "1 for a problem with the agent's cache.", problems, "reason")
-        reconnects = {reason: counters[counter] for counter, reason in RECONNECT_REASONS.items()}
+        yield gauge("problem", "1 for a problem with the agent's cache.", problems, "reason")
+        reconnects = {reason: counters[name] for name, reason in RECONNECT_REASONS.items()}
         reconnects["failure"] = max(0, counters["reconnects"] - sum(reconnects.values()))
         text = "Times the agent switched to another etcd member or agent."
-        yield _counter("reconnects", text, reconnects, "reason")
-        relists = {reason: counters[counter] for counter, reason in RELIST_REASONS.items()}
-        yield _counter("relists", "Times the agent read the complete metadata again.", relists, "reason")
-        faults = {counter: counters[counter] for counter in FAULT_COUNTERS}
-        yield _counter("troubles", "Faults of etcd or the network that the cache has handled.", faults, "kind")
-        yield _counter("events", "Changes of records applied to the cache.", self._events)
-        yield _gauge("quarantined_records", "Records that cannot be decoded.", counters["unreadable"])
+        yield counter("reconnects", text, reconnects, "reason")
+        relists = {reason: counters[name] for name, reason in RELIST_REASONS.items()}
+        yield counter("relists", "Times the agent read the complete metadata again.", relists, "reason")
+        faults = {name: counters[name] for name in FAULT_COUNTERS}
+        yield counter("troubles", "Faults of etcd or the network that the cache has handled.", faults, "kind")
+        yield counter("events", "Changes of records applied to the cache.", self._events)
+        yield gauge("quarantined_records", "Records that cannot be decoded.", counters["unreadable"])
+        if source == "etcd" and age <= MAX_CACHE_AGE_SECONDS:
+            yield from etcd_metrics(self._etcd_usage.read(store))
         snapshot = self._info.snapshot()
         if snapshot is None:  # or it is too old, which cache_age_seconds shows
             return
@@ -162,24 +175,17 @@ class AgentMetrics(Collector):
             "liveness": len(tables.liveness),
             "progress": len(tables.progress),
         }
-        yield _gauge("records", "Records in the agent's snapshot.", records, "kind")
+        yield gauge("records", "Records in the agent's snapshot.", records, "kind")
         liveness = Counter(snapshot.is_live(node.id) for node in snapshot.nodes())
         nodes = {"live": liveness[True], "down": liveness[False], "unreported": liveness[None]}
-        yield _gauge("nodes", "Database nodes by liveness.", nodes, "liveness")
-        yield from _shard_metrics(
-            evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
-        )
-
-
-def _shard_metrics(view: StatusView) -> Iterator[Metric]:
-    """What `shard status` counts. Every label is always there, so that rules need not handle a missing one."""
-    shards = {str(health): view.summary.by_health.get(health, 0) for health in Health}
-    yield _gauge("shards", "Shards by health; all are unknown while the agent's data is too old.", shards, "health")
-    owners = dict.fromkeys(map(str, OWNER_SYMBOLS), 0)
-    for status, number in view.statuses.counted():
-        for owner in status.owners:
-            owners["unknown" if status.health is Health.UNKNOWN else owner.condition] += number
-    yield _gauge("owners", "Owners of shards by their status, or by that of their node.", owners, "condition")
+        yield gauge("nodes", "Database nodes by liveness.", nodes, "liveness")
+        view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
+        yield from shard_metrics(view)
+        if snapshot.cluster is not None and not snapshot.has_unaccepted_restore:
+            text = "The generation with its epoch. Those of different epochs cannot be compared."
+            yield gauge("epoch_generation", text, {str(snapshot.cluster.epoch): snapshot.generation}, "epoch")
+        if snapshot.cluster is not None and age <= MAX_CACHE_AGE_SECONDS:
+            yield from trouble_metrics(view)
 
 
 def _service_metrics(services: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:
@@ -189,28 +195,16 @@ def _service_metrics(services: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:
         return {service.name: value(service) for service in services}
 
     leads = by_service(lambda service: service.leads)
-    yield _gauge("service_leads", "1: this agent is the leader of the service.", leads, "service")
+    yield gauge("service_leads", "1: this agent is the leader of the service.", leads, "service")
     text, times = "Start of the last run at this agent; 0: never.", by_service(lambda service: service.pass_began / 1e9)
-    yield _gauge("service_pass_began_timestamp_seconds", text, times, "service")
+    yield gauge("service_pass_began_timestamp_seconds", text, times, "service")
     text = "End of the last successful run at this agent; 0: never."
     times = by_service(lambda service: service.pass_ended / 1e9)
-    yield _gauge("service_pass_ended_timestamp_seconds", text, times, "service")
+    yield gauge("service_pass_ended_timestamp_seconds", text, times, "service")
     passes = by_service(lambda service: service.passes)
-    yield _counter("service_passes", "Runs at this agent.", passes, "service")
+    yield counter("service_passes", "Runs at this agent.", passes, "service")
     failures = by_service(lambda service: service.failures)
-    yield _counter("service_failures", "Failed runs at this agent.", failures, "service")
+    yield counter("service_failures", "Failed runs at this agent.", failures, "service")
     text = "Items that the last run left for an operator, for example stuck copies."
     waiting = by_service(lambda service: sum(note.things for note in service.notes))
-    yield _gauge("service_waiting", text, waiting, "service")
-
-
-def _metric(kind: Any, name: str, description: str, values: float | Mapping[str, float], label: str = "") -> Metric:
-    """``values``: one number, or a number for each value of ``label``."""
-    family = kind(f"etcdmeta_{name}", description, labels=(label,) if label else ())
-    for value, number in (values if isinstance(values, Mapping) else {"": values}).items():
-        family.add_metric((value,), number)
-    return cast("Metric", family)
-
-
-_gauge = partial(_metric, GaugeMetricFamily)
-_counter = partial(_metric, CounterMetricFamily)
+    yield gauge("service_waiting", text, waiting, "service")

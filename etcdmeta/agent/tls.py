@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 
 import grpc
 
+from etcdmeta.agent.certificate_expiry import find_expiries, read_file
 from etcdmeta.consensus.channels import file_stamps
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
 from etcdmeta.store.file_modes import KUBERNETES_REMEDY
@@ -86,6 +87,11 @@ class ServerCertificates:
         self.reload(only_changed=True)
         return self._context
 
+    def expiries(self) -> tuple[float | None, float | None]:
+        """See `find_expiries`. They are those of the next handshake, also if the files have become unusable."""
+        self.reload(only_changed=True)
+        return self._expiries
+
     def reload(self, *, only_changed: bool = False) -> bool:
         """Reads the files, even if they have not changed. Returns False if they cannot be used."""
         with self._lock:
@@ -104,7 +110,9 @@ class ServerCertificates:
 
     def _load(self) -> Any:
         loaded, self._context = _load_certificates(self.tls)
-        self._own.add(_first_certificate(self.tls.cert.read_bytes()))
+        chain = self.tls.cert.read_bytes()
+        self._own.add(_first_certificate(chain))
+        self._expiries = find_expiries(chain, read_file(self.tls.client_ca))
         return loaded
 
 

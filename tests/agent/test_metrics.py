@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import platform
 import re
-import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
@@ -79,6 +77,8 @@ def test_metrics_have_the_values_of_the_agents_parts(measured_store: tuple[MetaS
     assert (found["etcdmeta_records", "database"], before["etcdmeta_records", "database"]) == (1, 0)
     assert found["etcdmeta_command_seconds_count", "create database,done"] == 1
     assert found["etcdmeta_command_seconds_count", "create policy,not_found"] == 1
+    assert before["etcdmeta_commands_total", "unknown"] == before["etcdmeta_commands_total", "defect"] == 0
+    assert [when["etcdmeta_commands_total", "not_found"] for when in (before, found)] == [0, 1]
     assert found["etcdmeta_streams", ""] == 3
     assert found["etcdmeta_bytes_sent_total", ""] == 4711
     assert found["etcdmeta_live", ""] == 0, "the heartbeat is not started"
@@ -121,13 +121,13 @@ def test_there_are_few_outcome_labels() -> None:
 
 
 def names_in(expression: str) -> set[str]:
-    return set(re.findall(r"\b(?:etcdmeta|process)_[a-z_]+", expression))
+    return set(re.findall(r"(?<![\w:])(?:etcdmeta|process)_[a-z_]+", expression))
 
 
 def expressions() -> Iterator[tuple[str, str]]:
     for group in yaml.safe_load((SCRIPTS / "alerts.yml").read_text())["groups"]:
         for rule in group["rules"]:
-            yield rule["alert"], rule["expr"]
+            yield rule.get("alert") or rule["record"], rule["expr"]
     for panel in json.loads((SCRIPTS / "grafana-dashboard.json").read_text())["panels"]:
         for target in panel["targets"]:
             yield panel["title"], target["expr"]
@@ -136,25 +136,20 @@ def expressions() -> Iterator[tuple[str, str]]:
 def test_alert_rules_and_dashboard_use_existing_metrics(measured_store: tuple[MetaStore, AgentMetrics]) -> None:
     store, metrics = measured_store
     store.create_database("metrics")
-    existing = {name for name, _ in samples(metrics)} | {"etcdmeta_problem"}  # has no samples without a problem
+    existing = {name for name, _ in samples(metrics)}
+    existing |= {family.name for family in metrics.registry.collect() if not family.samples}
     used = [(where, name) for where, expression in expressions() for name in names_in(expression)]
     assert len(used) > 30
     assert [(where, name) for where, name in used if name not in existing] == []
     own_metrics = {name for name in existing if name.startswith("etcdmeta_")}
-    derived = {"etcdmeta_command_seconds_sum", "etcdmeta_command_seconds_created"}
-    unused = own_metrics - {name for _, name in used} - derived - {"etcdmeta_revision", "etcdmeta_start_time_seconds"}
+    derived = {"etcdmeta_command_seconds_sum", "etcdmeta_command_seconds_created", "etcdmeta_commands_created"}
+    unused = own_metrics - {name for _, name in used} - derived - {"etcdmeta_revision", "etcdmeta_generation"}
     assert unused == set(), "every metric should be in the dashboard or in a rule"
 
 
 def test_alert_rules_are_complete() -> None:
     for group in yaml.safe_load((SCRIPTS / "alerts.yml").read_text())["groups"]:
-        for rule in group["rules"]:
+        for rule in (rule for rule in group["rules"] if "record" not in rule):
             assert set(rule) <= {"alert", "expr", "for", "labels", "annotations"}
             assert rule["labels"]["severity"] in {"info", "warning", "critical"}
             assert rule["annotations"]["summary"]
-
-
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
-def test_promtool_accepts_the_alert_rules() -> None:
-    done = subprocess.run(["promtool", "check", "rules", SCRIPTS / "alerts.yml"], capture_output=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr

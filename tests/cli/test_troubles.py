@@ -26,6 +26,7 @@ from etcdmeta.report.changes import describe_change
 from etcdmeta.services.copying import Copying, CopyJob, ShardTransfer
 from etcdmeta.store import SystemClock
 from etcdmeta.testing.plugin import ClusterFactory
+from tests.alerts import promtool
 from tests.cli.conftest import Cli, CliResult
 from tests.docs.test_pages import find_table, page
 from tests.store.worlds import wait_until
@@ -115,12 +116,15 @@ class Site:
         return result
 
     def check_row(self, trouble: str, *, node: int, shard: int = 1, timeout: str = "60s") -> CliResult:
-        """Check that the four screens say what the row quotes. Returns that of `shard status`."""
+        """Check that the four screens say what the row quotes, and that its alert fires. Returns `shard status`."""
         commands = ("shard status", "health", f"shard explain {shard}", f"node show {node}")
         screens = [self.run(f"etcdmeta {command}", timeout=timeout) for command in commands]
         for screen, cell in zip(screens, ROWS[trouble], strict=False):
             for quote in re.findall(r"`([^`]+)`", cell):
                 assert quote in " ".join((screen.out + screen.err).split()), screen.out + screen.err
+        if promtool.IS_EXPECTED:
+            alert = ROWS[trouble][-1].strip("`")
+            promtool.assert_alerts(self.store, [alert], among=alert)
         return screens[0]
 
     def check_healthy(self) -> None:

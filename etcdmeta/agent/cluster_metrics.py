@@ -1,0 +1,67 @@
+"""The metrics about the whole cluster, which every agent exports. No label names a shard, a database or a plan."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from prometheus_client.core import Metric
+
+from etcdmeta.agent.etcd_usage import EtcdUsage
+from etcdmeta.agent.metric_families import gauge
+from etcdmeta.model.expiry import count_overdue_groups
+from etcdmeta.model.health import Health
+from etcdmeta.model.kept_files import kept_files
+from etcdmeta.model.plans import PlanState
+from etcdmeta.placement.obstacles import find_blocked_plans
+from etcdmeta.report.shard_overview import OWNER_SYMBOLS
+from etcdmeta.report.shard_status import StatusView
+from etcdmeta.report.troubles import count_down_nodes, count_shard_troubles
+
+
+def trouble_metrics(view: StatusView) -> Iterator[Metric]:
+    """Only for current data. An agent that is cut off would keep an alert firing, or keep it silent."""
+    snapshot, now = view.snapshot, view.now
+    text = "Shards with each trouble, except those that a maintenance period explains."
+    yield gauge("troubled_shards", text, count_shard_troubles(snapshot, view.statuses, now), "trouble")
+    yield gauge("nodes_down", "Nodes that are down.", count_down_nodes(snapshot, now), "cause")
+    ends = {str(node.id): node.maintenance_until / 1e9 for node in snapshot.nodes() if node.is_in_maintenance(now)}
+    yield gauge("maintenance_end_timestamp_seconds", "End of each running maintenance period.", ends, "node")
+    blocked = find_blocked_plans(snapshot, now)
+    found = Counter("blocked" if plan.id in blocked else plan.state for plan in snapshot.plans())
+    states = PlanState.RUNNING, "blocked", PlanState.PAUSED, PlanState.ABORTING
+    yield gauge("plans", "Plans that have started and not ended.", {str(s): found[s] for s in states}, "state")
+    text = "Shard groups that expired more than two hours ago, and are not deleted."
+    yield gauge("overdue_groups", text, count_overdue_groups(snapshot, now))
+    yield gauge("held", "1: plans, repair and retention wait after a restore.", snapshot.is_held)
+    is_read_only = snapshot.cluster is not None and snapshot.cluster.is_read_only_by_operator
+    yield gauge("read_only", "1: an operator has blocked all changes.", is_read_only)
+    kept = list(kept_files(snapshot).values())
+    text = "Copies of shards whose files are kept from before a restore, as far as reported."
+    yield gauge("kept_files", text, sum(len(shard_ids or ()) for shard_ids in kept))
+    yield gauge(
+        "kept_files_unknown_nodes", "Nodes that have not reported their files after a restore.", kept.count(None)
+    )
+
+
+def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:
+    """What is unknown has no sample."""
+    member, kept = usage
+    text = "Revisions that etcd has not compacted."
+    yield gauge("etcd_kept_revisions", text, len(kept) if kept else None)
+    yield gauge("etcd_oldest_revision", "1: etcd was never compacted.", kept.start if kept else None)
+    text = "Size of the database of the etcd member that the agent follows."
+    yield gauge("etcd_size_bytes", text, member.db_size if member else None)
+    yield gauge("etcd_quota_bytes", "Its quota; etcd reports it since 3.6.", member.quota if member else None)
+    yield gauge("etcd_alarms", "Its alarms, such as NOSPACE.", len(member.alarms) if member else None)
+
+
+def shard_metrics(view: StatusView) -> Iterator[Metric]:
+    """What `shard status` counts. Every label is always there, so that rules need not handle a missing one."""
+    shards = {str(health): view.summary.by_health.get(health, 0) for health in Health}
+    yield gauge("shards", "Shards by health; all are unknown while the agent's data is too old.", shards, "health")
+    owners = dict.fromkeys(map(str, OWNER_SYMBOLS), 0)
+    for status, number in view.statuses.counted():
+        for owner in status.owners:
+            owners["unknown" if status.health is Health.UNKNOWN else owner.condition] += number
+    yield gauge("owners", "Owners of shards by their status, or by that of their node.", owners, "condition")

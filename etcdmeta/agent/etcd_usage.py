@@ -1,0 +1,51 @@
+"""How full etcd is, for the metrics. It is read in the background: a scrape must succeed while etcd hangs."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from etcdmeta.errors import EtcdMetaError
+from etcdmeta.report.compaction import read_kept_revisions
+from etcdmeta.store import MemberStatus, MetaStore
+
+INTERVAL_SECONDS = 60.0
+SCRAPE_WAIT_SECONDS = 0.5
+_TIMEOUT_SECONDS = 20.0
+
+
+class EtcdUsage(NamedTuple):
+    """None is unknown."""
+
+    member: MemberStatus | None = None
+    revisions: range | None = None
+
+
+class EtcdUsageProbe:
+    """Asks etcd at most once a minute, and only while somebody reads the metrics. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._usage = EtcdUsage()
+        self._asked_at = -math.inf
+        self._lock = threading.Lock()
+
+    def read(self, store: MetaStore) -> EtcdUsage:
+        """The latest answer."""
+        with self._lock:
+            if time.monotonic() - self._asked_at >= INTERVAL_SECONDS:
+                self._asked_at = time.monotonic()
+                thread = threading.Thread(target=self._ask, args=(store,), name="etcdmeta-usage", daemon=True)
+                thread.start()
+                thread.join(SCRAPE_WAIT_SECONDS)
+        return self._usage
+
+    def _ask(self, store: MetaStore) -> None:
+        deadline, member = time.monotonic() + _TIMEOUT_SECONDS, None
+        with suppress(EtcdMetaError):
+            # Only the member that the cache follows: one without a leader would answer too, and get the next commit.
+            if endpoint := store.freshness().endpoint:
+                member = store.strategy.status(endpoint, deadline=deadline)
+        self._usage = EtcdUsage(member if member and member.version else None, read_kept_revisions(store, deadline))

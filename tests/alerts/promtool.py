@@ -1,0 +1,66 @@
+"""Lets Prometheus's own promtool evaluate scripts/alerts.yml, with one sample a minute."""
+
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import yaml
+
+from etcdmeta.agent.metrics import AgentMetrics
+from etcdmeta.agent.status import AgentInfo
+from etcdmeta.model.durations import MINUTE
+
+RULES_FILE = Path(__file__).parents[2] / "scripts" / "alerts.yml"
+RULES = RULES_FILE.read_text()
+ALERTS = {rule["alert"] for group in yaml.safe_load(RULES)["groups"] for rule in group["rules"] if "alert" in rule}
+IS_EXPECTED = bool(shutil.which("promtool")) or os.environ.get("CI") == "true"
+
+
+def promtool(*arguments):
+    if not IS_EXPECTED:
+        pytest.skip("install prometheus")
+    done = subprocess.run(["promtool", *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def expect(job, minutes, fired, among):
+    """Exactly the alerts ``fired``, of those that match ``among``, fire at some time in the first minutes."""
+    ever = f'max_over_time(ALERTS{{job=~"{job}.*", alertstate="firing", alertname=~"{among}"}}[1d])'
+    samples = [{"labels": f'{{alertname="{alert}"}}', "value": 1} for alert in fired]
+    return {"expr": f"group by (alertname) ({ever})", "eval_time": f"{minutes}m", "exp_samples": samples}
+
+
+def selector(name, labels):
+    return name + "{" + ",".join(f'{key}="{value}"' for key, value in labels.items()) + "}"
+
+
+def evaluate(series, expectations):
+    inputs = [{"series": key, "values": values} for key, values in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": expectations}
+    with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:
+        json.dump({"rule_files": [str(RULES_FILE)], "tests": [test]}, file)
+        file.flush()
+        promtool("test", "rules", file.name)
+
+
+def scrape(store, minutes_later=0):
+    """The samples that an agent with this store exports, if nothing happens for so long."""
+    with mock.patch("etcdmeta.report.shard_status.time", wraps=time) as clock:
+        clock.time_ns = lambda: time.time_ns() + minutes_later * MINUTE
+        return [sample for family in AgentMetrics(AgentInfo(store=store)).collect() for sample in family.samples]
+
+
+def assert_alerts(store, fired, *, among=".*", minutes=35):
+    """What fires if the cluster stays as it is now."""
+    series = {}
+    for name, labels, value, *_ in scrape(store, minutes):
+        if name in RULES:
+            step = 60 if name == "etcdmeta_cache_age_seconds" and store.freshness().state != "live" else 0
+            series[selector(name, {"job": "prod", "instance": "a", **labels})] = f"{value:f}+{step}x{minutes}"
+    evaluate(series, [expect("prod", minutes, fired, among)])

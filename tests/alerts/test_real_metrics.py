@@ -1,0 +1,132 @@
+"""From a state of a real etcd to its metrics and alerts. The table of troubles has its own tests."""
+
+import time
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from etcdmeta import MetaStore, admin
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.agent.certificate_expiry import find_expiries
+from etcdmeta.commands.hold import ReportFiles
+from etcdmeta.model.durations import DAY, HOUR
+from etcdmeta.report import compaction
+from tests.agent import certs
+from tests.agent.http_client import ask
+from tests.alerts.promtool import RULES, RULES_FILE, assert_alerts, scrape
+
+
+@pytest.fixture(scope="session")
+def etcd_cluster(single_etcd):
+    return single_etcd
+
+
+@pytest.fixture(autouse=True)
+def _patient_scrapes(monkeypatch):
+    monkeypatch.setattr("etcdmeta.agent.etcd_usage.SCRAPE_WAIT_SECONDS", 60)
+
+
+def values(store):
+    return {sample.name.removeprefix("etcdmeta_"): sample.value for sample in scrape(store)}
+
+
+def test_series_do_not_grow_with_shards_and_old_data_counts_no_troubles(etcd_store, monkeypatch):
+    store = etcd_store
+    node = store.add_node("db-1:8088").id
+    before = len(scrape(store))
+    for number in range(10):
+        store.create_database(f"db{number}")
+        (shard,) = store.create_shard_group(f"db{number}", "autogen", at=number * DAY).shards
+        store.fail_owner(shard.id, node, f"error {number}", force=True)
+    assert len(scrape(store)) == before
+    assert_alerts(store, ["EtcdmetaShardsUnavailable", "EtcdmetaCopyFailed"])
+    monkeypatch.setattr("etcdmeta.agent.metrics.MAX_CACHE_AGE_SECONDS", -1)
+    assert not {"troubled_shards", "nodes_down", "held", "plans"} & set(values(store))
+
+
+def test_overdue_retention_and_read_only(etcd_store):
+    etcd_store.add_node("db-1:8088")
+    etcd_store.create_database("db", duration="1d")
+    etcd_store.create_shard_group("db", "autogen", at=time.time_ns() - 9 * HOUR)
+    assert values(etcd_store)["overdue_groups"] == 0
+    etcd_store.alter_policy("db", "autogen", duration="2h")
+    etcd_store.set_read_only(True)
+    assert_alerts(etcd_store, ["EtcdmetaRetentionOverdue", "EtcdmetaReadOnly"], minutes=61)
+
+
+def test_restore_hold_and_kept_files(etcd_cluster_factory, tmp_path):
+    etcd = etcd_cluster_factory(1)
+    with MetaStore.open(etcd.endpoints, timeout=60, reconnect_delay=0.1) as store:
+        store.add_node("db-1:8088")
+        etcd.snapshot(tmp_path / "etcd.db")
+        store.create_database("lost")
+        etcd.restore(tmp_path / "etcd.db")
+        store.wait_for(lambda snapshot: snapshot.has_unaccepted_restore)
+        assert "epoch_generation" not in values(store)
+        assert_alerts(store, ["EtcdmetaClusterRestored"], among="EtcdmetaCluster.*", minutes=1)
+        store.accept_restore()
+        store.wait_live()
+        assert values(store)["kept_files_unknown_nodes"] == 1
+        store.execute(ReportFiles(node_id=1, epoch=store.latest().cluster.epoch, shards=(7,), kept=(7,)))
+        assert_alerts(store, ["EtcdmetaClusterHeld", "EtcdmetaFilesKept"], minutes=61)
+
+
+def test_etcd_that_is_not_compacted(etcd_cluster_factory, monkeypatch):
+    guide = (RULES_FILE.parents[1] / "etcdmeta" / "docs" / "production.md").read_text()
+    assert all(compaction.COMPACTION_FLAGS in text for text in (guide, RULES))
+    etcd = etcd_cluster_factory(1, extra_args=compaction.COMPACTION_FLAGS.split())
+    monkeypatch.setattr(compaction, "FIRST_COMPACTION_BY", 10)
+    monkeypatch.setattr(compaction, "MAX_REVISIONS", 20)
+    with MetaStore.open(etcd.endpoints, timeout=60) as store:
+        store.add_node("db-1:8088")
+
+        def warning_after(commits):
+            for _ in range(commits):
+                store.label_node(1, {"at": str(store.latest().revision)})
+            return "".join(text for text in admin.health(store, timeout=60).warnings if "auto-compaction" in text)
+
+        assert not warning_after(1)
+        assert "never compacted" in warning_after(10)
+        found, revision = values(store), store.latest().revision
+        assert (found["etcd_oldest_revision"], found["etcd_kept_revisions"], found["etcd_alarms"]) == (1, revision, 0)
+        assert found["etcd_size_bytes"] > 0
+        etcd.compact(revision)
+        assert not warning_after(19)
+        assert "keeps 21 revisions" in warning_after(1)
+        assert values(store)["etcd_oldest_revision"] == revision
+
+
+def test_expiry_is_that_of_the_certificate_in_use(etcd_cluster, etcd_store, tmp_path):
+    authority = certs.Authority()
+    tls = certs.write(tmp_path / "served", authority.server(expired=True), authority.pem)
+    client = certs.write(tmp_path / "client", authority.client(), None)
+    config = AgentConfig(
+        endpoints=(f"http://{etcd_cluster.endpoints[0]}",),
+        cluster=etcd_store.cluster_name,
+        listen="127.0.0.1:0",
+        metrics_listen="127.0.0.1:0",
+        tls=tls,
+        cert=str(client.cert),
+        key=str(client.key),
+    )
+    with Agent(config) as agent:
+
+        def days_left():
+            families = text_string_to_metric_families(ask(agent.metrics_port, "GET /metrics").text)
+            (samples,) = (family.samples for family in families if "certificate" in family.name)
+            return {s.labels["setting"]: min(99, round((s.value - time.time()) / 86400)) for s in samples}
+
+        assert days_left() == {"tls-cert": -1, "tls-client-ca": 99, "cert": 1}
+        renewed = authority.server()
+        certs.replace(tls.cert, renewed.cert)
+        assert days_left()["tls-cert"] == -1, "the key does not fit yet"
+        certs.replace(tls.key, renewed.key)
+        assert days_left()["tls-cert"] == 1
+
+
+def test_a_chain_ends_with_its_first_link_and_retired_authorities_do_not_count():
+    authority = certs.Authority()
+    valid, expired = authority.client().cert, certs.Authority().client(expired=True).cert
+    chain_end, authority_end = find_expiries(valid + expired, expired + authority.pem)
+    assert chain_end < time.time() < authority_end
+    assert find_expiries(b"", valid[:90] + valid[-90:]) == (None, None)

@@ -1,0 +1,159 @@
+"""For each alert, series on which it fires, and similar ones on which it must never fire."""
+
+import json
+import re
+
+from etcdmeta.report import compaction
+from tests.alerts.promtool import ALERTS, RULES, RULES_FILE, evaluate, expect, promtool, selector
+
+DAY = 86400
+IN_MAINTENANCE = "node_id: 2; maintenance_end_timestamp_seconds instance=b node=2: 9999"
+OTHER_IN_MAINTENANCE = IN_MAINTENANCE.replace("node=2", "node=3")
+SLOW = "command_seconds_bucket outcome=done le=1: 0+{}x30; " + "; ".join(
+    f"command_seconds_bucket outcome=done le={le}: 0+1000x30" for le in ("5", "+Inf")
+)
+LEADER = "epoch_generation instance=b epoch=1: 1000+60x30"
+EXPIRY = "certificate_expiry_timestamp_seconds setting=cert"
+GONE = "up: 1 1 0x30; node_id: 2 2 stale"
+
+
+def lasting(series, minutes, *quiet):
+    """Fires if the value stays 1 for these minutes, and not if it ends just before."""
+    return minutes + 1, [f"{series}: 1"], [f"{series}: 1x{minutes - 1} 0x2", *quiet]
+
+
+def unless_in_maintenance(minutes, fires, *quiet):
+    return minutes, [f"{fires}; {OTHER_IN_MAINTENANCE}"], [f"{fires}; {IN_MAINTENANCE}", *quiet]
+
+
+# Alert: minutes, cases that fire, cases that must not. A case is "metric label=value: samples; …", with samples in
+# promtool's notation. A single number lasts all the time. The default labels are job=prod and instance=a.
+CASES = {
+    "StaleData": unless_in_maintenance(5, "cache_age_seconds: 0+60x5", "cache_age_seconds: 0 70 0x5"),
+    "NotServing": unless_in_maintenance(5, "state state=cold: 1", "state state=syncing: 1 0x5; state state=live: 1"),
+    "ThroughPeer": unless_in_maintenance(16, "source source=agent: 1", "source source=etcd: 1"),
+    "Problem": (
+        6,
+        ["problem reason=UNAVAILABLE: 1", f"problem reason=SCHEMA_TOO_NEW: 1; {IN_MAINTENANCE}"],
+        ["problem reason=UNAVAILABLE: 1 1 stale", f"problem reason=UNAVAILABLE: 1; {IN_MAINTENANCE}"],
+    ),
+    "NodeDown": (
+        3,
+        ["nodes_down cause=agent: 1", "nodes liveness=down: 1"],
+        [
+            "nodes_down cause=agent: 0; nodes_down cause=maintenance: 1; nodes instance=old liveness=down: 1",
+            "node_id: 1; nodes liveness=down: 1",  # the agent's data is old
+        ],
+    ),
+    "NotLive": unless_in_maintenance(3, "live: 0", "live: 0 1x3"),
+    "Flapping": unless_in_maintenance(10, "lease_losses_total: 0+1x10", "lease_losses_total: 7x4 8x5"),
+    "Reconnecting": unless_in_maintenance(20, "reconnects_total: 0+10x20", "reconnects_total: 0+1x20"),
+    "Relisting": (10, ["relists_total: 0+1x10"], ["relists_total: 9x4 10x5"]),
+    "Quarantine": (1, ["quarantined_records: 1"], ["quarantined_records: 0"]),
+    "CommandsUnknown": (
+        3,
+        [
+            "commands_total outcome=unknown: 0 0 1 1",
+            "commands_total outcome=defect: 1; start_time_seconds: 0",
+            "command_seconds_count outcome=unknown: 1 2",
+        ],
+        ["commands_total outcome=unknown: 1; start_time_seconds: -1000", "commands_total outcome=refused: 0+9x3"],
+    ),
+    "CommandsSlow": (15, [SLOW.format(900)], [SLOW.format(999)]),
+    "GenerationsDiffer": unless_in_maintenance(
+        12,
+        f"{LEADER}; epoch_generation epoch=1: 1000",
+        f"{LEADER}; epoch_generation epoch=1: 941+60x30",  # scraped 59 s earlier
+        f"{LEADER}; epoch_generation epoch=2: 5",
+        f"{LEADER}; epoch_generation epoch=1 job=test: 5",
+    ),
+    "EpochsDiffer": unless_in_maintenance(
+        6, f"{LEADER}; epoch_generation epoch=2: 5", f"{LEADER}; epoch_generation epoch=2: 5 5 stale"
+    ),
+    "ServiceNotRun": (6, ["service_leads: 0"], ["service_leads: 0; service_leads instance=b: 1"]),
+    "ServiceFails": (10, ["service_failures_total: 0+1x10"], ["service_failures_total: 9x4 10x5"]),
+    "ServiceWaits": lasting("service_waiting", 60),
+    "AgentDown": (
+        15,
+        [
+            f"{GONE}; maintenance_end_timestamp_seconds instance=b node=3: 9999",
+            f"{GONE}; maintenance_end_timestamp_seconds instance=b node=2: 600x9 stale",
+            "up: 0; node_id instance=b: 1",
+        ],
+        [f"{GONE}; maintenance_end_timestamp_seconds instance=b node=2: 9999", "up job=web: 0; node_id: 1"],
+    ),
+    "DatabaseDown": lasting("nodes_down cause=database", 1, "nodes_down cause=maintenance: 1"),
+    "ShardsUnavailable": lasting("shards health=unavailable", 1, "shards health=degraded: 9"),
+    "ShardsDegraded": lasting("troubled_shards trouble=too-few-copies", 30),
+    "TooFewNodes": lasting("troubled_shards trouble=too-few-nodes", 30),
+    "CopyFailed": lasting("troubled_shards trouble=failed-copy", 30),
+    "CopyStalled": lasting("troubled_shards trouble=stalled-copy", 15),
+    "CatchUpSlow": lasting("troubled_shards trouble=catching-up", 30),
+    "PlanBlocked": lasting("plans state=blocked", 10, "plans state=running: 1"),
+    "RetentionOverdue": lasting("overdue_groups", 60, "overdue_groups: 9; held: 1"),
+    "ClusterRestored": (
+        1,
+        ["problem reason=CLUSTER_RESTORED: 1", "problem reason=CLUSTER_DESTROYED: 1"],
+        ["problem reason=UNAVAILABLE: 1"],
+    ),
+    "ClusterHeld": lasting("held", 15),
+    "FilesKept": lasting("kept_files", 60),
+    "ReadOnly": lasting("read_only", 30),
+    "CertificateExpires": (1, [f"{EXPIRY}: {20 * DAY}"], [f"{EXPIRY}: {22 * DAY}", f"{EXPIRY}: {DAY}"]),
+    "CertificateExpiresNow": (1, [f"{EXPIRY}: {DAY}", f"{EXPIRY}: -5"], [f"{EXPIRY}: {3 * DAY}"]),
+    "EtcdUnavailable": (3, ["cache_age_seconds: 0+60x3"], ["cache_age_seconds: 99; cache_age_seconds instance=b: 1"]),
+    "EtcdNotCompacted": (
+        61,
+        [
+            f"etcd_kept_revisions: {compaction.FIRST_COMPACTION_BY + 1}; etcd_oldest_revision: 1",
+            f"etcd_kept_revisions: {compaction.MAX_REVISIONS + 1}; etcd_oldest_revision: 7",
+        ],
+        [
+            f"etcd_kept_revisions: {compaction.FIRST_COMPACTION_BY}; etcd_oldest_revision: 1",
+            f"etcd_kept_revisions: {compaction.MAX_REVISIONS}; etcd_oldest_revision: 7",
+        ],
+    ),
+    "EtcdNearlyFull": (
+        11,
+        ["etcd_size_bytes: 1800000000", "etcd_size_bytes: 81; etcd_quota_bytes: 100"],
+        ["etcd_size_bytes: 1700000000", "etcd_size_bytes: 1800000000; etcd_quota_bytes: 8000000000"],
+    ),
+    "EtcdAlarm": (1, ["etcd_alarms: 1"], ["etcd_alarms: 0"]),
+}
+
+
+def parse(case, minutes, job):
+    series = {}
+    for part in case.split("; "):
+        head, samples = part.split(": ")
+        name, *pairs = head.split()
+        labels = {"job": "prod", "instance": "a"} | dict(pair.split("=") for pair in pairs)
+        key = selector("up" if name == "up" else f"etcdmeta_{name}", labels | {"job": job + labels["job"]})
+        series[key] = f"{samples}x{minutes}" if re.fullmatch(r"-?\d+", samples) else samples
+    return series
+
+
+def test_each_alert_has_both_kinds_of_cases_and_is_documented():
+    assert {f"Etcdmeta{name}" for name, (_, fires, quiet) in CASES.items() if fires and quiet} == ALERTS
+    page = (RULES_FILE.parents[1] / "etcdmeta" / "docs" / "monitoring.md").read_text()
+    assert set(re.findall(r"`(Etcdmeta\w+)`", page)) == ALERTS
+
+
+def test_alerts_fire_when_they_should_and_only_then():
+    """Each case is a job of its own, so this also shows that clusters do not affect each other's alerts."""
+    series, expectations = {}, []
+    for name, (minutes, fires, quiet) in CASES.items():
+        for number, case in enumerate((*fires, *quiet)):
+            job, alert = f"{name}-{number}-", f"Etcdmeta{name}"
+            series |= parse(case, minutes, job)
+            expectations.append(expect(job, minutes, [alert] * (case in fires), alert))
+    evaluate(series, expectations)
+
+
+def test_rules_and_panels_are_valid_and_keep_epochs_apart(tmp_path):
+    panels = json.loads(RULES_FILE.with_name("grafana-dashboard.json").read_text())["panels"]
+    queries = [target["expr"].replace("$__rate_interval", "5m") for panel in panels for target in panel["targets"]]
+    assert "etcdmeta_generation" not in RULES + "".join(queries)
+    rules = [{"record": f"query:n{number}", "expr": query} for number, query in enumerate(queries)]
+    (tmp_path / "panels.yml").write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
+    promtool("check", "rules", RULES_FILE, tmp_path / "panels.yml")
