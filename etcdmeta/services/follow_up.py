@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from etcdmeta.commands.plan import StartPlan
-from etcdmeta.errors import EtcdMetaError, InvalidInput, PlanConflict, Refused
+from etcdmeta.errors import EtcdMetaError, InvalidInput, NodeNotFound, PlanConflict, Refused
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -113,5 +113,5 @@ def _plan_again(snapshot: Snapshot, plan: MovePlan, zone_label: str) -> PlanDraf
         return plan_decommission(snapshot, plan.subjects, remove=plan.remove_subjects, zone_label=zone_label)
     try:
         return plan_replacement(snapshot, plan.subjects[0], plan.replacement, zone_label=zone_label)
-    except InvalidInput:
+    except (InvalidInput, NodeNotFound):
         return None
