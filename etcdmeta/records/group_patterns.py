@@ -38,7 +38,7 @@ def _pattern(shard: pb.Shard) -> OwnerPattern:
 
 
 def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
-    """This must have every field of an owner on which `etcdmeta.model.health` depends."""
+    """Every field of an owner on which `etcdmeta.model.health` depends."""
     if o.status == OwnerStatus.COPYING:
         return shard.id
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
