@@ -28,6 +28,7 @@ from etcdmeta.errors import (
     WrongCluster,
 )
 from etcdmeta.model.entities import Node
+from etcdmeta.model.names import is_same_address
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.rpc.pb import agent_pb2 as pb
@@ -87,7 +88,7 @@ class NodeMembership:
             and cluster is not None
             and cluster.cluster_id == identity.cluster_id
             and node.state != NodeState.REMOVED
-            and node.host == self._config.host
+            and is_same_address(node.host, self._config.host)
             and node.reports_liveness
             and self._has_labels(node, is_read_only=cluster.read_only)
             and hmac.compare_digest(node.identity_hash, identity.secret_hash)

@@ -37,12 +37,13 @@ from etcdmeta.commands.node import (
     change_host,
     check_labels,
     claim_identity,
+    exclude_other_spellings,
     find_node_by_identity,
     state_notices,
 )
 from etcdmeta.errors import InvalidInput, NodeAlreadyRunning, NodeExists, NodeIdentityRefused, NodeRemoved, WrongCluster
 from etcdmeta.model.entities import Node
-from etcdmeta.model.names import check_node_address
+from etcdmeta.model.names import check_node_address, is_same_address
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.records import keys
@@ -160,7 +161,7 @@ class JoinNode(Command):
             raise self._identity_refused(f"its secret does not belong to node {claimed.id}")
         if claimed.state == NodeState.REMOVED:
             raise _node_removed_error(claimed)
-        if claimed.host != self.host:
+        if not is_same_address(claimed.host, self.host):
             raise self._identity_refused(f"node {claimed.id} has no identity yet, and its address is {claimed.host}")
 
     def _was_lost_by_restore(self, snapshot: Snapshot) -> bool:
@@ -182,7 +183,7 @@ class JoinNode(Command):
         builder = TransactionBuilder()
         update: dict[str, Any] = {}
         other = None
-        if node.host != self.host:
+        if not is_same_address(node.host, self.host):
             other = snapshot.node_by_host(self.host)
             if other is not None and _has_left_address(snapshot, other):
                 _take_address(builder, snapshot, node, other)
@@ -190,7 +191,7 @@ class JoinNode(Command):
                 self._check_host_is_free(snapshot, node.id)
                 change_host(builder, snapshot, node, self.host)
             self._require_not_live_elsewhere(builder, node, snapshot)
-            update["host"] = self.host
+            update["host"] = self.host if other is None else other.host  # as its key spells it
         update |= self._changed_fields(node, context)
         result = self._result(node.id, snapshot)
         if not update:
@@ -206,6 +207,7 @@ class JoinNode(Command):
         snapshot, builder, node = context.snapshot, TransactionBuilder(), self._make_node(context)
         self._check_host_is_free(snapshot, node.id)
         self._require_not_live_elsewhere(builder, node, snapshot)
+        exclude_other_spellings(builder, snapshot, node.id, node.host)
         claim_identity(builder.create(node), self.identity_hash, node.id)
         summary = f"node {node.id} at {self.host} is back, after a restore had lost its record"
         return builder.build(summary, self._result(node.id, snapshot))
@@ -232,7 +234,7 @@ class JoinNode(Command):
         if row is None or liveness is None:  # if it exists but cannot be decoded, the compare fails
             builder.require_absent(key)
             return
-        if liveness.host == self.host:
+        if is_same_address(liveness.host, self.host):
             _, _, create_revision = row
             builder.require_create_revision(key, create_revision)
             return

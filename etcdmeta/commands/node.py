@@ -6,8 +6,8 @@ A node with an agent joins with `etcdmeta.commands.join`.
 from __future__ import annotations
 
 import hashlib
-import shlex
 from collections.abc import Mapping
+from itertools import starmap
 from typing import Any, ClassVar
 
 from pydantic import Field
@@ -27,10 +27,12 @@ from etcdmeta.errors import InvalidInput, NodeExists, NodeNotFound, NodeOwnsShar
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import NodeCondition, condition_of
-from etcdmeta.model.names import check_node_address
+from etcdmeta.model.labels import format_label_change
+from etcdmeta.model.names import canonical_address, check_node_address, is_same_address
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
+from etcdmeta.quoting import quote_arguments
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_name_ref
 
@@ -94,13 +96,14 @@ class AddNode(Command):
                 remedy="join under another address, or start with the data directory of the registered node",
             )
         if self.labels and dict(self.labels) != dict(node.labels):
-            changes = [f"{key}={value}" for key, value in self.labels.items()]
-            changes += [f"{key}-" for key in node.labels if key not in self.labels]
+            changes = list(starmap(format_label_change, self.labels.items()))
+            changes += [format_label_change(key, None) for key in node.labels if key not in self.labels]
             raise NodeExists(
                 f"{self.host} is already registered as node {node.id}, with other labels",
                 value=dict(node.labels),
                 rule="joining again changes nothing, so the labels must match the existing ones",
-                remedy=f"join without labels, or change them: `etcdmeta node label {node.id} {shlex.join(changes)}`",
+                remedy="join without labels, or change them: "
+                f"`etcdmeta node label {node.id} {quote_arguments(*changes)}`",
             )
         cluster_id = 0 if snapshot.cluster is None else snapshot.cluster.cluster_id
         return unchanged(
@@ -136,7 +139,7 @@ class UpdateNode(Command):
         if self.host is not None and self.host != node.host:
             check_node_address(self.host)
             other = snapshot.node_by_host(self.host)
-            if other is not None:
+            if other is not None and other.id != node.id:
                 raise NodeExists(
                     f"{self.host} is already registered as node {other.id}",
                     value=self.host,
@@ -255,7 +258,7 @@ class LabelNode(Command):
         check_labels(after)  # together with the existing ones there may be too many
         builder = TransactionBuilder().update(keys.node(node.id), node, labels=after)
         changes = [f"{key}={value}" for key, value in self.labels.items() if before.get(key) != value]
-        changes += [f"{key}-" for key in dict.fromkeys(self.without) if key in before]
+        changes += [format_label_change(key, None) for key in dict.fromkeys(self.without) if key in before]
         listed = " ".join(changes[:MAX_LABELS_LISTED])
         more = f" and {len(changes) - MAX_LABELS_LISTED} more" if len(changes) > MAX_LABELS_LISTED else ""
         return builder.build(f"labelled node {node.id} ({node.host}): {listed}{more}", result)
@@ -488,6 +491,7 @@ def add_node(context: CommandContext, node: Node, cluster_id: int, epoch: int, *
         cluster_id = snapshot.cluster.cluster_id
     node = node.model_copy(update={"id": context.ids.take(node=1)["node"][0]})
     builder.create(node)
+    exclude_other_spellings(builder, snapshot, node.id, node.host)
     if node.identity_hash:
         claim_identity(builder, node.identity_hash, node.id)
     return builder.build(
@@ -517,7 +521,26 @@ def change_host(builder: TransactionBuilder, snapshot: Snapshot, node: Node, hos
     """Replaces the key of a node's address. ``host`` must be free. The caller writes the node's record."""
     builder.require_mod_revision(keys.host_name(node.host), snapshot.host_name_revision(node.host))
     builder.require_absent(keys.host_name(host))
+    if not is_same_address(node.host, host):
+        exclude_other_spellings(builder, snapshot, node.id, host)
     builder.delete(keys.host_name(node.host)).put(keys.host_name(host), encode_name_ref(node.id))
+
+
+SPELLINGS = "spellings"
+
+
+def exclude_other_spellings(builder: TransactionBuilder, snapshot: Snapshot, node_id: int, host: str) -> None:
+    """Makes sure that no other node gets this free address in another spelling at the same time.
+
+    The key of an address has the spelling that was given, because older releases look for that. So a command with
+    another spelling than the canonical one also writes a key that each new address compares. It is kept among the
+    identities, which every release caches and none deletes. Only its revision matters.
+    """
+    canonical = canonical_address(host)
+    key, row = keys.identity_name(SPELLINGS), snapshot.tables.identity_names.get(SPELLINGS)
+    builder.require_mod_revision(key, 0 if row is None else row[1])
+    if host != canonical:
+        builder.require_absent(keys.host_name(canonical)).put(key, encode_name_ref(node_id))
 
 
 def state_notices(node: Node) -> list[str]:

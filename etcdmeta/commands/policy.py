@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import Any, ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
@@ -12,6 +11,7 @@ from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.names import check_name, format_policy
 from etcdmeta.model.retention import check_durations, normalise_group_duration
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
+from etcdmeta.quoting import quote_arguments
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_name_ref, encode_record
 
@@ -80,7 +80,7 @@ class CreatePolicy(Command):
                 f"policy {self.name!r} already exists in database {self.database!r}, but it is not the default",
                 value=self.name,
                 rule="creating a policy again does not make it the default",
-                remedy=f"`etcdmeta rp set-default {shlex.quote(format_policy(self.database, self.name))}`",
+                remedy=f"`etcdmeta rp set-default {quote_arguments(format_policy(self.database, self.name))}`",
             )
         return unchanged(
             f"policy {self.name!r} already exists",

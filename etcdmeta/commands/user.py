@@ -7,7 +7,6 @@ stored under ``secret/U`` only. It does not appear in any summary, result, error
 from __future__ import annotations
 
 import re
-import shlex
 from typing import ClassVar, Final
 
 from pydantic import Field
@@ -18,6 +17,7 @@ from etcdmeta.model.entities import Grant, User
 from etcdmeta.model.names import check_printable_name
 from etcdmeta.model.snapshot import DatabaseView
 from etcdmeta.model.states import Privilege
+from etcdmeta.quoting import quote_arguments
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_secret
 
@@ -165,7 +165,7 @@ class GrantPrivilege(Command):
                 "there is no privilege to grant",
                 value=self.privilege.value,
                 rule="the privilege is read, write or all",
-                remedy=f"`etcdmeta user revoke {shlex.quote(self.user)} {shlex.quote(self.database)}` removes all",
+                remedy=f"`etcdmeta user revoke {quote_arguments(self.user, self.database)}` removes all",
             )
         user = context.snapshot.user(self.user)
         database = context.snapshot.database(self.database)

@@ -6,7 +6,6 @@ started, not replaced. The table of troubles in docs/operating.md has the result
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
@@ -30,6 +29,7 @@ from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import format_time
+from etcdmeta.quoting import quote_arguments
 
 _UNREACHABLE = (NodeAvailability.DOWN, NodeAvailability.GONE)
 _INCOMPLETE = (OwnerStatus.FAILED, OwnerStatus.COPYING)
@@ -114,7 +114,10 @@ def _create_first_shard(snapshot: Snapshot) -> Advice:
         return Advice("etcdmeta node join --help", "shards need a node")
     for database in snapshot.databases():
         if policy := database.default_policy or next(iter(database.policies()), None):
-            return Advice(f"etcdmeta group create {shlex.quote(format_policy(database.name, policy.name))} --at now")
+            return Advice(
+                "etcdmeta group create "
+                + quote_arguments(format_policy(database.name, policy.name), options="--at now")
+            )
     if snapshot.databases():
         return Advice("etcdmeta rp create --help", "shards need a retention policy")
     return Advice("etcdmeta db create --help", "shards need a database")
@@ -262,7 +265,9 @@ def _add_node_or_lower_replicas(status: ShardStatus) -> list[Advice]:
             remark=f"{policy} wants {status.wanted} copies, but only {pluralize(possible, 'node')} can hold one: "
             "add a node or lower --replicas."
         ),
-        Advice(f"etcdmeta rp alter {shlex.quote(policy)} --replicas {possible}", "if no node will be added"),
+        Advice(
+            "etcdmeta rp alter " + quote_arguments(policy, options=f"--replicas {possible}"), "if no node will be added"
+        ),
     ]
 
 

@@ -170,6 +170,27 @@ DAY: Final = Duration(24 * HOUR)
 WEEK: Final = Duration(7 * DAY)
 
 
+def parse_typed_duration(text: str, *, allow_forever: bool = True) -> Duration:
+    """Parse a duration that a person has written. Raises `InvalidDuration`.
+
+    A number without a unit counts as nanoseconds only if it is whole seconds, or at least an hour.
+    """
+    text = text.strip()
+    duration = Duration.parse(text)
+    if text.isdigit() and duration % SECOND and duration < HOUR:
+        raise InvalidDuration(
+            f"duration {text!r} has no unit",
+            value=text,
+            rule="the units are ns, u, ms, s, m (minutes), h, d and w",
+            remedy=f"add the unit, such as {text}s for seconds",
+        )
+    if text.upper() == "INF" and not allow_forever:
+        raise InvalidDuration(
+            "this duration cannot be INF", value=text, rule="only a policy lasts forever", remedy="write it as 30d"
+        )
+    return duration
+
+
 def _format_decimal(nanoseconds: int, unit: int) -> str:
     """``nanoseconds`` as a number of ``unit``, with as many decimals as necessary."""
     whole, remainder = divmod(nanoseconds, unit)

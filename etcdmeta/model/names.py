@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from functools import lru_cache
 from ipaddress import AddressValueError, IPv6Address
 from typing import Final
 from urllib.parse import SplitResult, urlsplit
@@ -102,6 +103,30 @@ def check_node_address(address: str) -> str:
     if not _is_port(port):
         raise _invalid_address(address, "the port is a number from 1 to 65535")
     return address
+
+
+@lru_cache(maxsize=4096)
+def canonical_address(address: str) -> str:
+    """The spelling by which addresses are compared. Names are not resolved, and what is no address stays as it is.
+
+    It has lower case, no dot at the end of the host, no leading zeros, and the shortest form of an IPv6 address.
+    """
+    host, _, port = address.rpartition(":")
+    if not _is_host(host) or not _is_port(port):
+        return address
+    if host.startswith("["):
+        ip = IPv6Address(host[1:-1])
+        host = str(ip.ipv4_mapped or f"[{ip}]")
+    else:
+        host = host.lower().removesuffix(".")
+        if re.fullmatch(r"[0-9]+(\.[0-9]+){3}", host):
+            host = ".".join(str(int(part)) for part in host.split("."))
+    return f"{host}:{int(port)}"
+
+
+def is_same_address(one: str, other: str) -> bool:
+    """Whether these are spellings of one address."""
+    return canonical_address(one) == canonical_address(other)
 
 
 def mask_passwords(text: str) -> str:

@@ -19,7 +19,6 @@ answer would be correct.
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeVar
@@ -56,7 +55,7 @@ from etcdmeta.model.entities import (
     User,
 )
 from etcdmeta.model.file_report import FileReport
-from etcdmeta.model.names import format_policy, quote_name
+from etcdmeta.model.names import format_policy, is_same_address, quote_name
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
 from etcdmeta.model.routing import MissingGroup, Point, Route
@@ -73,6 +72,7 @@ from etcdmeta.model.tables import (
     Tables,
 )
 from etcdmeta.model.times import AnyTime, to_time
+from etcdmeta.quoting import quote_arguments
 
 P = TypeVar("P", bound=Point)
 R = TypeVar("R", bound=Record)
@@ -205,7 +205,7 @@ class Snapshot:
         if default is None:
             default_id = view.record.default_policy_id
             self.require_readable(f"the default policy of {database!r}", "policy", view.id, default_id)
-            names = [shlex.quote(format_policy(database, other.name)) for other in view.policies()]
+            names = [quote_arguments(format_policy(database, other.name)) for other in view.policies()]
             raise PolicyNotFound(
                 f"database {database!r} has no default policy",
                 value=database,
@@ -359,7 +359,7 @@ class Snapshot:
         node = None if isinstance(which, int) else self.node_by_host(which)
         if node is None and isinstance(which, str):
             digits = which.removeprefix("n")
-            node_id = int(digits) if digits.isascii() and digits.isdigit() else None
+            node_id = int(digits) if digits.isascii() and digits.isdigit() and len(digits) < 100 else None
         if node is None and node_id is not None:
             node = self._find_readable_node(node_id)
         if node is None:
@@ -377,8 +377,11 @@ class Snapshot:
         return None if row is None else self.decode(Node, row, node_id)
 
     def node_by_host(self, host: str) -> Node | None:
-        """The node with this address, or None."""
-        row = self.tables.host_names.get(host)
+        """The node with this address in any spelling, or None. Of several such nodes, the one with this spelling."""
+        names = self.tables.host_names
+        row = names.get(host)
+        if row is None:
+            row = names.get(min((name for name in names if is_same_address(name, host)), default=host))
         if row is None:
             self.require_readable(f"the node at {host}", "host name", host)
             return None
@@ -680,7 +683,7 @@ class DatabaseView:
             raise PolicyNotFound(
                 f"there is no retention policy {name!r} in database {self.name!r}",
                 value=name,
-                remedy=f"`etcdmeta rp list {shlex.quote(self.name)}` shows the policies",
+                remedy=f"`etcdmeta rp list {quote_arguments(self.name)}` shows the policies",
             )
         return view
 
@@ -712,7 +715,7 @@ class DatabaseView:
             raise QueryNotFound(
                 f"there is no continuous query {name!r} in database {self.name!r}",
                 value=name,
-                remedy=f"`etcdmeta cq list {shlex.quote(self.name)}` shows the queries",
+                remedy=f"`etcdmeta cq list {quote_arguments(self.name)}` shows the queries",
             )
         return query
 
@@ -868,7 +871,7 @@ class PolicyView:
             raise SubscriptionNotFound(
                 f"there is no subscription {name!r} in {self.database.name!r}.{self.name!r}",
                 value=name,
-                remedy=f"`etcdmeta sub list {shlex.quote(quote_name(self.database.name))}` shows the subscriptions",
+                remedy=f"`etcdmeta sub list {quote_arguments(quote_name(self.database.name))}` shows the subscriptions",
             )
         return subscription
 

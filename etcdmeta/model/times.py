@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from etcdmeta.errors import InvalidDuration, InvalidTime
-from etcdmeta.model.durations import SECOND, Duration
+from etcdmeta.model.durations import SECOND, Duration, parse_typed_duration
 
 # InfluxDB 1.x reserves the lowest and highest values of int64 (its MinNanoTime and MaxNanoTime).
 MIN_TIME: Final = -9223372036854775806
@@ -71,6 +71,26 @@ def parse_time(text: str, *, now: int) -> int:
     if absolute := _RFC3339.fullmatch(text):
         return _check_parsed(text, _parse_rfc3339(text, absolute))
     raise _syntax_error(text)
+
+
+def parse_typed_time(text: str, *, now: int) -> int:
+    """`parse_time` for what a person has written.
+
+    Refuses numbers other than 0 that have fewer than 18 digits. As nanoseconds they are within about three years of
+    1970, so they are more likely a date, or seconds, milliseconds or microseconds.
+    """
+    text = text.strip()
+    parsed = parse_time(text, now=now)
+    if (relative := _RELATIVE.fullmatch(text)) and relative[2]:
+        parse_typed_duration(relative[2], allow_forever=False)
+    if _INTEGER.fullmatch(text) and 0 < abs(to_time(parsed)) < 10**17:
+        raise InvalidTime(
+            f"time {text} is ambiguous: as nanoseconds it is {format_time(parsed)}",
+            value=text,
+            rule="a number is nanoseconds since 1970, and has at least 18 digits",
+            remedy=_EXAMPLES,
+        )
+    return parsed
 
 
 def format_time(nanoseconds: int) -> str:

@@ -6,7 +6,7 @@ import re
 import time
 
 from etcdmeta.errors import InvalidInput, InvalidName
-from etcdmeta.model.times import format_time, parse_time, to_time
+from etcdmeta.model.times import format_time, parse_typed_time
 
 _NAME_PART = r'("(?:[^"\\]|\\.)*"|[^."]+)'
 _POLICY = re.compile(rf"{_NAME_PART}(?:\.{_NAME_PART})?")
@@ -33,15 +33,14 @@ def parse_policy(text: str) -> tuple[str, str]:
 
 def parse_id(text: str, what: str) -> int:
     """Parse an id: a decimal number of at most 64 bits. ``what`` names the kind of object. Raises InvalidInput."""
-    if text.isascii() and text.isdigit() and int(text) < 2**64:
+    if text.isascii() and text.isdigit() and len(text) < 100 and int(text) < 2**64:
         return int(text)
     raise InvalidInput(f"{text!r} is not a valid {what} id", value=text, rule="ids are decimal numbers")
 
 
 def parse_time_argument(text: str) -> int:
     """Parse a time, which may be relative to now, into nanoseconds since 1970. Raises `InvalidTime`."""
-    parsed = parse_time(text, now=time.time_ns())
-    return to_time(parsed) if text.isdigit() else parsed
+    return parse_typed_time(text, now=time.time_ns())
 
 
 def check_time_range(since: int | None, until: int | None) -> None:

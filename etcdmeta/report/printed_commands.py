@@ -6,16 +6,18 @@ command in one of two forms, and `add_connection_flags` completes it when the te
 - within a sentence, between backticks;
 - on a line of its own, optionally after a label such as ``Next:``. A remark follows behind ``#``.
 
-Arguments are real names, quoted with `shlex.quote`. A command is never cut or wrapped: the terminal continues a long
-line on the next row, and copies it as one line.
+Arguments are real names, quoted by `etcdmeta.quoting`. A command is never cut or wrapped: the terminal continues a
+long line on the next row, and copies it as one line.
 """
 
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Mapping
+from itertools import takewhile
 from typing import Any
+
+from etcdmeta.quoting import quote_word
 
 COMMAND_NAMES = (
     "health", "check", "watch", "history", "query", "export", "import", "backup", "restore", "demo", "cluster",
@@ -25,6 +27,7 @@ COMMAND_NAMES = (
 _CLUSTER_FLAGS = ("config", "context", "endpoints", "cluster")
 _TLS_FLAGS = ("cacert", "cert", "key")
 _CREDENTIALS = re.compile(r"(^|,|//)(?:(?!//)[^,])*@")
+_WORD = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
 _COMMAND = re.compile(
     r"(?P<before>`|^ *(?:\S+: +)?)etcdmeta "
     rf"(?P<arguments>(?:-|(?:{'|'.join(COMMAND_NAMES)})\b)[^`\n]*)",
@@ -40,8 +43,9 @@ def add_connection_flags(text: str, flags: Mapping[str, Any]) -> str:
     """
 
     def complete(match: re.Match[str]) -> str:
-        added = _select_flags(match["arguments"].partition(" # ")[0].split(), flags)
-        return f"{match['before']}{shlex.join(['etcdmeta', *added])} {match['arguments']}"
+        first, *others = _WORD.findall(match["arguments"])
+        added = _select_flags([first, *takewhile(lambda word: word not in ("#", "--"), others)], flags)
+        return f"{match['before']}{' '.join(['etcdmeta', *map(quote_word, added)])} {match['arguments']}"
 
     return _COMMAND.sub(complete, text) if "etcdmeta " in text else text
 

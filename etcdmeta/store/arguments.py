@@ -11,7 +11,7 @@ from etcdmeta.errors import (
     InvalidDuration,
     InvalidInput,
 )
-from etcdmeta.model.durations import Duration
+from etcdmeta.model.durations import Duration, parse_typed_duration
 
 if TYPE_CHECKING:
     from etcdmeta.commands import catalog as commands
@@ -28,7 +28,7 @@ E = TypeVar("E", bound=StrEnum)
 def to_duration(value: AnyDuration) -> Duration:
     """``value``: text as in InfluxQL or Go, nanoseconds, or a timedelta. Raises `InvalidDuration`."""
     if isinstance(value, str):
-        return Duration.parse(value)
+        return parse_typed_duration(value)
     if isinstance(value, timedelta):
         microseconds = value.days * 86_400_000_000 + value.seconds * 1_000_000 + value.microseconds
         value = microseconds * 1000

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import copy
 import secrets
-import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -34,6 +33,7 @@ from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, Move, MoveP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import NodeState, Privilege, StoredOwnerStatus, SubscriptionMode
 from etcdmeta.model.times import AnyTime, to_time
+from etcdmeta.quoting import quote_arguments
 from etcdmeta.records.codec import encode_moves
 from etcdmeta.store.arguments import AnyDuration, parse_enum, to_duration, to_optional_duration
 from etcdmeta.store.operations import Outcome
@@ -654,7 +654,7 @@ def check_same_password(verify_password: Callable[..., bool], name: str, passwor
             f"user {name!r} already exists with another password",
             value=name,
             rule="creating a user again changes nothing, so the password must match the existing one",
-            remedy=f"change the password with `etcdmeta user passwd {shlex.quote(name)}`, or choose another name",
+            remedy=f"change the password with `etcdmeta user passwd {quote_arguments(name)}`, or choose another name",
         )
 
 

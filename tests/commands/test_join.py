@@ -65,7 +65,9 @@ def test_new_node_compares_that_its_identity_is_free(cluster) -> None:
     transaction = cluster.run(join("h2:8088", OTHER_IDENTITY, cluster_id=1000, epoch=1000))
     assert transaction.result == {"node_id": 2, "cluster_id": CLUSTER, "known": False}
     touched = {keys.node(2), keys.host_name("h2:8088"), identity_key(OTHER_IDENTITY)}
-    assert set(transaction.compares) == {Compare.absent(key) for key in touched}
+    assert set(transaction.compares) == {Compare.absent(key) for key in touched} | {
+        Compare.mod_revision(keys.identity_name("spellings"), 0)
+    }
     assert {write.key for write in transaction.writes} == touched
 
 
@@ -107,6 +109,7 @@ def test_node_with_a_new_address_keeps_its_id(cluster) -> None:
         Compare.mod_revision(keys.node(1), mods[0]),
         Compare.mod_revision(keys.host_name("h1:8088"), mods[1]),
         Compare.absent(keys.host_name("h2:8088")),
+        Compare.mod_revision(keys.identity_name("spellings"), 0),
         Compare.absent(keys.liveness(1)),
     }
     assert Delete(keys.host_name("h1:8088")) in transaction.writes

@@ -96,7 +96,11 @@ def test_add_compares_and_writes(cluster) -> None:
     transaction = cluster.run(add("h2:8088"))
     assert transaction.result["node_id"] == 2
     assert {w.key for w in transaction.writes} == {keys.node(2), keys.host_name("h2:8088")}
-    assert set(transaction.compares) == {Compare.absent(keys.node(2)), Compare.absent(keys.host_name("h2:8088"))}
+    assert set(transaction.compares) == {
+        Compare.absent(keys.node(2)),
+        Compare.absent(keys.host_name("h2:8088")),
+        Compare.mod_revision(keys.identity_name("spellings"), 0),
+    }
     node = cluster.snapshot.node("h1:8088")
     assert (node.id, dict(node.labels), node.state) == (1, {"zone": "a"}, NodeState.JOINED)
 
@@ -150,7 +154,7 @@ def test_update_the_address(cluster) -> None:
     transaction = cluster.run(UpdateNode(node_id=1, host="h9:8088"))
     assert cluster.snapshot.node_by_host("h1:8088") is None
     assert cluster.snapshot.node("h9:8088").id == 1
-    assert len(transaction.compares) == 3
+    assert len(transaction.compares) == 4
     assert cluster.run(add()).result["node_id"] == 2
 
 

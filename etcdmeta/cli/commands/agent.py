@@ -173,7 +173,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
     from etcdmeta.agent.config import REPAIR_SERVICE, parse_services
     from etcdmeta.agent.logs import logging_to
     from etcdmeta.agent.process import run as run_process
-    from etcdmeta.cli.runtime.parse import parse_labels
+    from etcdmeta.model.labels import parse_labels
     from etcdmeta.page import page_routes
 
     settings = session.settings

@@ -15,6 +15,7 @@ from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.snapshot import DatabaseView
 from etcdmeta.report.databases import make_database_item, make_database_listing
+from etcdmeta.store.arguments import to_optional_duration
 
 app = command_group("db")
 
@@ -59,7 +60,12 @@ def create(
     ] = None,
 ) -> None:
     """Create a database with a default retention policy named autogen."""
-    command = CreateDatabase(name=name, duration=duration, replicas=replicas, group_duration=shard_duration)
+    command = CreateDatabase(
+        name=name,
+        duration=to_optional_duration(duration),
+        replicas=replicas,
+        group_duration=to_optional_duration(shard_duration),
+    )
     execute(session, command, show=lambda snap: make_database_listing([snap.database(name)]))
 
 

@@ -25,7 +25,7 @@ from etcdmeta.commands.group_maintenance import (
     UntruncateShardGroups,
 )
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.durations import Duration
+from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import CATCHING_UP
 from etcdmeta.model.names import format_policy, pluralize
@@ -143,7 +143,9 @@ def precreate(
 
     Each policy whose newest shard group ends soon gets the next one.
     """
-    command = PrecreateShardGroups(until=time.time_ns() + Duration.parse(ahead), database=database)
+    command = PrecreateShardGroups(
+        until=time.time_ns() + parse_typed_duration(ahead, allow_forever=False), database=database
+    )
     before = {group.id for group in session.read_snapshot()[0].groups()}
     execute(
         session,

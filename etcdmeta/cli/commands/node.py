@@ -17,13 +17,14 @@ from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, ExitCode, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.exit_codes import DEGRADED, UNAVAILABLE
-from etcdmeta.cli.runtime.parse import new_random_id, parse_labels
+from etcdmeta.cli.runtime.parse import new_random_id
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.node import AddNode, LabelNode
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.advice import advise_on_lost_node
 from etcdmeta.model.health import NodeCondition
+from etcdmeta.model.labels import parse_label_changes, parse_labels
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
@@ -123,29 +124,6 @@ def label(
     values, removed = parse_label_changes(labels)
     node_id = session.read_snapshot()[0].node(node).id
     execute(session, LabelNode(node_id=node_id, labels=values, without=removed), show=list_nodes(node_id))
-
-
-def parse_label_changes(changes: Sequence[str]) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Parse changes such as ``zone=a`` and ``zone-``; returns the labels to set, and those to remove.
-
-    Raises `InvalidInput`.
-    """
-    values: dict[str, str] = {}
-    removed: list[str] = []
-    for text in changes:
-        key, equals, value = text.partition("=")
-        if equals and key and key not in values:
-            values[key] = value
-        elif not equals and text.endswith("-") and len(text) > 1:
-            removed.append(text[:-1])
-        else:
-            is_duplicate = bool(equals and key)
-            raise InvalidInput(
-                f"{key!r} is set twice" if is_duplicate else f"{text!r} is not a valid change of a label",
-                value=text,
-                rule="zone=a sets a label, zone- removes it; each label can be given once",
-            )
-    return values, tuple(removed)
 
 
 # --- One node in full, for `node show`

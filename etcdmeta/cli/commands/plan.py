@@ -36,7 +36,7 @@ from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.plan import AbortPlan, PausePlan, StartPlan
 from etcdmeta.errors import PlanConflict
-from etcdmeta.model.durations import Duration
+from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import Health, format_seconds
 from etcdmeta.model.names import pluralize
@@ -307,7 +307,7 @@ def verify(
     the owners of the shard, "gone" if the shard was deleted, and "left" if the plan was aborted before the move was
     done.
     """
-    max_age_seconds = Duration.parse(max_age) / 1e9
+    max_age_seconds = parse_typed_duration(max_age, allow_forever=False) / 1e9
     snapshot, info = session.read_snapshot()
     record = snapshot.plan(plan)
     with session.show_progress("evaluating the moves"):

@@ -19,6 +19,7 @@ from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.report.databases import PolicyItem, make_policy_listing
 from etcdmeta.report.text import format_period
+from etcdmeta.store.arguments import to_optional_duration
 
 app = command_group("rp")
 
@@ -66,9 +67,9 @@ def create(
     command = CreatePolicy(
         database=database,
         name=name,
-        duration=duration,
+        duration=to_optional_duration(duration),
         replicas=replicas,
-        group_duration=shard_duration,
+        group_duration=to_optional_duration(shard_duration),
         default=default,
     )
     execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
@@ -101,9 +102,9 @@ def alter(
         database=database,
         name=name,
         new_name=new_name,
-        duration=duration,
+        duration=to_optional_duration(duration),
         replicas=replicas,
-        group_duration=shard_duration,
+        group_duration=to_optional_duration(shard_duration),
         default=default,
     )
     question = _describe_expiry(session.read_snapshot()[0].policy(database, name), command.duration)

@@ -24,7 +24,7 @@ from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import live_screen, print_screens, print_via_pager
 from etcdmeta.errors import GroupNotFound
-from etcdmeta.model.durations import Duration
+from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
 from etcdmeta.model.names import format_policy, pluralize
@@ -58,7 +58,7 @@ def status(
     ] = False,
 ) -> int:
     """Show the health of shards, problems first, and what to do."""
-    output, max_age_seconds = session.output, int(Duration.parse(max_age)) / 1e9
+    output, max_age_seconds = session.output, int(parse_typed_duration(max_age, allow_forever=False)) / 1e9
     make_view = partial(make_status_view, session, shards, max_age=max_age_seconds)
     if watch:
         check_streaming_format(output)

@@ -1,4 +1,4 @@
-"""Parses arguments that only commands accept: policies, ``key=value`` labels and sizes."""
+"""Parses arguments that only commands accept: policies and sizes."""
 
 from __future__ import annotations
 
@@ -34,17 +34,6 @@ def select_policies(snapshot: Snapshot, texts: Sequence[str]) -> Iterator[Policy
         name, policy = parse_policy(text)
         found = snapshot.database(name)
         yield from [found.policy(policy)] if policy else found.policies()
-
-
-def parse_labels(labels: Sequence[str]) -> dict[str, str]:
-    """Parse labels such as ``zone=a``. Raises InvalidInput."""
-    parsed: dict[str, str] = {}
-    for label in labels:
-        key, equals, value = label.partition("=")
-        if not equals or not key:
-            raise InvalidInput(f"{label!r} is not a valid label", value=label, remedy="write --label zone=a")
-        parsed[key] = value
-    return parsed
 
 
 def new_random_id() -> int:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from etcdmeta.cli.commands.node import parse_label_changes
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.labels import parse_label_changes
 from tests.cli.conftest import Cli
 
 

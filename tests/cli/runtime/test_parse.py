@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from etcdmeta.cli.runtime.parse import parse_full_policy, parse_labels
+from etcdmeta.cli.runtime.parse import parse_full_policy
 from etcdmeta.errors import InvalidInput, InvalidName
+from etcdmeta.model.labels import parse_labels
 from etcdmeta.model.names import format_policy
 from etcdmeta.report.parse import parse_id, parse_policy
 from tests.cli.conftest import Cli

@@ -1,0 +1,53 @@
+"""Keeps users' text from being interpreted by a terminal, a spreadsheet or a shell."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+
+# What JSON leaves unescaped: DEL, the C1 controls, Unicode's line breaks, and marks that reorder the text behind them.
+_HIGH_CONTROLS = r"\x7f-\x9f\u2028-\u202e\u2066-\u2069"
+_JSON_CONTROL = re.compile(f"[{_HIGH_CONTROLS}]")
+_CONTROL = re.compile(rf"[\x00-\x1f{_HIGH_CONTROLS}]")
+_FORMULA = re.compile(r'[\s"]*[=+\-@]')  # spreadsheets may drop spaces and quotes first
+
+
+def escape_controls(text: str, keep: str = "") -> str:
+    r"""Write control characters as ``\n``, ``\x1b`` and so on, except those in ``keep``."""
+    if text.isprintable():
+        return text
+    return _CONTROL.sub(lambda found: found[0] if found[0] in keep else ascii(found[0])[1:-1], text)
+
+
+def escape_json(text: str) -> str:
+    """Return JSON of the same value, without control characters in its strings."""
+    if text.isascii() and "\x7f" not in text:
+        return text
+    return _JSON_CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+def defuse_formula(text: str) -> str:
+    """Put an apostrophe before a text that a spreadsheet would compute."""
+    return f"'{text}" if _FORMULA.match(text) else text
+
+
+def quote_word(word: str) -> str:
+    """Quote one word for a shell. The result is printable, and has no backtick, which would end a printed command."""
+    if word.isprintable() and "`" not in word:
+        return f"'{word}'" if re.fullmatch(r"=[^']*", word) else shlex.quote(word)  # zsh expands =name
+    stored = word.encode("utf-8", "surrogateescape")
+    return "$'" + re.sub(rb"[^\w./:=,-]", lambda found: b"\\%03o" % found[0][0], stored).decode() + "'"
+
+
+def quote_arguments(*names: str, options: str = "") -> str:
+    """The end of a printed command: ``names`` as its arguments, also if one begins with ``-``, and its ``options``."""
+    words = list(map(quote_word, names))
+    words = [options, "--", *words] if any(name.startswith("-") for name in names) else [*words, options]
+    return " ".join(filter(None, words))
+
+
+def quote_path(path: str | os.PathLike[str]) -> str:
+    """A path as an argument of any program."""
+    text = os.fspath(path)
+    return quote_word(f"./{text}" if text.startswith("-") else text)
