@@ -6,17 +6,28 @@ All functions block, for up to seconds in large clusters. ``flags`` are the conn
 from __future__ import annotations
 
 import json
-from collections import defaultdict
+import time
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from etcdmeta.agent.sources import PEERS_ENDPOINT
 from etcdmeta.model.health import Health, HealthSummary
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.outages import NO_MAJORITY
 from etcdmeta.model.states import OwnerStatus
-from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, find_snapshot_warnings
+from etcdmeta.report.cluster_health import (
+    ENDPOINT_TIMEOUT_SECONDS,
+    MAX_CACHE_AGE_SECONDS,
+    ClusterHealth,
+    find_member_warnings,
+    find_snapshot_warnings,
+    judge_health,
+)
+from etcdmeta.report.health_listing import EtcdMemberItem, advise_on_endpoints, make_member_item
 from etcdmeta.report.history import make_history_listing
-from etcdmeta.report.items import Id, Item
+from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import Listing, SnapshotInfo, make_envelope
 from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.report.plan_view import describe_plan, make_plan_listing
@@ -31,9 +42,10 @@ from etcdmeta.report.shard_overview import (
     describe_problem,
     find_problems,
 )
-from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards
+from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards, evaluate_shards
 from etcdmeta.report.text import list_some
 from etcdmeta.store import MetaStore
+from etcdmeta.store.metastore import read_member_statuses
 
 MAX_LISTED = 10
 """Shards and warnings in the summary, and operations in the history."""
@@ -46,6 +58,7 @@ class PolicyMapItem(Item, kind="PolicyMapList", plural="policies"):
     - ``health``: the shards of each health except ok.
     - ``owners``: for each node id, its shards by the condition of the owner: its status, catching-up, down, gone, or
       unknown.
+    - ``starts``: the times at which groups begin, oldest first. ``sizes``: how many of the shards begin at each.
     """
 
     database: str
@@ -53,6 +66,8 @@ class PolicyMapItem(Item, kind="PolicyMapList", plural="policies"):
     shard_ids: list[Id]
     health: Mapping[str, list[int]]
     owners: Mapping[str, Mapping[str, list[int]]]
+    starts: list[Time]
+    sizes: list[int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +110,27 @@ def read_map(store: MetaStore) -> dict[str, Document]:
     return {"map": Document.of(listing, view.snapshot_info)}
 
 
+def read_members(store: MetaStore, *, are_agents: bool) -> dict[str, Document]:
+    """Return the document ``members``: what the agent's endpoints answer. Works without a majority."""
+    members = read_member_statuses(store.strategy, time.monotonic() + ENDPOINT_TIMEOUT_SECONDS, without=PEERS_ENDPOINT)
+    found = ClusterHealth(members, store.freshness(), are_agents=are_agents)
+    verdict, reasons = judge_health(found)
+    alone = [member.endpoint for member in found.reporting if not (member.leader or are_agents)]
+    steps = [step.remark for step in advise_on_endpoints(found)] or reasons
+    summary = {
+        "verdict": verdict,
+        "cause": NO_MAJORITY if alone and len(alone) == len(found.reporting) else None,
+        "answering": len(found.answering),
+        "withoutLeader": alone,
+        "areAgents": are_agents,
+        "advice": [{"command": "", "remark": step} for step in steps],
+    }
+    items = [make_member_item(endpoint, member, are_agents) for endpoint, member in members.items()]
+    warnings = [*find_member_warnings(members, are_agents=are_agents), *found.unchecked]
+    listing = Listing(EtcdMemberItem, items, summary=summary, warnings=warnings)
+    return {"members": Document.of(listing, SnapshotInfo.of(store.latest(), found.cache.age))}
+
+
 def read_history(store: MetaStore) -> dict[str, Document]:
     """Return the document ``history``: the last operations, newest first. Raises `Unavailable`."""
     info = SnapshotInfo.of(store.snapshot(), store.freshness().age)
@@ -116,16 +152,20 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str]) -> List
     warnings = [*find_snapshot_warnings(view.snapshot), *view.warnings]
     if len(warnings) > MAX_LISTED:
         warnings[MAX_LISTED:] = [f"{len(warnings) - MAX_LISTED:,} more: `etcdmeta shard status`"]
+    known = view
+    if view.summary.verdict is Health.UNKNOWN:
+        known = evaluate_shards(view.snapshot, view.snapshot_info, ShardFilter(), now=view.now)
     summary = {
         **listing.summary,
         "cluster": cluster,
-        "cause": ("held after a restore · " if view.snapshot.is_held else "") + _describe_cause(view.summary, problems),
+        "cause": " · ".join([*view.describe_causes(), _describe_cause(view.summary, problems)]),
         "problems": [describe_problem(problem) for problem in problems],
         "advice": [
             {"command": add_connection_flags(command, flags), "remark": add_connection_flags(remark, flags)}
             for command, remark in view.advise()
         ],
         "cacheProblem": view.problem or None,
+        "lastKnownVerdict": None if known.summary.verdict is Health.UNKNOWN else known.summary.verdict,
     }
     return replace(listing, summary=summary, warnings=[add_connection_flags(text, flags) for text in warnings])
 
@@ -167,4 +207,13 @@ def _map_policies(view: StatusView) -> Iterator[PolicyMapItem]:
             for node, condition in conditions[number]:
                 owners[node][condition].append(position)
         health.pop(Health.OK, None)
-        yield PolicyMapItem(database=database, policy=policy, shard_ids=ids, health=health, owners=owners)
+        sizes = Counter(start for start, _, _ in shards)
+        yield PolicyMapItem(
+            database=database,
+            policy=policy,
+            shard_ids=ids,
+            health=health,
+            owners=owners,
+            starts=list(sizes),
+            sizes=list(sizes.values()),
+        )

@@ -1,9 +1,14 @@
-// Draws /api/v1/map: a row for each node, and shards from left to right by policy and time.
-// If there are more shards than columns, a cell shows the worst of its shards, so one bad shard is never hidden.
+// Draws /api/v1/map: a row for each policy and each node, and time from left to right.
+// A cell is filled in proportion to its shards. Trouble gets a few pixels at least, so one bad shard is never hidden.
+// Nothing here makes an object for each shard: there can be 100,000.
 
 /** From best to worst. */
 export const HEALTH_MARKS = { ok: "✓", surplus: "+", orphan: "⊘", degraded: "!", unknown: "?", unavailable: "✖" };
 const HEALTHS = Object.keys(HEALTH_MARKS);
+const MIN_TROUBLE_PIXELS = 4;
+
+const sum = (numbers) => numbers.reduce((a, b) => a + b, 0);
+export const isCalm = (state) => state === "ok" || state === "active";
 
 /** The colour that page.css gives to a state. */
 export function colourOf(state) {
@@ -14,110 +19,105 @@ export function colourOf(state) {
   return color;
 }
 
-/** Returns the shards of the document, each as {id, policy, health, owners: [[nodeId, condition]]}. */
-export function listShards(map) {
-  return map.items.flatMap((item) => {
-    const policy = `${item.database}.${item.policy}`;
-    const shards = item.shardIds.map((id) => ({ id, policy, health: "ok", owners: [] }));
+/** Returns the items of the document, each with its name, and with `levels`: each shard's position in `HEALTHS`. */
+export function readPolicies(map) {
+  return map.items.map((item) => {
+    const levels = new Uint8Array(item.shardIds.length);
     for (const [health, positions] of Object.entries(item.health)) {
-      for (const position of positions) shards[position].health = health;
+      for (const position of positions) levels[position] = HEALTHS.indexOf(health);
     }
-    for (const [node, conditions] of Object.entries(item.owners)) {
-      for (const [condition, positions] of Object.entries(conditions)) {
-        for (const position of positions) shards[position].owners.push([node, condition]);
-      }
-    }
-    return shards;
+    const ok = [];
+    levels.forEach((level, position) => level || ok.push(position));
+    const name = [item.database, item.policy].map((part) => (part.includes(".") ? `"${part}"` : part)).join(".");
+    return { ...item, name, levels, health: { ...item.health, ok }, starts: item.starts.map(Date.parse) };
   });
 }
 
-/** Returns rows as {label, cells}, the first for the health. A cell lists {shard, state, mark}, the worst first. */
-function fillRows(shards, nodeIds, legend, perColumn) {
-  const symbols = new Map(legend.map(({ condition, mark }, severity) => [condition, { mark, severity }]));
-  const rows = new Map(["health", ...nodeIds.map((id) => `n${id}`)].map((label) => [label, []]));
-  shards.forEach((shard, position) => {
-    const add = (label, state, { mark, severity }) => {
-      if (!rows.has(label)) rows.set(label, []); // a removed node
-      const rank = severity * HEALTHS.length + HEALTHS.indexOf(shard.health);
-      (rows.get(label)[Math.floor(position / perColumn)] ??= []).push({ shard, state, mark, rank });
-    };
-    add("health", shard.health, { mark: HEALTH_MARKS[shard.health], severity: 0 });
-    for (const [node, condition] of shard.owners) add(`n${node}`, condition, symbols.get(condition));
-  });
-  for (const cells of rows.values()) cells.forEach((cell) => cell.sort((a, b) => b.rank - a.rank));
-  return [...rows].map(([label, cells]) => ({ label, cells }));
+/** A text that changes whenever the health or the owners of the shard do. */
+export function versionOf(policies, id) {
+  const policy = policies.find(({ shardIds }) => shardIds.includes(id));
+  const position = policy?.shardIds.indexOf(id);
+  const owners = Object.entries(policy?.owners ?? {}).flatMap(([node, conditions]) =>
+    Object.keys(conditions).filter((name) => conditions[name].includes(position)).map((name) => node + name));
+  return [id, policy?.levels[position], owners].join();
 }
 
-/** Draws the map, and returns the number of shards in a column. A click calls `onSelect` with the shards of a cell. */
-export function drawMap(canvas, shards, nodeIds, legend, onSelect) {
+/**
+ * Counts the shards of `only.policy` that `only.node` owns; both are optional. Times without any group take no room.
+ * Returns `columns` as [first start, last start], and the rows `all`, `policies` and `nodes`.
+ */
+export function countShards(everything, nodeIds, legend, only, maxColumns) {
+  const selected = everything.filter(({ name }) => !only.policy || name === only.policy);
+  const starts = [...new Set(selected.flatMap((policy) => policy.starts))].sort((a, b) => a - b);
+  const step = Math.ceil(starts.length / maxColumns);
+  const columnOf = new Map(starts.map((start, number) => [start, Math.floor(number / step)]));
+  const columns = [];
+  for (const [start, column] of columnOf) (columns[column] ??= [start])[1] = start;
+
+  const placed = selected.map((policy) => {
+    const all = new Int16Array(policy.shardIds.length);
+    let next = 0;
+    policy.starts.forEach((start, number) => all.fill(columnOf.get(start), next, (next += policy.sizes[number])));
+    const places = only.node ? new Int16Array(all.length).fill(-1) : all;
+    for (const position of Object.values(policy.owners[only.node] ?? {}).flat()) places[position] = all[position];
+    return { ...policy, places };
+  });
+
+  const row = (policies, marks, positionsOf) => countRow(policies, marks, positionsOf, columns.length);
+  const healthRow = (policies) => row(policies, Object.entries(HEALTH_MARKS), ({ health }) => health);
+  const all = healthRow(placed);
+  const marks = legend.map(({ condition, mark }) => [condition, mark]);
+  const withRemoved = new Set([...nodeIds, ...placed.flatMap(({ owners }) => Object.keys(owners))]);
+  const nodes = [...withRemoved].map((node) =>
+    ({ node, ...row(placed, marks, ({ owners }) => owners[node]), wholes: all.wholes }));
+  return {
+    columns,
+    all,
+    policies: placed.map((policy) => ({ policy: policy.name, ...healthRow([policy]) })).filter(({ total }) => total),
+    nodes: nodes.filter(({ total }) => total || !only.node),
+  };
+}
+
+/** `parts`: for each state, the worst first, its shards in each column. `wholes`: how many shards fill a cell. */
+function countRow(policies, marks, positionsOf, width) {
+  const parts = marks.map(([state, mark], severity) => {
+    const counts = new Uint32Array(width);
+    for (const policy of policies) {
+      const { places } = policy;
+      for (const position of positionsOf(policy)?.[state] ?? []) if (places[position] >= 0) counts[places[position]]++;
+    }
+    return { state, mark, severity, counts, total: sum(counts) };
+  }).filter(({ total }) => total).reverse();
+  const wholes = Array.from({ length: width }, (_, column) => sum(parts.map(({ counts }) => counts[column])));
+  const shardsIn = (column) => parts.flatMap(({ state }) => policies
+    .flatMap((policy) => (positionsOf(policy)?.[state] ?? [])
+      .filter((position) => policy.places[position] === column)
+      .map((position) => ({ id: policy.shardIds[position], health: HEALTHS[policy.levels[position]] })))
+    .sort((a, b) => HEALTHS.indexOf(b.health) - HEALTHS.indexOf(a.health)));
+  return { parts, wholes, total: sum(wholes), shardsIn };
+}
+
+/** Returns a function that draws a row on a canvas of this size. */
+export function rowPainter(width, height) {
   const style = getComputedStyle(document.documentElement);
-  const rem = parseFloat(style.fontSize);
-  const width = canvas.clientWidth;
-  const [left, top, healthHeight] = [3.2, 1.3, 2.2].map((size) => Math.round(size * rem));
-  const perColumn = Math.ceil(shards.length / Math.max(1, Math.floor((width - left) / (0.85 * rem))));
-  const columnWidth = (width - left) / Math.ceil(shards.length / perColumn);
-  const rows = fillRows(shards, nodeIds, legend, perColumn);
-  const rowHeight = Math.round(Math.min(4 * rem, Math.max(0.75 * rem, (0.4 * innerHeight) / rows.length)));
-  const gap = Math.min(columnWidth, rowHeight) > 1.5 * rem ? 3 : 1;
-
-  canvas.width = width * devicePixelRatio;
-  canvas.height = (top + healthHeight + (rows.length - 1) * rowHeight) * devicePixelRatio;
-  const context = canvas.getContext("2d");
-  context.scale(devicePixelRatio, devicePixelRatio);
-  context.textBaseline = "middle";
-  const [calm, well, card, text, muted] = ["calm", "well", "card", "text", "muted"].map((name) =>
-    style.getPropertyValue(`--${name}`),
-  );
-  const colours = { ok: calm, active: calm };
-  const xOf = (column) => Math.round(left + column * columnWidth);
-  const write = (words, x, y, colour, textAlign) => {
-    Object.assign(context, { fillStyle: colour, textAlign }).fillText(words, x, y);
+  const fontSize = 0.75 * parseFloat(style.fontSize);
+  const font = `${fontSize}px ${style.fontFamily}`;
+  const [calm, well, card] = ["calm", "well", "card"].map((name) => style.getPropertyValue(`--${name}`));
+  const colours = {};
+  return (canvas, { parts, wholes }) => {
+    Object.assign(canvas, { width: width * devicePixelRatio, height: height * devicePixelRatio });
+    const context = Object.assign(canvas.getContext("2d"), { font, textAlign: "center", textBaseline: "middle" });
+    const using = (fillStyle) => Object.assign(context, { fillStyle });
+    context.scale(devicePixelRatio, devicePixelRatio);
+    wholes.forEach((whole, column) => {
+      const [x, next] = [column, column + 1].map((edge) => Math.round((edge * width) / wholes.length));
+      using(well).fillRect(x, 0, next - x - 1, height);
+      let y = height;
+      for (const { state, mark, counts } of parts.filter(({ counts }) => counts[column])) {
+        const size = Math.max(isCalm(state) ? 1 : MIN_TROUBLE_PIXELS, (height * counts[column]) / whole);
+        using(isCalm(state) ? calm : (colours[state] ??= colourOf(state))).fillRect(x, (y -= size), next - x - 1, size);
+        if (!isCalm(state) && size >= fontSize) using(card).fillText(mark, (x + next - 1) / 2, y + size / 2 + 1);
+      }
+    });
   };
-
-  context.font = `${0.8 * rem}px ${style.fontFamily}`;
-  let freeFrom = 0;
-  shards.forEach(({ policy }, position) => {
-    const x = xOf(Math.floor(position / perColumn));
-    if (policy === shards[position - 1]?.policy || x < freeFrom) return;
-    write(policy, x + 4, top / 2, muted, "left");
-    context.fillRect(x, 2, 1, top - 4);
-    freeFrom = x + context.measureText(policy).width + 6;
-  });
-
-  rows.forEach(({ label, cells }, row) => {
-    const y = row ? top + healthHeight + (row - 1) * rowHeight : top;
-    const height = row ? rowHeight - gap : healthHeight - Math.round(0.5 * rem);
-    const middle = y + height / 2 + 1;
-    context.font = `${Math.min(0.85 * rem, height)}px ${style.fontFamily}`;
-    write(label, left - 0.4 * rem, middle, muted, "right");
-    for (let column = 0; column * perColumn < shards.length; column++) {
-      const worst = cells[column]?.[0];
-      const colour = worst ? (colours[worst.state] ??= colourOf(worst.state)) : well;
-      const [x, cellWidth] = [xOf(column), xOf(column + 1) - xOf(column) - gap];
-      context.fillStyle = colour;
-      context.fillRect(x, y, cellWidth, height);
-      if (!worst) continue;
-      const hasRoomForId = perColumn === 1 && cellWidth > (worst.shard.id.length + 3) * 0.55 * rem;
-      const words = `${colour === calm ? "" : worst.mark} ${hasRoomForId ? worst.shard.id : ""}`.trim();
-      if (words) write(words, x + cellWidth / 2, middle, colour === calm ? text : card, "center");
-    }
-  });
-
-  const cellAt = (event) => {
-    const scale = width / canvas.clientWidth; // a scroll bar may have appeared since
-    const [offsetX, offsetY] = [event.offsetX * scale, event.offsetY * scale];
-    const row = rows[Math.max(0, 1 + Math.floor((offsetY - top - healthHeight) / rowHeight))];
-    return row?.cells[Math.floor((offsetX - left) / columnWidth)] ?? [];
-  };
-  canvas.onmousemove = (event) => {
-    const [worst, ...others] = cellAt(event);
-    const more = others.length ? `, and ${others.length} more` : "";
-    canvas.style.cursor = worst ? "pointer" : "";
-    canvas.title = worst ? `Shard ${worst.shard.id} (${worst.shard.policy}, ${worst.state})${more}` : "";
-  };
-  canvas.onclick = (event) => {
-    const cell = cellAt(event);
-    if (cell.length) onSelect(cell.map(({ shard }) => shard));
-  };
-  return perColumn;
 }

@@ -1,16 +1,19 @@
 // Follows /api/v1/events and shows its documents. All text enters the page as text nodes, never as HTML.
 
-import { HEALTH_MARKS, colourOf, drawMap, listShards } from "./map.js";
+import { HEALTH_MARKS, colourOf, countShards, isCalm, readPolicies, rowPainter, versionOf } from "./map.js";
 
 const SILENCE_MS = 10_000; // the agent sends a ping every 2 s
 const RECONNECT_MS = 2_000;
 const MANY_NODES = 12;
 const MAX_COPIES_PER_NODE = 3;
+const MAX_POLICIES = 6;
+const MAX_NEIGHBOURS = 60;
 
 const documents = {};
 const connection = { source: null, timer: 0, problem: "", currentAt: null, version: null };
 const shown = new Map(); // by the id of an element: what `show` last put there
-let shards = [];
+let policies = [];
+let only = {}; // what the map is narrowed to
 
 // --- Elements and words
 
@@ -65,16 +68,20 @@ function groupBy(values, key) {
 
 function showVerdict() {
   const { summary, generation } = documents.summary ?? {};
-  const problem = connection.problem || (summary?.cacheProblem && "the agent cannot follow etcd");
+  const etcd = documents.members?.summary;
+  const problem = connection.problem || (summary?.cacheProblem && (etcd?.cause ?? "the agent cannot follow etcd"));
   if (!summary && !problem) return;
   const state = problem ? "unknown" : summary.verdict;
   const verdict = problem ? "out of date" : state;
   const time = connection.currentAt && formatTime(connection.currentAt);
-  const facts = problem ? [`last known ${summary?.verdict}`, time] : [`generation ${generation}`, `live\u00a0${time}`];
+  const facts = problem
+    ? [summary?.lastKnownVerdict && `last known ${summary.lastKnownVerdict}`, time ? `as of ${time}` : "age unknown"]
+    : [etcd && etcd.verdict !== "ok" && `etcd ${etcd.verdict}`, `generation ${generation}`, `live\u00a0${time}`];
   document.body.classList.toggle("outdated", Boolean(problem));
+  document.body.classList.toggle("disconnected", Boolean(connection.problem));
   document.title = joined(verdict.toUpperCase(), summary?.cluster, "etcdmeta");
   show("verdict", element("strong", {}, `${HEALTH_MARKS[state]} ${verdict}`), " ", problem || summary.cause);
-  show("facts", summary && [bold(summary.cluster), ` · ${joined(facts, summary.cacheProblem)}`]);
+  show("facts", summary && [bold(summary.cluster), ` · ${joined(facts)}`]);
   if ($("header").dataset.state !== state) {
     $("header").dataset.state = state;
     const icon = element("canvas", { width: 16, height: 16 });
@@ -128,21 +135,91 @@ function copyProgress({ shardId, source, progress, catchingUp }) {
   );
 }
 
+function showMembers() {
+  const { items = [], summary, warnings = [], error = "Asking …" } = documents.members ?? {};
+  const kind = summary?.areAgents ? "agents, through which this one reaches it," : "members";
+  show("member-counts", summary ? `${summary.answering} of ${items.length} ${kind} answer` : error);
+  show("members", items.map(({ endpoint, version, leader, learner, dbSize, alarms, problem }) => {
+    const isAlone = summary.withoutLeader.includes(endpoint);
+    const state = problem || alarms.length || isAlone ? "failed" : "live";
+    const role = leader === null ? "answers" : learner ? "learner" : leader ? "leader" : "follower";
+    return element("li", { className: "node", state },
+      line(bold(endpoint), coloured(state, problem && !version ? "no answer" : isAlone ? "no leader" : role)),
+      element("small", {}, joined(version, dbSize && `${number(Math.ceil(dbSize / 2 ** 20))} MiB`, alarms, problem)),
+    );
+  }));
+  show("member-notes", warnings.map((text) => note(text)));
+}
+
+/** In UTC, as the command line shows the spans of shards. */
+const formatStart = (start) => new Date(start).toISOString().slice(0, 16).replace("T", " ").replace(" 00:00", "");
+
+function narrowButton(text, change, properties) {
+  const onclick = () => {
+    only = { ...only, ...change };
+    showMap();
+  };
+  return element("button", { onclick, value: text, ...properties }, text);
+}
+
+function mapRow(row, { all, columns }, paint) {
+  const kind = ["node", "policy"].find((name) => row[name]);
+  const name = row.node ? `n${row.node}` : row.policy;
+  const isChosen = only[kind] === row[kind];
+  const describe = (amount) => counted(row.parts.map((part) => [part.state, amount(part)]));
+  const title = joined(describe(({ total }) => total)) || "no shards";
+  const canvas = element("canvas", { role: "img", ariaLabel: title });
+  const columnAt = ({ offsetX }) => Math.floor((offsetX / (canvas.clientWidth + 1)) * columns.length);
+  canvas.onclick = (event) => selectShards(row.shardsIn(columnAt(event)));
+  canvas.onmousemove = (event) => {
+    const column = columnAt(event);
+    const period = [...new Set(columns[column])].map(formatStart).join(" to ");
+    canvas.title = joined(period, describe(({ counts }) => counts[column]));
+  };
+  paint(canvas, row);
+  const ok = row.parts.find(({ state }) => isCalm(state))?.total ?? 0;
+  const share = row.node ? `${number(row.total)} of ${number(all.total)}` : `${number(ok)} of ${number(row.total)} ok`;
+  return element("div", { className: `row of-${kind ?? "all"}` },
+    kind ? narrowButton(name, { [kind]: isChosen ? null : row[kind] }, { ariaPressed: isChosen, title: name }) : bold("all"),
+    canvas,
+    element("small", { title }, share),
+  );
+}
+
 let drawn = [];
 function showMap() {
   const nodeIds = zones().flatMap(([, nodes]) => nodes.map(({ id }) => id));
-  const inputs = [shards, nodeIds.join(), $("main").clientWidth, innerHeight, colourOf("ok")];
+  const inputs = [policies, only, nodeIds.join(), $("main").clientWidth, innerHeight, colourOf("ok")];
   if (inputs.every((input, position) => input === drawn[position])) return;
   drawn = inputs;
-  $("map").hidden = $("legend").hidden = !shards.length;
-  if (!shards.length) return;
+  $("chart").hidden = !policies.length;
+  if (!policies.length) return;
   const { legend } = documents.map.summary;
-  const perColumn = drawMap($("map"), shards, nodeIds, legend, selectShards);
-  const used = new Set(documents.map.items.flatMap(({ owners }) => Object.values(owners).flatMap(Object.keys)));
+  const rem = parseFloat(getComputedStyle(document.documentElement).fontSize);
+  const width = $("dates").clientWidth;
+  const map = countShards(policies, nodeIds, legend, only, Math.max(1, Math.floor(width / rem)));
+  const worstFirst = map.policies.sort((a, b) => b.parts[0].severity - a.parts[0].severity);
+  const listed = only.allPolicies ? worstFirst : worstFirst.slice(0, MAX_POLICIES);
+  const rows = present([listed.length > 1 && map.all, listed, map.nodes]);
+  const paint = rowPainter(width, Math.round(Math.min(2.6 * rem, Math.max(rem, (0.36 * innerHeight) / rows.length))));
+  const focused = document.activeElement.closest("#map button")?.value;
+  $("map").replaceChildren(...rows.map((row) => mapRow(row, map, paint)));
+  [...$("map").querySelectorAll("button")].find(({ value }) => value === focused)?.focus({ preventScroll: true });
+
+  const dates = map.columns.map(([start]) => formatStart(start));
+  const step = Math.ceil((0.62 * rem * Math.max(...dates.map(({ length }) => length)) * dates.length) / width);
+  show("dates", dates.map((date, column) => column % step === 0 &&
+    element("small", { style: `left: ${(100 * column) / dates.length}%` }, date)));
+  const scope = present([only.policy && ` of ${only.policy}`, only.node && ` on n${only.node}`]);
+  show("scope",
+    scope.length && [line(`Only the ${count(map.all.total, "shard")}`, scope), narrowButton("Show all", { policy: null, node: null })],
+    listed.length < worstFirst.length && narrowButton(`List all ${worstFirst.length} policies`, { allPolicies: true }),
+  );
+  const used = new Set(map.nodes.flatMap(({ parts }) => parts.map(({ state }) => state)));
   show("legend",
     legend.map(({ condition, mark, name }) =>
       used.has(condition) && coloured(condition, `${condition === "active" ? "■" : mark} ${name}`)),
-    element("small", {}, joined("oldest first", perColumn > 1 && `a column shows the worst of ${perColumn} shards`)),
+    element("small", {}, "Heights are shares of the shards that begin then (UTC). Click a name or a cell."),
   );
 }
 
@@ -157,7 +234,8 @@ function showSummary() {
     items.length && element("p", { className: "links" }, "Worst shards:", items.map((s) => shardLink(s.shardId, s.health))),
     summary.problems.map((text) => note(text)),
   );
-  show("advice", adviceItems([...summary.advice, ...warnings.map((text) => ({ remark: `Warning: ${text}` }))]));
+  const forEtcd = documents.members?.summary?.advice ?? [];
+  show("advice", adviceItems([...forEtcd, ...summary.advice, ...warnings.map((text) => ({ remark: `Warning: ${text}` }))]));
 }
 
 function adviceItems(advice) {
@@ -186,7 +264,7 @@ function showPlans() {
   const plans = documents.plans.items.map((plan) => {
     const { done = 0, ...others } = plan.moveStates;
     return item(
-      line(bold(`Plan ${plan.id}`), ` ${plan.kind} · `, coloured(plan.state)),
+      line(bold(`Plan ${plan.id}`), ` ${plan.kind} · `, coloured(plan.obstacles.length ? "blocked" : plan.state)),
       element("progress", { max: plan.moves || 1, value: done + (others.void ?? 0), ariaLabel: `Plan ${plan.id}` }),
       note(joined(`${number(done)} of ${count(plan.moves, "move")} done`, counted(Object.entries(others)))),
       note(joined(plan.reason, plan.note)),
@@ -207,13 +285,16 @@ function render() {
   showVerdict();
   if (!documents.plans) return; // it arrives last of the documents of a snapshot
   $("main").hidden = false;
-  for (const section of [showNodes, showSummary, showMap, showPlans, showHistory, showStory]) section();
+  for (const section of [showNodes, showMembers, showSummary, showMap, showPlans, showHistory, showStory]) section();
 }
 
 // --- The story of a shard. Its id is in the address, so that it can be sent to a colleague.
 
 function selectShards(selected) {
-  show("neighbours", selected.length > 1 && ["In this cell:", selected.map(({ id, health }) => shardLink(id, health))]);
+  if (!selected.length) return;
+  const links = selected.slice(0, MAX_NEIGHBOURS).map(({ id, health }) => shardLink(id, health));
+  const more = selected.length - links.length;
+  show("neighbours", links.length > 1 && ["In this cell:", links, more && `and ${number(more)} more`]);
   location.hash = `shard=${selected[0].id}`;
 }
 
@@ -221,7 +302,7 @@ let told = null;
 async function showStory() {
   const id = /^#shard=(\d+)$/.exec(location.hash)?.[1];
   // A story is expensive for etcd. It is read again only if the shard's health or owners have changed.
-  const version = id && JSON.stringify(shards.find((shard) => shard.id === id) ?? id);
+  const version = id && versionOf(policies, id);
   if (version === told) return;
   told = version;
   if (!id) return $("dialog").close();
@@ -291,10 +372,10 @@ function connect() {
     handle(JSON.parse(data));
   });
   expectEvent();
-  for (const name of ["summary", "nodes", "copies", "map", "plans", "history"]) {
+  for (const name of ["summary", "nodes", "copies", "map", "plans", "history", "members"]) {
     on(name, (received) => {
       documents[name] = received;
-      if (name === "map") shards = listShards(received);
+      if (name === "map") policies = readPolicies(received);
       if (name === "summary") Object.assign(connection, { problem: "", currentAt: received.asOf });
       render();
     });

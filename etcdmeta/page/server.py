@@ -20,7 +20,7 @@ from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.server import MAX_CONNECTIONS, Handler, error_response
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
-from etcdmeta.page.documents import Document, read_explanation, read_history, read_map, read_state
+from etcdmeta.page.documents import Document, read_explanation, read_history, read_map, read_members, read_state
 from etcdmeta.report.parse import parse_id
 
 MAX_STREAMS = MAX_CONNECTIONS // 2
@@ -29,6 +29,7 @@ PING_SECONDS = 2.0
 """Interval of the event ``ping``, and of the check that the viewer is still allowed to see the events."""
 REFRESH_SECONDS = 10.0
 """The state is evaluated this often even without a change, because a copy stalls and data ages without one."""
+MEMBERS_SECONDS = 5.0
 SEND_TIMEOUT_SECONDS = 30.0
 _STATE_EVENTS = ("summary", "nodes", "copies", "map", "plans")  # a viewer that has the last one has all
 _POLL_SECONDS = 0.2
@@ -60,7 +61,7 @@ def page_routes(agent: Agent, authenticator: Authenticator) -> list[web.RouteDef
     return [
         web.get("/", for_admins(_file("index.html", "text/html"))),
         *(web.get(f"/page/{name}", _file(name, kind)) for name, kind in _FILES.items()),
-        web.get(f"/api/v1/{{name:{'|'.join(_STATE_EVENTS)}|history}}", for_admins(api.send_document)),
+        web.get(f"/api/v1/{{name:{'|'.join(_STATE_EVENTS)}|history|members}}", for_admins(api.send_document)),
         web.get("/api/v1/shards/{id}", for_admins(api.send_explanation)),
         web.get("/api/v1/events", for_admins(api.send_events), allow_head=False),
     ]
@@ -114,6 +115,11 @@ class _Api:
         self._map = _SharedReading(lambda: read_map(agent.store), self._state_version, rest_factor=4)
         # The history and each explanation read the whole ledger from etcd.
         self._history = _SharedReading(lambda: read_history(agent.store), self._history_version, rest_factor=19)
+        self._members = _SharedReading(
+            lambda: read_members(agent.store, are_agents=agent.client_endpoints.startswith(("agent://", "agents://"))),
+            lambda: time.monotonic() // MEMBERS_SECONDS,
+            rest_factor=1,
+        )
         self._explaining = asyncio.Lock()
         self._streams = 0
 
@@ -130,7 +136,8 @@ class _Api:
 
     async def send_document(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        result = await asyncio.shield({"map": self._map, "history": self._history}.get(name, self._state).current())
+        readings = {"map": self._map, "history": self._history, "members": self._members}
+        result = await asyncio.shield(readings.get(name, self._state).current())
         if isinstance(result, EtcdMetaError):
             return error_response(result)
         return _response(result[name].body)
@@ -186,14 +193,16 @@ class _Api:
 
     def _finished_documents(self) -> dict[str, Document]:
         """Does not wait, so that the state is shown while the history waits for an etcd that does not answer."""
-        tasks = self._state.current(), self._map.current(), self._history.current()
-        state, shard_map, history = (task.result() if task.done() else {} for task in tasks)
+        tasks = self._state.current(), self._map.current(), self._history.current(), self._members.current()
+        state, shard_map, history, members = (task.result() if task.done() else {} for task in tasks)
         if isinstance(state, EtcdMetaError):
             raise state
         if isinstance(shard_map, EtcdMetaError):
             raise shard_map
         state = {name: (state | shard_map)[name] for name in _STATE_EVENTS} if state and shard_map else {}
-        return state | ({"history": _error_document(history)} if isinstance(history, EtcdMetaError) else history)
+        for name, result in (("history", history), ("members", members)):
+            state |= {name: _error_document(result)} if isinstance(result, EtcdMetaError) else result
+        return state
 
 
 def _error_document(error: EtcdMetaError) -> Document:

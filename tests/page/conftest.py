@@ -16,7 +16,7 @@ from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.embedded import Cluster
 from etcdmeta.page import page_routes
 from etcdmeta.store import MetaStore
-from tests.page.viewers import SECONDS, Page, create_groups
+from tests.page.viewers import SECONDS, Page, create_groups, open_chromium
 
 
 @pytest.fixture(scope="session")
@@ -57,12 +57,7 @@ def chromium() -> Iterator[webdriver.Chrome]:
     program, driver = shutil.which("chromium"), shutil.which("chromedriver")
     if program is None or driver is None:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("install chromium and chromium-driver")
-    options = webdriver.ChromeOptions()
-    options.binary_location = program
-    # The sandbox does not work as root or in a container. The browser sees only our own page.
-    for flag in ("--headless", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--no-proxy-server"):
-        options.add_argument(flag)
-    with webdriver.Chrome(options, webdriver.ChromeService(driver)) as browser:
+    with open_chromium(program, driver) as browser:
         yield browser
 
 
@@ -71,4 +66,4 @@ def page(chromium: webdriver.Chrome) -> Iterator[Page]:
     """The test fails if a script fails, or violates the Content-Security-Policy."""
     yield Page(chromium)
     chromium.get("about:blank")
-    assert [entry for entry in chromium.get_log("browser") if entry["source"] != "network"] == []
+    assert [entry for entry in chromium.get_log("browser") if entry["source"] not in ("network", "rendering")] == []

@@ -41,7 +41,7 @@ def test_documents_have_the_items_of_the_command_line(
     for node in nodes.values():  # their reports would change the items
         node.stop(SECONDS)
     agent.store.wait_for(lambda snapshot: not any(map(snapshot.is_live, nodes)))
-    assert len(DOCUMENTED) == 7
+    assert len(DOCUMENTED) == 8
     for path, command in DOCUMENTED:
         with request(agent, path) as response:
             document = json.load(response)
@@ -73,6 +73,8 @@ def test_an_agent_without_etcd_suggests_its_own_address(serve: Serve) -> None:
     with request(agent, "/api/v1/summary") as response:
         assert f"--endpoints agent://{agent.address} " in json.load(response)["summary"]["advice"][0]["command"]
     assert status(agent, "/api/v1/history") == 200
+    with request(agent, "/api/v1/members") as response:
+        assert json.load(response)["summary"].items() >= {("areAgents", True), ("answering", 1)}
 
 
 def test_only_admins_see_anything_and_only_while_they_are_admins(serve: Serve, etcd_store: MetaStore) -> None:

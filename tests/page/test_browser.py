@@ -11,6 +11,7 @@ import pytest
 from etcdmeta.agent import Agent
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
+from etcdmeta.model.times import format_time
 from etcdmeta.services.copying import Copying, CopyJob
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.proxy import Proxy
@@ -54,6 +55,43 @@ def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes) -> None:
     page.close_story()
     page.find("#shard-id").send_keys("99\n")
     page.wait_for("#story p", "shard 99")
+
+
+def test_the_map_shows_proportions_and_can_be_narrowed(page, serve, nodes, etcd_store):
+    create_groups(etcd_store, "logs", 60)
+    nodes[3].stop(SECONDS)
+    page.open(serve())
+    page.wait_for("#map", "66 of 132 ok")
+    for row, colour in (("logs.autogen", "calm"), ("logs.autogen", "amber"), ("n1", "calm"), ("n3", "red")):
+        assert page.share_of_colour(row, colour) == pytest.approx(0.5, abs=0.15), row
+    page.check_layout("proportions")
+    page.find('#map [value="metrics.autogen"]').click()
+    page.wait_for("#scope", "Only the 12 shards of metrics.autogen")
+    page.wait_for("#dates small", format_time(etcd_store.snapshot().group(1).start)[:10])
+    page.find('#map [value="n3"]').click()
+    page.wait_for("#map", "0 of 6 ok")
+    page.find("#scope button").click()
+    page.wait_for("#map", "66 of 132 ok")
+
+
+def test_etcd_loses_its_majority(page, serve, etcd_cluster_factory, monkeypatch):
+    monkeypatch.setattr("etcdmeta.page.server.MEMBERS_SECONDS", 0.1)
+    monkeypatch.setattr("etcdmeta.page.server.REFRESH_SECONDS", 0.1)
+    etcd = etcd_cluster_factory(2)
+    agent = serve(endpoints=tuple(etcd.endpoints))
+    agent.store.add_node("db-1:8088")
+    create_groups(agent.store, "metrics", 1)
+    page.open(agent)
+    page.wait_for("#members", "leader")
+    page.wait_for("#member-counts", "2 of 2 members answer")
+    monkeypatch.setattr("etcdmeta.page.documents.MAX_CACHE_AGE_SECONDS", 0)
+    etcd.kill(1)
+    page.wait_for("#verdict", "OUT OF DATE etcd has no majority")
+    page.wait_for("#shard-counts", "unknown")
+    page.wait_for("#facts", "last known degraded")
+    page.wait_for("#advice", f"Start etcd at {etcd.endpoints[1]}")
+    page.check_layout("minority")
+    agent.stop(SECONDS)
 
 
 def test_database_down_and_catching_up(page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path) -> None:
@@ -118,7 +156,7 @@ def test_one_bad_shard_among_10_000_is_seen(
     page.browser.execute_cdp_cmd("Performance.enable", {"timeDomain": "threadTicks"})
     page.open(agent)
     page.wait_for("#verdict", "DEGRADED 1 of 10,000 shards")
-    page.wait_for("#legend", "a column shows the worst of")
+    page.wait_for("#map", "9,999 of 10,000 ok")
     metrics = page.browser.execute_cdp_cmd("Performance.getMetrics", {})["metrics"]
     seconds = next(metric["value"] for metric in metrics if metric["name"] == "TaskDuration")
     print(f"rendered in {seconds:.2f} s")

@@ -55,6 +55,15 @@ def next_event(stream: Any, name: str) -> Any:
     return json.loads(stream.readline().removeprefix(b"data: "))
 
 
+def open_chromium(program: str, driver: str) -> webdriver.Chrome:
+    options = webdriver.ChromeOptions()
+    options.binary_location = program
+    # The sandbox does not work as root or in a container. The browser sees only our own page.
+    for flag in ("--headless", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--no-proxy-server"):
+        options.add_argument(flag)
+    return webdriver.Chrome(options, webdriver.ChromeService(driver))
+
+
 class Page:
     """The page in a browser. Elements are named by CSS selectors."""
 
@@ -88,19 +97,32 @@ class Page:
     def click_on_colour(self, name: str) -> None:
         """Waits until the map has a cell in this colour of page.css, and clicks on the first one."""
         find = """
-            const map = document.getElementById("map");
-            const colour = parseInt(getComputedStyle(map).getPropertyValue(arguments[0]).slice(1), 16);
-            const { data } = map.getContext("2d").getImageData(0, 0, map.width, map.height);
-            map.scrollIntoView({ block: "center" });
-            const { x, y, width } = map.getBoundingClientRect(), scale = width / map.width;
-            for (let pixel = 0; 4 * pixel < data.length; pixel++)
-                if ((data[4 * pixel] << 16 | data[4 * pixel + 1] << 8 | data[4 * pixel + 2]) === colour)
-                    return [x + pixel % map.width * scale + 3, y + pixel / map.width * scale + 3];
+            for (const map of document.querySelectorAll("#map canvas")) {
+                const colour = parseInt(getComputedStyle(map).getPropertyValue(arguments[0]).slice(1), 16);
+                const { data } = map.getContext("2d").getImageData(0, 0, map.width, map.height);
+                map.scrollIntoView({ block: "center" });
+                const { x, y, width } = map.getBoundingClientRect(), scale = width / map.width;
+                for (let pixel = 0; 4 * pixel < data.length; pixel++)
+                    if ((data[4 * pixel] << 16 | data[4 * pixel + 1] << 8 | data[4 * pixel + 2]) === colour)
+                        return [x + pixel % map.width * scale + 5, y + pixel / map.width * scale + 1];
+            }
         """
         x, y = WebDriverWait(self.browser, SECONDS).until(lambda _: self.script(find, f"--{name}"))
         actions = webdriver.ActionChains(self.browser, duration=0)
         actions.w3c_actions.pointer_action.move_to_location(int(x), int(y)).click()
         actions.perform()
+
+    def share_of_colour(self, row: str, name: str) -> float:
+        """How much of a row of the map has this colour of page.css."""
+        measure = """
+            const map = document.querySelector(`#map [value="${arguments[0]}"] + canvas`);
+            const colour = parseInt(getComputedStyle(map).getPropertyValue(arguments[1]).slice(1), 16);
+            const { data } = map.getContext("2d").getImageData(0, 0, map.width, map.height);
+            const painted = [...data.keys()].filter((n) => n % 4 === 0 && data[n + 3]);
+            const matching = painted.filter((n) => (data[n] << 16 | data[n + 1] << 8 | data[n + 2]) === colour);
+            return matching.length / painted.length;
+        """
+        return self.script(measure, row, f"--{name}")
 
     def check_layout(self, name: str) -> None:
         """Checks that no screen has to scroll sideways. Saves screenshots in the folder ``$ETCDMETA_SCREENSHOTS``."""
@@ -110,6 +132,7 @@ class Page:
                 self._emulate(width, height, scheme)
                 self.browser.execute_async_script("requestAnimationFrame(arguments[0])")
                 assert self.script("return document.documentElement.scrollWidth") <= width
+                assert self.find("#todo").rect["y"] <= self.find("#state").rect["y"], "advice follows the verdict"
                 if folder:
                     Path(folder).mkdir(exist_ok=True)
                     self.browser.save_screenshot(f"{folder}/{name}-{width}-{scheme}.png")
