@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 
 from etcdmeta.commands.base import find_unreadable_keys
-from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.names import text_to_bytes
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.tables import Tables
 from etcdmeta.records import keys
+from etcdmeta.records.codec import parse_group, summarise_group
 from etcdmeta.rpc.pb import node_pb2 as pb
 
 
@@ -20,10 +23,15 @@ def map_version(snapshot: Snapshot) -> pb.MapVersion:
     return version
 
 
-def encode_update(before: Snapshot | None, after: Snapshot, piece_bytes: int) -> Iterator[bytes]:
-    """The messages of an update, without its last one. Both snapshots must have the same quarantined records."""
+def encode_update(
+    before: Snapshot | None, after: Snapshot, groups: set[int] | None, piece_bytes: int
+) -> Iterator[bytes]:
+    """The messages of an update, without its last one. Both snapshots must have the same quarantined records.
+
+    ``groups``: the ids of the groups whose records differ, if they are known. Finding them is slow in a large cluster.
+    """
     piece = bytearray()
-    for entry in _changed_entries(before, after):
+    for entry in _changed_entries(before, after, groups):
         piece += entry.SerializeToString()  # concatenated protobuf messages are one message
         if len(piece) >= piece_bytes:
             yield bytes(piece)
@@ -32,7 +40,7 @@ def encode_update(before: Snapshot | None, after: Snapshot, piece_bytes: int) ->
         yield bytes(piece)
 
 
-def _changed_entries(before: Snapshot | None, after: Snapshot) -> Iterator[pb.ShardMapUpdate]:
+def _changed_entries(before: Snapshot | None, after: Snapshot, groups: set[int] | None) -> Iterator[pb.ShardMapUpdate]:
     old, new = Tables() if before is None else before.tables, after.tables
     if before is None:
         yield pb.ShardMapUpdate(replace=True)
@@ -40,7 +48,7 @@ def _changed_entries(before: Snapshot | None, after: Snapshot) -> Iterator[pb.Sh
         node = _node(after, node_id)
         if before is None or node != _node(before, node_id):
             yield pb.ShardMapUpdate(nodes=[node])
-    groups = set(() if before is None or new.groups is old.groups else new.groups.keys_that_differ(old.groups))
+    groups = set(new.groups.keys_that_differ(old.groups) if groups is None else groups)
     for database_id in new.databases.keys_that_differ(old.databases):
         had, has = _policies(before, database_id), _policies(after, database_id)
         changed = [policy for policy in has.values() if policy != had.get(policy.id)]
@@ -78,22 +86,25 @@ def _group_ids(tables: Tables, database_id: int, policy_id: int) -> Iterable[int
 
 
 def _group_entry(snapshot: Snapshot, group_id: int) -> pb.ShardMapUpdate:
-    row, group = snapshot.tables.groups.get(group_id), None
-    if row is not None and snapshot.tables.policy(row[3], row[4]) is not None:
-        group = snapshot.decoder.record(ShardGroup, row, row[3:])  # a whole map would flush the snapshot's cache
-    if group is None or group.is_deleted:
+    """Builds no models, because a whole map can have a million groups."""
+    row = snapshot.tables.groups.get(group_id)
+    if (
+        row is None
+        or snapshot.tables.policy(row[3], row[4]) is None
+        or (group := summarise_group(stored := parse_group(row[0]))).is_deleted
+    ):
         return pb.ShardMapUpdate(removed_groups=[group_id])
     entry = pb.ShardMapUpdate()
     shards = entry.groups.add(
-        id=group.id,
-        policy_id=group.policy_id,
-        start=group.start,
-        end=group.end,
-        write_end=group.effective_end,
-        revision=group.mod_revision,
+        id=group_id, policy_id=row[4], start=group.start, end=group.end, write_end=group.effective_end, revision=row[1]
     ).shards
-    for shard in group.shards:
-        add = shards.add(id=shard.id, token=shard.last_attempt).owners.add
-        for owner in shard.owners:
-            add(node_id=owner.node_id, serves=owner.serves, takes_writes=owner.in_write_set, attempt=owner.attempt)
+    for shard in stored.shards[:]:
+        owners = [_owner(owner.node_id, owner.status, owner.attempt) for owner in shard.owners[:]]
+        shards.add(id=shard.id, token=shard.last_attempt, owners=owners)
     return entry
+
+
+@lru_cache(maxsize=4096)
+def _owner(node_id: int, stored_status: str, attempt: int) -> pb.MapOwner:
+    owner = ShardOwner(node_id=node_id, status=stored_status or OwnerStatus.ACTIVE)
+    return pb.MapOwner(node_id=node_id, serves=owner.serves, takes_writes=owner.in_write_set, attempt=attempt)

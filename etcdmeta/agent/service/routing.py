@@ -35,9 +35,9 @@ class RoutingMethods:
 
     async def watch_shard_map(self, call: Call, _: pb.WatchShardMapRequest) -> None:
         """Each update leads to the newest snapshot, so a slow client skips versions and needs no queue."""
-        cache, sent, sent_at = self._watch_cache, None, 0.0
+        cache, sent, sent_offset, sent_at = self._watch_cache, None, 0, 0.0
         while True:
-            snapshot = cache.latest().snapshot
+            snapshot, offset = cache.latest()
             if snapshot is sent and time.monotonic() - sent_at < self._limits.heartbeat * 0.75:
                 await cache.wait_for_batch()
                 continue
@@ -45,14 +45,14 @@ class RoutingMethods:
             if sent is None or is_other_history(sent, snapshot) or sent.unreadable != snapshot.unreadable:
                 await self._send_whole_map(call, snapshot)
             elif snapshot is not sent:
-                await self._send_entries(call, sent, snapshot)
+                await self._send_entries(call, sent, snapshot, cache.log.groups_after(sent_offset))
             last = pb.ShardMapUpdate(version=map_version(snapshot), held=snapshot.is_held, freshness=cache.freshness())
             try:
                 require_trusted(snapshot)
             except ClusterProblem as problem:
                 last.problem = problem.message
             await call.write_chunk(last.SerializeToString())
-            sent, sent_at = snapshot, time.monotonic()
+            sent, sent_offset, sent_at = snapshot, offset, time.monotonic()
 
     async def _send_whole_map(self, call: Call, snapshot: Snapshot) -> None:
         if self._whole_maps >= self._limits.max_encoded_snapshots:
@@ -64,12 +64,14 @@ class RoutingMethods:
             )
         self._whole_maps += 1
         try:
-            await self._send_entries(call, None, snapshot)
+            await self._send_entries(call, None, snapshot, set())
         finally:
             self._whole_maps -= 1
 
-    async def _send_entries(self, call: Call, before: Snapshot | None, after: Snapshot) -> None:
-        pieces = encode_update(before, after, self._limits.piece_bytes)
+    async def _send_entries(
+        self, call: Call, before: Snapshot | None, after: Snapshot, groups: set[int] | None
+    ) -> None:
+        pieces = encode_update(before, after, groups, self._limits.piece_bytes)
         while piece := await asyncio.to_thread(next, pieces, b""):
             self._watch_cache.check_open()
             await call.write_chunk(piece)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping
-from functools import partial
 
 from etcdmeta.agent.service.dispatcher import Call
 from etcdmeta.agent.service.node_keys import is_own_process
@@ -76,8 +75,8 @@ class TaskMethods:
         if self._copying is not None and self._copying.is_running:
             raise Unavailable("the tasks of the previous stream are still ending", remedy="try again in a moment")
         outbox = asyncio.Queue[pb.Task]()  # small: `Copying` waits for the result of each task
-        send = partial(asyncio.get_running_loop().call_soon_threadsafe, outbox.put_nowait)
-        transfer = RemoteTransfer(self._store, node_id, send)
+        loop = asyncio.get_running_loop()
+        transfer = RemoteTransfer(self._store, node_id, lambda task: loop.call_soon_threadsafe(outbox.put_nowait, task))
         copying = Copying(
             self._store,
             node_id,

@@ -207,6 +207,8 @@ class LogEntry(NamedTuple):
     joined_after: int | None = None
     """Set for the changes of several revisions whose order is unknown, because the store had to list the metadata
     again: the revision before them."""
+    group_ids: tuple[int, ...] = ()
+    """The shard groups that have changed."""
 
 
 class LogBatch(NamedTuple):
@@ -246,7 +248,7 @@ class RevisionLog:
 
     def append(self, publication: Publication) -> None:
         """Adds the changes of a new snapshot."""
-        snapshot, _, joined, events = publication
+        snapshot, changes, joined, events = publication
         before = self.snapshot
         if before is None or len(events) > _MAX_ENTRY_EVENTS or is_other_history(before, snapshot):
             self.reset(snapshot)
@@ -256,7 +258,9 @@ class RevisionLog:
             if len(payload) > self._limits.max_entry_bytes:
                 self.reset(snapshot)
                 return
-            self._entries.append(_create_entry(snapshot, payload, before.revision if joined else None))
+            entry = _create_entry(snapshot, payload, before.revision if joined else None)
+            group_ids = tuple(int(change.ref[1][3]) for change in changes if change.ref[0] is keys.RecordKind.GROUP)
+            self._entries.append(entry._replace(group_ids=group_ids))
             self.bytes += len(payload)
             while len(self._entries) > 1 and (
                 self.bytes > self._limits.log_bytes or len(self._entries) > self._limits.log_entries
@@ -287,6 +291,13 @@ class RevisionLog:
     def entry(self, offset: int) -> LogEntry:
         """The last entry of a reader, which must still be in the log."""
         return self._entries[offset - self._start]
+
+    def groups_after(self, offset: int) -> set[int] | None:
+        """The ids of the shard groups that have changed for a reader. None if the log lacks some of the revisions."""
+        entries = self._entries[offset - self._start + 1 :]
+        if offset < self._start or any(entry.joined_after is not None for entry in entries):
+            return None
+        return {group_id for entry in entries for group_id in entry.group_ids}
 
     def batch_after(self, offset: int) -> LogBatch | None:
         """The next entries for a reader, as many as fit in one message. None if the reader's entry was dropped."""
