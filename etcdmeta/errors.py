@@ -58,6 +58,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── RecordUnreadable
     │   ├── OldAgentsRunning
     │   ├── ClusterHeld
+    │   ├── LeaseHeld
     │   ├── StaleRoute
     │   ├── GateFileLost
     │   └── ReadOnly

@@ -22,6 +22,7 @@ PUBLIC_NAMES = {
     "Lagged",
     "MetaStore",
     "MissingGroup",
+    "NamedLease",
     "Outcome",
     "Position",
     "Route",
