@@ -10,12 +10,11 @@ from pathlib import Path
 from etcdmeta.admin.operator import ASK_SECONDS, AgentTls, Operator
 from etcdmeta.backup.create import READ_TIMEOUT, require_etcd_access, write_backup
 from etcdmeta.backup.expired import find_expired
-from etcdmeta.backup.file import Backup, parse_backup
+from etcdmeta.backup.file import Backup, read_backup_file
 from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery, recover_cluster
 from etcdmeta.backup.restore import RestoreResult, check_restorable, restore_backup
 from etcdmeta.backup.sources import FOLLOW_TIMEOUT, RecoverySource, ask_agents, read_source, wait_for_agents
 from etcdmeta.cache.metadata import load_snapshot
-from etcdmeta.errors import InvalidInput
 from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
@@ -26,14 +25,6 @@ from etcdmeta.store import MetaStore
 def backup(store: MetaStore, file: str | Path, *, overwrite: bool = False, timeout: float | None = None) -> Backup:
     """Write a backup that only the file's owner can read. Raises `Refused` if the file exists, unless ``overwrite``."""
     return write_backup(store, Path(file), now=time.time_ns(), overwrite=overwrite, timeout=timeout)
-
-
-def read_backup_file(file: Path) -> Backup:
-    """Raises `InvalidInput` if it cannot be opened, or is damaged."""
-    try:
-        return parse_backup(file.read_bytes())
-    except OSError as error:
-        raise InvalidInput(f"cannot read {file}: {error.strerror}", value=str(file)) from None
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,8 @@ from pathlib import Path
 from typing import Self
 
 from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NodeAlreadyRunning
+from etcdmeta.quoting import quote_path
+from etcdmeta.reading import read_json
 from etcdmeta.store.cache_file import replace_file
 from etcdmeta.store.file_modes import access_of_strangers, is_own_group
 
@@ -59,7 +61,7 @@ class DataDirectory:
                     self.path,
                     f"is writable by other users (mode {stat.S_IMODE(mode):04o})",
                     "only the agent's user and groups may write to its data directory",
-                    f"chmod 700 {self.path}; or use a new directory within it",
+                    f"chmod 700 {quote_path(self.path)}; or use a new directory within it",
                 )
             self._lock = _acquire_lock(self.path / "lock")
         except OSError as error:
@@ -167,7 +169,7 @@ def load_identity(path: Path) -> NodeIdentity | None:
     identity = None
     try:
         status = path.stat()
-        content = json.loads(path.read_bytes())
+        content = read_json(path)
         version = content["version"]
         if version == _IDENTITY_FILE_VERSION:
             secret, ids = bytes.fromhex(content["secret"]), (int(content["nodeId"]), int(content["clusterId"]))
@@ -188,7 +190,7 @@ def load_identity(path: Path) -> NodeIdentity | None:
             path,
             f"is accessible to other users (owner {status.st_uid}, mode {stat.S_IMODE(status.st_mode):04o})",
             "only the agent's user and groups may have access to a node's secret",
-            f"chown {os.geteuid()} {path}; chmod 600 {path}",
+            f"chown {os.geteuid()} {quote_path(path)}; chmod 600 {quote_path(path)}",
         )
     if identity is None:
         raise _invalid(
@@ -264,7 +266,7 @@ class InterruptionHistory:
 
 def _read_live_times(path: Path) -> list[int]:
     try:
-        times = json.loads(path.read_text(encoding="utf-8"))["becameLive"]
+        times = read_json(path)["becameLive"]
         return sorted(int(time) for time in times)[-MAX_INTERRUPTIONS - 1 :]
     except FileNotFoundError:
         return []

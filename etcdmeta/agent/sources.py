@@ -22,6 +22,7 @@ from etcdmeta.agent.config import AgentConfig, parse_host_port
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.consensus.base import DelegatingStrategy, MemberStatus, Strategy, WatchStream
 from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, InvalidAddress, StoreClosed, Unavailable
+from etcdmeta.reading import read_json
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import RawWatchResponse, ReadResult, Transaction, TxnResult
@@ -61,7 +62,7 @@ def save_sources(path: Path, sources: MetadataSources) -> None:
 def load_sources(path: Path) -> MetadataSources | None:
     """Reads what `save_sources` has written. Returns None if there is no file, or if it is not usable."""
     try:
-        content = json.loads(path.read_bytes())
+        content = read_json(path)
         etcd = content["etcd"] if content["participates"] is True else ()
         sources = MetadataSources(tuple(map(str, etcd)), tuple(map(str, content["agents"])))
     except FileNotFoundError:
@@ -127,7 +128,7 @@ def follow_members(etcd: EtcdStrategy, path: Path | None) -> None:
             log.warning("cannot save the addresses of etcd's members in %s: %s", path, error)
 
     try:
-        content = json.loads(path.read_bytes())
+        content = read_json(path)
         if content["given"] == given:
             etcd.follow_members(tuple(map(str, content["members"])), int(content["etcdClusterId"]), save)
             return

@@ -20,6 +20,8 @@ import grpc
 from etcdmeta.agent.certificate_expiry import find_expiries, read_file
 from etcdmeta.consensus.channels import file_stamps
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
+from etcdmeta.quoting import quote_path
+from etcdmeta.reading import read_pem
 from etcdmeta.store.file_modes import KUBERNETES_REMEDY
 
 log = logging.getLogger("etcdmeta.agent")
@@ -110,7 +112,7 @@ class ServerCertificates:
 
     def _load(self) -> Any:
         loaded, self._context = _load_certificates(self.tls)
-        chain = self.tls.cert.read_bytes()
+        chain = read_pem(self.tls.cert)
         self._own.add(_first_certificate(chain))
         self._expiries = find_expiries(chain, read_file(self.tls.client_ca))
         return loaded
@@ -131,26 +133,26 @@ def _load_certificates(tls: ServerTls) -> tuple[Any, ssl.SSLContext]:
     authority = None
     try:
         mode = tls.key.stat().st_mode
+        pair = read_pem(tls.key), read_pem(tls.cert)
         context.load_cert_chain(tls.cert, tls.key, password=_refuse_encrypted_key)
-        pair = tls.key.read_bytes(), tls.cert.read_bytes()
         if tls.client_ca is not None:
             what = f"the client authority {tls.client_ca}"
+            authority = read_pem(tls.client_ca)
             context.load_verify_locations(cafile=tls.client_ca)
-            authority = tls.client_ca.read_bytes()
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
         raise ConfigurationInvalid(
             f"cannot use {what}: {reason}",
             value=what,
-            rule="--tls-cert, --tls-key and --tls-client-ca are readable PEM files, and the key belongs to the "
-            "certificate",
+            rule="--tls-cert, --tls-key and --tls-client-ca are readable PEM files in ASCII or UTF-8, and the key "
+            "belongs to the certificate",
         ) from error
     if mode & (stat.S_IROTH | stat.S_IWOTH):
         raise ConfigurationInvalid(
             f"all users of this machine can read or write the key {tls.key}",
             value=f"{stat.S_IMODE(mode):04o}",
             rule="only the agent's user and group may have access to a private key",
-            remedy=f"chmod 600 {tls.key}; {KUBERNETES_REMEDY}",
+            remedy=f"chmod 600 {quote_path(tls.key)}; {KUBERNETES_REMEDY}",
         )
     return grpc.ssl_server_certificate_configuration([pair], authority), context
 

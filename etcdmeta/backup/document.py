@@ -18,16 +18,17 @@ history. Use a backup to keep everything.
 
 from __future__ import annotations
 
-import json
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Set
-from dataclasses import field
+from contextlib import contextmanager, suppress
+from dataclasses import field, is_dataclass
 from functools import cache
 from itertools import pairwise, starmap
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar, get_args, get_type_hints
 
-from pydantic import BeforeValidator, Field, PlainSerializer, ValidationError, WithJsonSchema
+from pydantic import BeforeValidator, FailFast, Field, PlainSerializer, ValidationError, ValidationInfo, WithJsonSchema
+from pydantic.alias_generators import to_camel
 from pydantic.dataclasses import dataclass
 
 from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
@@ -49,12 +50,17 @@ from etcdmeta.model.entities import (
 )
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
-from etcdmeta.model.times import parse_time
+from etcdmeta.model.times import parse_typed_time
+from etcdmeta.quoting import escape_json
+from etcdmeta.reading import check_nesting, decode_text, parse_json
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_entity, encode_id_counter, encode_record, encode_secret
 from etcdmeta.records.transaction import KeyValue
 from etcdmeta.report.items import GoDuration, Id, Item, Time
 from etcdmeta.report.listing import API_VERSION
+
+_FROM_FILE: Final = object()
+"""The context of validation while a file is read."""
 
 
 def _name_to_json(name: str) -> str | dict[str, str]:
@@ -72,8 +78,12 @@ def _name_from_json(value: Any) -> Any:
     return value
 
 
-def _time_from_json(value: Any) -> Any:
-    return parse_time(value, now=0) if isinstance(value, str) else value
+def _time_from_json(value: Any, info: ValidationInfo) -> Any:
+    if info.context is not _FROM_FILE:
+        return value
+    if isinstance(value, str) and "now" in value.lower():
+        raise ValueError("a document has no relative times")
+    return parse_typed_time(str(value), now=0) if isinstance(value, str | int | float) else value
 
 
 Name = Annotated[
@@ -95,6 +105,9 @@ Name = Annotated[
     ),
 ]
 _Time = Annotated[Time, BeforeValidator(_time_from_json)]
+_T = TypeVar("_T")
+_List = Annotated[list[_T], FailFast()]
+"""Without it, pydantic keeps an error of a kilobyte for each invalid item."""
 
 # Dataclasses with slots need half the memory of an `Item`, and a document can have 100,000 shard groups.
 
@@ -133,8 +146,8 @@ class DocumentShard:
 
     id: Id
     last_attempt: int = 0
-    owners: list[DocumentOwner] = field(default_factory=list)
-    data_losses: tuple[DocumentDataLoss, ...] = ()
+    owners: _List[DocumentOwner] = field(default_factory=list)
+    data_losses: Annotated[tuple[DocumentDataLoss, ...], FailFast()] = ()
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -146,7 +159,7 @@ class DocumentGroup:
     end: _Time
     deleted_at: _Time | None = None
     truncated_at: _Time | None = None
-    shards: list[DocumentShard] = field(default_factory=list)
+    shards: _List[DocumentShard] = field(default_factory=list)
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -155,7 +168,7 @@ class DocumentSubscription:
 
     name: Name
     mode: str
-    destinations: list[str]
+    destinations: _List[str]
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -169,8 +182,8 @@ class DocumentPolicy:
     shard_group_duration: GoDuration
     shard_group_duration_ns: int
     replicas: Annotated[int, Field(ge=1)]
-    subscriptions: list[DocumentSubscription] = field(default_factory=list)
-    groups: list[DocumentGroup] = field(default_factory=list)
+    subscriptions: _List[DocumentSubscription] = field(default_factory=list)
+    groups: _List[DocumentGroup] = field(default_factory=list)
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -188,8 +201,8 @@ class DocumentDatabase:
     id: Id
     name: Name
     default_policy: Name | None = None
-    queries: list[DocumentQuery] = field(default_factory=list)
-    policies: list[DocumentPolicy] = field(default_factory=list)
+    queries: _List[DocumentQuery] = field(default_factory=list)
+    policies: _List[DocumentPolicy] = field(default_factory=list)
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -219,7 +232,7 @@ class DocumentUser:
     name: Name
     hash: Name
     admin: bool = False
-    grants: list[DocumentGrant] = field(default_factory=list)
+    grants: _List[DocumentGrant] = field(default_factory=list)
 
 
 class ClusterDocument(Item):
@@ -234,12 +247,9 @@ class ClusterDocument(Item):
     cluster_id: Id = 0
     generation: int = 0
     counters: Mapping[str, Id] = Field(default_factory=dict)
-    nodes: list[DocumentNode] = Field(default_factory=list)
-    databases: list[DocumentDatabase] = Field(default_factory=list)
-    users: list[DocumentUser] = Field(default_factory=list)
-
-
-_T = TypeVar("_T")
+    nodes: _List[DocumentNode] = Field(default_factory=list)
+    databases: _List[DocumentDatabase] = Field(default_factory=list)
+    users: _List[DocumentUser] = Field(default_factory=list)
 
 
 def _convert(source: object, target: type[_T], **others: object) -> _T:
@@ -272,7 +282,7 @@ def write_document(metadata: ClusterMetadata) -> bytes:
         databases=[_database_to_document(view) for view in snapshot.databases()],
         users=[_user_to_document(snapshot, user, metadata.password_hashes) for user in snapshot.users()],
     )
-    return document.model_dump_json(by_alias=True, indent=1).encode() + b"\n"
+    return escape_json(document.model_dump_json(by_alias=True, indent=1)).encode() + b"\n"
 
 
 def _database_to_document(view: DatabaseView) -> DocumentDatabase:
@@ -316,37 +326,56 @@ def _user_to_document(snapshot: Snapshot, user: User, password_hashes: Mapping[i
 
 # --- Reading
 
-_DOCUMENT_START: Final = re.compile(rb'\s*\{\s*"apiVersion"\s*:\s*"etcdmeta/')
+_DOCUMENT_MARK: Final = re.compile(r'"(?:apiVersion"\s*:\s*"etcdmeta|kind"\s*:\s*"ClusterDocument")')
+
+
+def is_json_object(content: bytes) -> bool:
+    """Whether a file that starts with these bytes is text, and begins like a JSON object."""
+    head = decode_text(content[:4096], "ignore")
+    return re.match(r'\s*\{\s*"', head) is not None and "\0" not in head
 
 
 def is_document(content: bytes) -> bool:
-    """Whether a file that starts with these bytes is a JSON document of etcdmeta. 100 bytes are enough."""
-    return _DOCUMENT_START.match(content.removeprefix(b"\xef\xbb\xbf")) is not None
+    """Whether the content is a JSON document of etcdmeta. If ``apiVersion`` is its first key, 100 bytes are enough."""
+    parts = content[:4096], content
+    return is_json_object(content) and any(_DOCUMENT_MARK.search(decode_text(part, "ignore")) for part in parts)
 
 
 def read_document(content: bytes) -> tuple[ClusterMetadata, list[str]]:
-    """Reads a document. Returns its metadata, and the paths of unknown keys, which are left out.
+    """Reads a document as it is. Returns its metadata, and the paths of unknown keys, which are left out.
 
     Raises `InvalidInput` with the path of the first invalid value, or the name of the invalid object.
     """
-    unknown_keys: list[str] = []
+    document, unknown_keys = parse_document(content)
+    return document_to_metadata(document), unknown_keys
+
+
+def parse_document(content: bytes) -> tuple[ClusterDocument, list[str]]:
+    """The first half of `read_document`: checks the type of each value."""
+    with _reporting_invalid_values():
+        value = parse_json(content)
+        with suppress(ValidationError):
+            return ClusterDocument.model_validate(value, context=_FROM_FILE), []
+        unknown_keys = list(_remove_unknown_keys(value, ClusterDocument, ""))
+        return ClusterDocument.model_validate(value, context=_FROM_FILE), unknown_keys
+
+
+def document_to_metadata(document: ClusterDocument) -> ClusterMetadata:
+    """The second half of `read_document`: checks that the objects fit together."""
+    with _reporting_invalid_values():
+        return load_metadata(_check_keys(_to_records(document)))
+
+
+@contextmanager
+def _reporting_invalid_values() -> Iterator[None]:
     try:
-        try:
-            document = ClusterDocument.model_validate_json(content)
-        except ValidationError as invalid:
-            value = json.loads(content)
-            for error in invalid.errors(include_url=False, include_input=False):
-                if error["type"] in {"extra_forbidden", "unexpected_keyword_argument"}:
-                    unknown_keys.append(_format_path(error["loc"]))
-                    _delete_key(value, error["loc"])
-            document = ClusterDocument.model_validate(value)
-        return load_metadata(_check_keys(_to_records(document))), unknown_keys
+        yield
     except ValidationError as invalid:
         error = invalid.errors(include_url=False, include_input=False)[0]
         raise _invalid_error(f"{_format_path(error['loc'])}: {error['msg']}") from None
     except InvalidInput:
         raise
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise _invalid_error(f"the file is not a valid document: {error}") from None
 
 
@@ -355,10 +384,29 @@ def _format_path(path: tuple[int | str, ...]) -> str:
     return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path).removeprefix(".")
 
 
-def _delete_key(value: Any, path: tuple[int | str, ...]) -> None:
-    for part in path[:-1]:
-        value = value[part]
-    del value[path[-1]]
+def _remove_unknown_keys(value: Any, model: Any, path: str) -> Iterator[str]:
+    """Yields their paths."""
+    known = _item_classes(model)
+    for key in list(value) if isinstance(value, dict) else ():
+        if key not in known:
+            check_nesting(value.pop(key))
+            yield path + key
+        elif known[key] and isinstance(value[key], list):
+            for index, item in enumerate(value[key]):
+                if not isinstance(item, dict):
+                    break
+                yield from _remove_unknown_keys(item, known[key], f"{path}{key}[{index}].")
+
+
+@cache
+def _item_classes(model: Any) -> dict[str, Any]:
+    """For each key of a class, the class of the objects in its list, or None."""
+    types = get_type_hints(model)
+    return {
+        key: next(filter(is_dataclass, get_args(types[name])), None)
+        for name in _common_fields(model, model)
+        for key in (name, to_camel(name))
+    }
 
 
 def _check_keys(records: Iterator[KeyValue]) -> Iterator[KeyValue]:
@@ -383,6 +431,8 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
     nodes = {node.id for node in document.nodes}
     for database in document.databases:
         policies = {policy.name: policy.id for policy in database.policies}
+        if len(policies) < len(database.policies):
+            raise _invalid_error(f"database {database.name!r} has two policies with the same name")
         if database.default_policy is not None and database.default_policy not in policies:
             raise _invalid_error(f"database {database.name!r} has no policy {database.default_policy!r}")
         yield from _store(
@@ -393,6 +443,9 @@ def _to_records(document: ClusterDocument) -> Iterator[KeyValue]:
         for policy in database.policies:
             if (policy.duration, policy.shard_group_duration) != (policy.duration_ns, policy.shard_group_duration_ns):
                 raise _invalid_error(f"the durations of policy {policy.name!r} differ from those in nanoseconds")
+            if ("policy", policy.id) in ids_seen:
+                raise _invalid_error(f"the policy {policy.id} is not unique")
+            ids_seen.add(("policy", policy.id))
             ids = {"database_id": database.id, "policy_id": policy.id}
             yield from _store(
                 _convert(policy, RetentionPolicy, database_id=database.id, group_duration=policy.shard_group_duration)
@@ -435,7 +488,10 @@ def _check_groups(policy: DocumentPolicy, nodes: set[int], ids_seen: set[tuple[s
                 raise _invalid_error(f"the {kind} {number} is not unique")
             ids_seen.add((kind, number))
         for shard in group.shards:
-            if unknown := {owner.node_id for owner in shard.owners} - nodes:
+            owners = {owner.node_id for owner in shard.owners}
+            if len(owners) < len(shard.owners):
+                raise _invalid_error(f"shard {shard.id} has the same node as an owner twice")
+            if unknown := owners - nodes:
                 raise _invalid_error(f"shard {shard.id} has the owner {min(unknown)}, but there is no such node")
         if group.deleted_at is None:
             if group.start >= group.end:

@@ -13,12 +13,14 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import chain
+from pathlib import Path
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import RetentionPolicy
+from etcdmeta.reading import MAX_BACKUP_BYTES, read_file
 from etcdmeta.records import keys
 from etcdmeta.records.codec import check_value, encode_record, parse_message
 from etcdmeta.records.pb import backup_pb2 as pb
@@ -116,18 +118,35 @@ def is_backup(content: bytes) -> bool:
     return content.startswith(MAGIC)
 
 
+def read_backup_file(path: Path) -> Backup:
+    """`parse_backup` for a file. Another kind of file is refused by its first bytes. Raises `InvalidInput`."""
+
+    def find_limit(head: bytes) -> int:
+        _require_backup(head)
+        return MAX_BACKUP_BYTES
+
+    try:
+        return parse_backup(read_file(path, find_limit))
+    except OSError as error:
+        raise InvalidInput(f"cannot read {path}: {error.strerror}", value=str(path)) from None
+
+
+def _require_backup(head: bytes) -> None:
+    if not is_backup(head):
+        raise ArchiveDamaged(
+            "the file is not a backup of etcdmeta",
+            rule="a backup begins with the line 'etcdmeta backup'",
+            remedy="for files of other formats see `etcdmeta import --help`",
+        )
+
+
 def parse_backup(content: bytes) -> Backup:
     """Reads a backup and checks that it can be restored.
 
     Checks checksums, order and counts, decodes every record, and compares the cluster record and the generation with
     the header. Raises `ArchiveDamaged`.
     """
-    if not is_backup(content):
-        raise ArchiveDamaged(
-            "the file is not a backup of etcdmeta",
-            rule="a backup begins with the line 'etcdmeta backup'",
-            remedy="for files of other formats see `etcdmeta import --help`",
-        )
+    _require_backup(content)
     block, offset = _read_block(content, len(MAGIC))
     if block.WhichOneof("content") != "header":
         raise _damaged_error("the backup has no header", len(MAGIC))
@@ -152,7 +171,7 @@ def parse_backup(content: bytes) -> Backup:
                 raise _damaged_error(f"the key {r.key!r} does not belong in a backup", begin)
             records.append(KeyValue(r.key, r.value, r.create_revision, r.mod_revision, r.version))
     end = block.end
-    if end.sha256 != hashlib.sha256(content[:begin]).digest():
+    if end.sha256 != hashlib.sha256(memoryview(content)[:begin]).digest():
         raise _damaged_error("the content of the backup does not match its SHA-256", begin)
     if end.records != len(records) or end.counts != Counter(_record_kind(record.key) for record in records):
         raise _damaged_error("the number of records in the backup does not match its summary", begin)

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from etcdmeta.backup.document import is_document, read_document
+from etcdmeta.backup.document import document_to_metadata, is_document, is_json_object, parse_document
+from etcdmeta.backup.document_problems import repair_document
 from etcdmeta.backup.file import is_backup, parse_backup
 from etcdmeta.cache.metadata import ClusterMetadata, extract_databases, load_metadata, replace_records
 from etcdmeta.influxdb.client import fetch_metastore_backup
@@ -22,11 +23,10 @@ from etcdmeta.influxdb.sources import (
     read_folder,
     read_portable_backup,
 )
+from etcdmeta.reading import MAX_BACKUP_BYTES, MAX_DOCUMENT_BYTES, MAX_INFLUXDB_BYTES, read_file, read_stream
 
 SERVER_SCHEME = "influxdb://"
 _SOURCE_RULE = "SOURCE is a file, a directory, - for standard input, or influxdb://HOST:8088"
-MAX_SOURCE_BYTES = 1 << 30
-"""The metadata of 100,000 shard groups takes 25 to 100 MB."""
 
 
 @dataclass(slots=True)
@@ -38,14 +38,19 @@ class ImportSource:
     digest: bytes
     metadata: ClusterMetadata
     problems: ProblemList
+    database_paths: Mapping[str, str] | None = None
+    """Where a JSON document has each database."""
 
     def select_databases(self, names: Mapping[str, str]) -> None:
         """Keep only these databases, and their problems. ``names`` maps old names to new ones."""
         paths = {view.name: f"Databases[{i}]" for i, view in enumerate(self.metadata.snapshot.databases())}
+        paths.update(self.database_paths or {})
         selected = [f"{path}." for name, path in paths.items() if name in names]
         # Nodes may own shards of these databases.
         self.problems = ProblemList(
-            problem for problem in self.problems if problem.path.startswith((*selected, "Nodes[", "DataNodes["))
+            problem
+            for problem in self.problems
+            if problem.path.startswith((*selected, "Nodes[", "DataNodes[", "nodes["))
         )
         self.metadata = extract_databases(self.metadata, names)
         queries = []
@@ -78,31 +83,22 @@ def read_source(text: str, stdin: BinaryIO, *, now: int, timeout: float) -> Impo
             rule=_SOURCE_RULE,
             remedy="for a running InfluxDB 1.x use influxdb://HOST:8088",
         )
-    if text == "-":
-        return _from_bytes("standard input", _read_limited(stdin, text), now)
     path = Path(text)
     try:
+        if text == "-":
+            return _from_bytes("standard input", read_stream(stdin, _find_limit), now)
         if path.is_dir():
             path, source = read_folder(path)
             return _from_influxdb(str(path), source, now)
         if path.suffix == ".manifest":
             return _from_influxdb(text, read_portable_backup(path)[1], now)
-        with path.open("rb") as file:
-            return _from_bytes(text, _read_limited(file, text), now)
+        return _from_bytes(text, read_file(path, _find_limit), now)
     except OSError as error:
         raise SourceUnreadable(f"cannot read {text}: {error.strerror}", value=text, rule=_SOURCE_RULE) from None
 
 
-def _read_limited(file: BinaryIO, name: str) -> bytes:
-    content = file.read(MAX_SOURCE_BYTES + 1)
-    if len(content) > MAX_SOURCE_BYTES:
-        raise SourceUnreadable(
-            f"{name} is larger than {MAX_SOURCE_BYTES} bytes",
-            value=name,
-            rule="metadata is never that large",
-            remedy="check that this is the metadata, not the data",
-        )
-    return content
+def _find_limit(head: bytes) -> int:
+    return MAX_BACKUP_BYTES if is_backup(head) else MAX_DOCUMENT_BYTES if is_json_object(head) else MAX_INFLUXDB_BYTES
 
 
 def _from_bytes(name: str, content: bytes, now: int) -> ImportSource:
@@ -110,11 +106,14 @@ def _from_bytes(name: str, content: bytes, now: int) -> ImportSource:
     if is_backup(content[:128]):
         metadata = load_metadata(parse_backup(content).records)
         return ImportSource(name, "a backup of etcdmeta", digest, metadata, problems)
-    if is_document(content[:128]):
-        metadata, unknown_keys = read_document(content)
+    if is_document(content):
+        document, unknown_keys = parse_document(content)
         for path in unknown_keys:
             problems.add(Rule.UNKNOWN_KEY, path, "this version of etcdmeta does not know the key")
-        return ImportSource(name, "a JSON document of etcdmeta", digest, metadata, problems)
+        repair_document(document, problems, now)
+        paths = {database.name: f"databases[{index}]" for index, database in enumerate(document.databases)}
+        metadata = document_to_metadata(document)
+        return ImportSource(name, "a JSON document of etcdmeta", digest, metadata, problems, paths)
     return _from_influxdb(name, detect_source(content), now)
 
 

@@ -23,6 +23,7 @@ from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput
 from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.model.epochs import Ancestry, ClusterState, KnownHistory, compare_states
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.reading import MAX_BACKUP_BYTES, read_file
 from etcdmeta.records import keys
 from etcdmeta.records.codec import parse_message
 from etcdmeta.records.keys import Keyspace
@@ -30,7 +31,7 @@ from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import KeyValue
 from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.store.agent_status import read_agent_statuses
-from etcdmeta.store.cache_file import parse_cache_file
+from etcdmeta.store.cache_file import is_cache_file, parse_cache_file
 from etcdmeta.store.operations import operation_time
 
 MAX_CONCURRENT_FETCHES: Final = 4
@@ -153,8 +154,20 @@ def read_source(path: Path, cluster: str) -> RecoverySource:
 
     Raises `InvalidInput` if the file cannot be read, is damaged, or belongs to a cluster with another name.
     """
+    unusable = InvalidInput(
+        f"{path} is damaged, or has no metadata of a cluster",
+        value=str(path),
+        rule="a cluster is recovered from a backup, or from an agent's incident-*.cache or picture.cache",
+        remedy="copy the file again, or leave it out",
+    )
+
+    def find_limit(head: bytes) -> int:
+        if not is_backup(head) and not is_cache_file(head):
+            raise unusable
+        return MAX_BACKUP_BYTES
+
     try:
-        content = path.read_bytes()
+        content = read_file(path, find_limit)
     except OSError as error:
         raise InvalidInput(f"cannot read {path}: {error.strerror}", value=str(path)) from None
     name, state = cluster, None
@@ -170,12 +183,7 @@ def read_source(path: Path, cluster: str) -> RecoverySource:
         ]
         state = SavedState.of_records(records, is_complete=False)
     if state is None:
-        raise InvalidInput(
-            f"{path} is damaged, or has no metadata of a cluster",
-            value=str(path),
-            rule="a cluster is recovered from a backup, or from an agent's incident-*.cache or picture.cache",
-            remedy="copy the file again, or leave it out",
-        )
+        raise unusable
     if name != cluster:
         raise InvalidInput(
             f"{path} belongs to cluster {name!r}, not to {cluster!r}",

@@ -17,6 +17,7 @@ from etcdmeta.model.certificates import read_validities
 from etcdmeta.model.names import is_loopback, mask_passwords
 from etcdmeta.model.outages import no_leader
 from etcdmeta.model.times import format_time
+from etcdmeta.reading import read_pem
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -191,7 +192,7 @@ def _read_pem_file(path: str | None) -> bytes | None:
     if path is None:
         return None
     try:
-        return Path(path).read_bytes()
+        return read_pem(path)
     except OSError as error:
         raise ConfigurationInvalid(
             f"the certificate file {path} cannot be read: {error.strerror or error}",

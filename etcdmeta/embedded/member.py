@@ -16,6 +16,7 @@ from pathlib import Path
 
 from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Unavailable
+from etcdmeta.reading import read_json
 
 START_TIMEOUT_SECONDS = 60.0
 _CONFIG_FILE = "cluster.json"
@@ -131,7 +132,7 @@ class ClusterConfig:
         """Read what `save` wrote. None if there is nothing. Raises `DataDirectoryMismatch` if it is damaged."""
         file = directory / _CONFIG_FILE
         try:
-            stored = json.loads(file.read_text())
+            stored = read_json(file)
             return cls.from_ports(str(stored["token"]), str(stored["host"]), tuple(map(int, stored["ports"])), scheme)
         except FileNotFoundError:
             return None

@@ -21,9 +21,10 @@ from typing import Final
 from etcdmeta.errors import Unavailable
 from etcdmeta.influxdb.sources import LEGACY_MAGIC, SourceUnreadable
 from etcdmeta.model.names import check_node_address
+from etcdmeta.reading import MAX_INFLUXDB_BYTES
 
 DEFAULT_PORT: Final = 8088
-MAX_BYTES: Final = 256 << 20
+MAX_BYTES: Final = MAX_INFLUXDB_BYTES
 """Size of the answer. A million groups with three owners each are about 50 MB."""
 
 _REQUEST: Final = b'\x03\x01{"Type":1}\n'

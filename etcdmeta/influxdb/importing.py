@@ -13,8 +13,8 @@ How InfluxDB's concepts are read:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import count, starmap
+from collections.abc import Iterable, Iterator
+from itertools import chain, count, starmap
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
@@ -31,8 +31,9 @@ from etcdmeta.influxdb.pb.meta_pb2 import (
     SubscriptionInfo,
     UserInfo,
 )
-from etcdmeta.influxdb.rules import ProblemList, Rule
+from etcdmeta.influxdb.rules import MAX_PROBLEMS, ProblemList, Rule
 from etcdmeta.influxdb.sources import SourceUnreadable, unknown_fields
+from etcdmeta.influxdb.wire import find_missing_field
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import (
     ClusterRecord,
@@ -45,7 +46,7 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
-from etcdmeta.model.names import check_name, text_from_bytes
+from etcdmeta.model.names import canonical_address, check_name, text_from_bytes
 from etcdmeta.model.retention import YEAR_ONE, default_group_duration
 from etcdmeta.model.states import NodeState, Privilege, SubscriptionMode
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, format_time
@@ -82,20 +83,22 @@ def read_metadata(content: bytes, *, now: int) -> tuple[ClusterMetadata, Problem
 def decode(content: bytes) -> Data:
     """Decodes a `Data` message. Raises `SourceUnreadable`.
 
-    It accepts the same input as InfluxDB's own decoder, which is written in Go, with two exceptions:
+    It accepts the same input as InfluxDB's own decoder, which is written in Go, with these exceptions:
 
     - A number of more than 64 bits is truncated, as protobuf's runtime does. Go refuses it.
     - A number or tag that is longer than protobuf allows is refused. Early versions of Go's decoder accept it.
+    - A large message must be within the limits of `etcdmeta.influxdb.wire`.
     """
-    data: Any
     try:
-        data = Data.FromString(content)
+        missing = find_missing_field(Data, memoryview(content))
+        if not missing:
+            data: Any = Data.FromString(content)
+            if data.IsInitialized():
+                return data  # type: ignore[no-any-return]
+            missing = data.FindInitializationErrors()[0]  # a large message has it with another type
+        fault = f"InfluxDB's metadata lacks the field {missing}"
     except DecodeError as error:
         fault = f"cannot decode InfluxDB's metadata: {error}"
-    else:
-        if data.IsInitialized():
-            return data  # type: ignore[no-any-return]
-        fault = f"InfluxDB's metadata lacks the field {data.FindInitializationErrors()[0]}"
     raise SourceUnreadable(
         fault,
         rule="it must be a protobuf message Data with all required fields",
@@ -111,6 +114,8 @@ def find_unknown_fields(message: Any, path: str = "") -> list[str]:
         if field.message_type is not None:
             for index, item in enumerate(value):
                 found += find_unknown_fields(item, f"{path}{field.name}[{index}].")
+                if len(found) > MAX_PROBLEMS:
+                    return found
     return found
 
 
@@ -138,7 +143,7 @@ class _Converter:
     def convert(self) -> None:
         self._put(keys.CLUSTER, encode_record(ClusterRecord(cluster_id=self._data.ClusterID, epoch=0)))
         node_ids = self._nodes()
-        namer = _Namer("database", [database.Name for database in self._data.Databases], self.problems)
+        namer = Namer("database", [database.Name for database in self._data.Databases], self.problems)
         for index, database in enumerate(self._data.Databases):
             path = f"Databases[{index}]"
             self._database(database, index + 1, namer.choose(database.Name, path), path)
@@ -180,6 +185,7 @@ class _Converter:
         field_name, infos = ("Nodes", data.Nodes) if data.Nodes else ("DataNodes", data.DataNodes)
         ids: set[int] = set()
         hosts: set[str] = set()
+        addresses: set[str] = set()
         for index, info in enumerate(infos):
             path = f"{field_name}[{index}]"
             if info.ID == 0:
@@ -189,6 +195,8 @@ class _Converter:
             if info.ID in ids or host in hosts:
                 description = f"node {info.ID} at {host!r} has the id or address of an earlier node"
                 problems.add(Rule.DUPLICATE_NODE, path, description)
+            else:
+                check_address(host, addresses, f"{path}.Host", problems)
             hosts.add(host)
             ids.add(info.ID)
             self._add(Node(id=info.ID, host=host, labels=labels))
@@ -199,7 +207,7 @@ class _Converter:
         return ids
 
     def _database(self, info: DatabaseInfo, database_id: int, name: str, path: str) -> None:
-        namer = _Namer("retention policy", [policy.Name for policy in info.RetentionPolicies], self.problems)
+        namer = Namer("retention policy", [policy.Name for policy in info.RetentionPolicies], self.problems)
         default_id = 0
         for index, policy in enumerate(info.RetentionPolicies):
             policy_path, policy_id = f"{path}.RetentionPolicies[{index}]", next(self._policy_ids)
@@ -211,7 +219,7 @@ class _Converter:
             description = f"there is no policy {text_from_bytes(info.DefaultRetentionPolicy)!r}"
             self.problems.add(Rule.DANGLING_DEFAULT, f"{path}.DefaultRetentionPolicy", description)
         self._add(Database(id=database_id, name=name, default_policy_id=default_id))
-        namer = _Namer("query", [query.Name for query in info.ContinuousQueries], self.problems)
+        namer = Namer("query", [query.Name for query in info.ContinuousQueries], self.problems)
         for index, query in enumerate(info.ContinuousQueries):
             query_name = namer.choose(query.Name, f"{path}.ContinuousQueries[{index}]")
             text = text_from_bytes(query.Query)
@@ -237,7 +245,7 @@ class _Converter:
             group_duration=Duration(max(0, group_duration)),
         )
         self._add(policy)
-        namer = _Namer("subscription", [subscription.Name for subscription in info.Subscriptions], problems)
+        namer = Namer("subscription", [subscription.Name for subscription in info.Subscriptions], problems)
         for index, subscription in enumerate(info.Subscriptions):
             self._subscription(subscription, ids, index, namer, f"{path}.Subscriptions[{index}]")
         groups = [self._group(group, f"{path}.ShardGroups[{i}]") for i, group in enumerate(info.ShardGroups)]
@@ -245,16 +253,12 @@ class _Converter:
         for group in groups:
             self._put(keys.group(*ids, group.start, group.id), group.SerializeToString())
 
-    def _subscription(self, info: SubscriptionInfo, ids: tuple[int, int], place: int, namer: _Namer, path: str) -> None:
+    def _subscription(self, info: SubscriptionInfo, ids: tuple[int, int], place: int, namer: Namer, path: str) -> None:
         name = namer.choose(info.Name, path)
         mode, *destinations = [self._read_utf8(text, path) for text in (info.Mode, *info.Destinations)]
         if mode not in set(SubscriptionMode):
             self.problems.add(Rule.MODE_UNKNOWN, f"{path}.Mode", repr(mode))
-        for index, url in enumerate(destinations):
-            host = url.partition("://")[2].partition("/")[0]
-            if "@" in host:
-                description = f"it has a user name or password for {host.rpartition('@')[2]!r}"
-                self.problems.add(Rule.SECRET_IN_DESTINATION, f"{path}.Destinations[{index}]", description)
+        check_destinations(destinations, f"{path}.Destinations", self.problems)
         database_id, policy_id = ids
         self._add(
             Subscription(
@@ -361,15 +365,10 @@ class _Converter:
     def _user(self, info: UserInfo, user_id: int, names: set[str], path: str) -> None:
         """``names`` are those of earlier users."""
         name, problems = text_from_bytes(info.Name), self.problems
-        if not name:
-            problems.add(Rule.EMPTY_USER, f"{path}.Name", "it is empty")
-        elif name in names:
+        if name and name in names:
             problems.add(Rule.DUPLICATE_USER, f"{path}.Name", repr(name))
         names.add(name)
-        if not _is_utf8(name):
-            problems.add(Rule.UNREADABLE_NAME, f"{path}.Name", repr(name))
-        if not info.Hash.startswith(_BCRYPT_PREFIXES) or len(info.Hash) != BCRYPT_LENGTH:
-            problems.add(Rule.HASH_UNUSABLE, f"{path}.Hash", f"user {name!r}")
+        check_user(name, info.Hash, f"{path}.Name", f"{path}.Hash", problems)
         self._add(User(id=user_id, name=name, admin=info.Admin))
         self._put(keys.secret(user_id), encode_secret(info.Hash))
         granted: set[int] = set()
@@ -399,13 +398,42 @@ class _Converter:
             return text.decode(errors="replace")
 
 
-class _Namer:
+# --- Checks that JSON documents get, too
+
+
+def check_address(host: str, earlier: set[str], path: str, problems: ProblemList) -> None:
+    """``earlier``: the canonical addresses of the nodes before this one. Adds this one."""
+    if canonical_address(host) in earlier:
+        problems.add(Rule.SAME_ADDRESS, path, f"{host!r} is another spelling of an earlier node's address")
+    earlier.add(canonical_address(host))
+
+
+def check_destinations(destinations: Iterable[str], path: str, problems: ProblemList) -> None:
+    for index, url in enumerate(destinations):
+        host = url.partition("://")[2].partition("/")[0]
+        if "@" in host:
+            description = f"it has a user name or password for {host.rpartition('@')[2]!r}"
+            problems.add(Rule.SECRET_IN_DESTINATION, f"{path}[{index}]", description)
+
+
+def check_user(name: str, password_hash: bytes, name_path: str, hash_path: str, problems: ProblemList) -> None:
+    if not name:
+        problems.add(Rule.EMPTY_USER, name_path, "it is empty")
+    if not _is_utf8(name):
+        problems.add(Rule.UNREADABLE_NAME, name_path, repr(name))
+    if not password_hash.startswith(_BCRYPT_PREFIXES) or len(password_hash) != BCRYPT_LENGTH:
+        problems.add(Rule.HASH_UNUSABLE, hash_path, f"user {name!r}")
+
+
+class Namer:
     """Chooses unique names for databases, or for the policies, queries or subscriptions of one parent.
 
     ``names`` are their names in the metadata. A new name differs from all of them.
     """
 
-    def __init__(self, what: str, names: Iterable[bytes], problems: ProblemList) -> None:
+    def __init__(self, what: str, names: Iterable[bytes], problems: ProblemList, field: str = "Name") -> None:
+        self._field = field
+        self._candidates: dict[str, Iterator[str]] = {}
         self._what = what
         self._original = set(map(text_from_bytes, names))
         self._problems = problems
@@ -414,13 +442,13 @@ class _Namer:
 
     def choose(self, original: bytes, path: str) -> str:
         """Returns the name under which the thing at ``path`` is imported."""
-        path, name = f"{path}.Name", text_from_bytes(original)
+        path, name = f"{path}.{self._field}", text_from_bytes(original)
         chosen = name
         if not name and self._is_strict:
-            chosen = find_free_name("unnamed", self._chosen | self._original)
+            chosen = self._find_free("unnamed")
             self._problems.add(Rule.EMPTY_NAME, path, f"a {self._what} without a name is renamed to {chosen!r}")
         elif name in self._chosen:
-            chosen = find_free_name(name, self._chosen | self._original)
+            chosen = self._find_free(name)
             self._problems.add(Rule.DUPLICATE_NAME, path, f"a second {self._what} {name!r} is renamed to {chosen!r}")
         elif not name:
             self._problems.add(Rule.NAMELESS, path, f"a {self._what} without a name")
@@ -431,11 +459,10 @@ class _Namer:
         self._chosen.add(chosen)
         return chosen
 
-
-def find_free_name(name: str, taken: set[str]) -> str:
-    """Returns ``name``, or the first of ``name~2``, ``name~3`` … that is not taken."""
-    numbered = (f"{name}~{number}" for number in count(2))
-    return name if name not in taken else next(free for free in numbered if free not in taken)
+    def _find_free(self, name: str) -> str:
+        """Returns ``name``, or the first of ``name~2``, ``name~3`` … that is not taken."""
+        candidates = self._candidates.setdefault(name, chain([name], (f"{name}~{number}" for number in count(2))))
+        return next(free for free in candidates if free not in self._chosen and free not in self._original)
 
 
 def _is_utf8(text: str) -> bool:

@@ -4,7 +4,8 @@ InfluxDB accepts files with nearly all of these problems; etcdmeta's own rules a
 fixed treatment: it is repaired, or kept because etcdmeta can store it, or the whole import is refused. Nothing is left
 out without being listed. With ``--strict`` any problem refuses the import.
 
-`etcdmeta.influxdb.importing` finds the problems of InfluxDB's files. Only an unknown key is one of a JSON document.
+`etcdmeta.influxdb.importing` finds the problems of InfluxDB's files, `etcdmeta.backup.document_problems` those of a
+JSON document.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from __future__ import annotations
 from collections import Counter
 from enum import StrEnum
 from typing import NamedTuple
+
+from etcdmeta.influxdb.sources import SourceUnreadable
 
 
 class Treatment(StrEnum):
@@ -122,6 +125,22 @@ class Rule(StrEnum):
     )
     ODD_ENCODING = "odd-encoding", _REPAIRED, "read as protobuf does: unknown fields are ignored"
     UNKNOWN_KEY = "unknown-key", _REPAIRED, "left out: a later version of etcdmeta may have written it"
+    VALUE_UNKNOWN = "value-unknown", _KEPT, "a later version may know it; until then it serves and allows nothing"
+    SAME_ADDRESS = "same-address", _KEPT, "both nodes are kept, although their copies are on one machine: remove one"
+
+
+MAX_PROBLEMS = 100_000
+"""More are a sign of damage. Those that every shard or group of a sound file can have do not count."""
+_UNCOUNTED = frozenset(
+    {
+        Rule.SHARD_WITHOUT_OWNERS,
+        Rule.BOTH_KINDS_OF_OWNERS,
+        Rule.OVERLAPPING_GROUPS,
+        Rule.GROUP_WITHOUT_SHARDS,
+        Rule.UNKNOWN_KEY,
+        Rule.VALUE_UNKNOWN,
+    }
+)
 
 
 class Problem(NamedTuple):
@@ -135,7 +154,18 @@ class Problem(NamedTuple):
 class ProblemList(list[Problem]):
     """The problems found."""
 
+    _counted = 0
+
     def add(self, rule: Rule, path: str, description: str) -> None:
+        """Raises `SourceUnreadable` after `MAX_PROBLEMS`."""
+        self._counted += rule not in _UNCOUNTED
+        if self._counted > MAX_PROBLEMS:
+            raise SourceUnreadable(
+                f"the source has too many problems, such as {path}: {description} ({rule})",
+                value=path,
+                rule=f"the limit is {MAX_PROBLEMS:,} problems",
+                remedy="the file is damaged; use another copy",
+            )
         self.append(Problem(rule, path, description))
 
     @property

@@ -14,20 +14,21 @@ raft snapshot          a folder with ``state.bin`` and ``meta.json``, which has 
 
 from __future__ import annotations
 
-import json
 import re
 from base64 import b64decode
 from collections.abc import Iterable
 from enum import StrEnum
 from functools import cache
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from etcdmeta.errors import InvalidInput
+from etcdmeta.influxdb.wire import split_fields
+from etcdmeta.reading import MAX_INFLUXDB_BYTES, decode_text, parse_json, read_file
 
 
 class SourceUnreadable(InvalidInput):
@@ -79,15 +80,16 @@ def detect_source(content: bytes) -> InfluxSource:
         raise _unreadable_error("the input is compressed with gzip", "unpack it first")
     if content[257:262] == b"ustar":
         raise _unreadable_error("the input is a tar archive", "unpack it first")
-    if content.lstrip()[:1] in {b"{", b"["}:
-        raise _unreadable_error(
-            "the input is JSON, possibly the manifest of a backup", "use the folder, or the .meta file beside it"
-        )
     match _read_fields(content):
         case {1: bytes(data), 2: int(), **others} if not others:
             return InfluxSource(SourceKind.PORTABLE_BACKUP, data)
         case {1: bytes(), 2: int(), 4: bytes(data)}:
             return InfluxSource(SourceKind.FETCH_RESPONSE, data)
+    if decode_text(content[:4096], "ignore").lstrip()[:1] in {"{", "["}:
+        raise _unreadable_error(
+            'the input is JSON without "apiVersion": "etcdmeta/v1", possibly the manifest of a backup',
+            "use the folder, or the .meta file beside it",
+        )
     return InfluxSource(SourceKind.BARE, content)
 
 
@@ -118,9 +120,10 @@ def _read_framed_response(content: bytes) -> InfluxSource:
 
 
 def _read_fields(content: bytes) -> dict[int, Any]:
-    """Returns the fields of a protobuf message by number: ``int`` or ``bytes``. Empty if it is not such a message."""
+    """Returns the first fields of a protobuf message by number: ``int`` or ``bytes``. Empty if it is no message."""
     try:
-        return {field.field_number: field.data for field in unknown_fields(Empty.FromString(content))}
+        fields = islice(split_fields(memoryview(content)), 16)
+        return {number: value if isinstance(value, int) else bytes(value) for number, value in fields}
     except DecodeError:
         return {}
 
@@ -149,13 +152,15 @@ def read_folder(folder: Path) -> tuple[Path, InfluxSource]:
         folder = folder / max(snapshots)[1]
     if (state := folder / "state.bin").exists():
         meta = folder / "meta.json"
-        return state, check_raft_snapshot(state.read_bytes(), meta.read_bytes() if meta.exists() else b"{}")
+        return state, check_raft_snapshot(
+            read_file(state, MAX_INFLUXDB_BYTES), read_file(meta, MAX_INFLUXDB_BYTES) if meta.exists() else b"{}"
+        )
     if manifests := sorted(folder.glob("*.manifest")):
         return read_portable_backup(manifests[-1])
     legacy = sorted(folder.glob("meta.[0-9]*"), key=lambda path: (len(path.name), path.name))
     for path in (folder / "meta.db", *sorted(folder.glob("*.meta"))[-1:], *legacy[-1:]):
         if path.exists():
-            return path, detect_source(path.read_bytes())
+            return path, detect_source(read_file(path, MAX_INFLUXDB_BYTES))
     raise _unreadable_error(
         "the folder has no InfluxDB metadata", "it must have one of: state.bin, meta.db, *.manifest, *.meta, meta.NN"
     )
@@ -164,8 +169,8 @@ def read_folder(folder: Path) -> tuple[Path, InfluxSource]:
 def read_portable_backup(manifest: Path) -> tuple[Path, InfluxSource]:
     """Reads the ``*.meta`` file beside a manifest, and checks its size. Raises `SourceUnreadable` and `OSError`."""
     path = manifest.with_suffix(".meta")
-    source = detect_source(path.read_bytes())
-    meta = _parse_json_object(manifest.read_bytes(), "the manifest").get("meta")
+    source = detect_source(read_file(path, MAX_INFLUXDB_BYTES))
+    meta = _parse_json_object(read_file(manifest, MAX_INFLUXDB_BYTES), "the manifest").get("meta")
     size = meta.get("size") if isinstance(meta, dict) else None
     if isinstance(size, int) and size != len(source.data):
         raise _unreadable_error(
@@ -214,8 +219,8 @@ def _crc_table() -> tuple[int, ...]:
 
 def _parse_json_object(text: bytes, what: str) -> dict[str, Any]:
     try:
-        value = json.loads(text)
-    except (ValueError, RecursionError):
+        value = parse_json(text)
+    except ValueError:
         raise _unreadable_error(f"{what} is not valid JSON", "the file is damaged") from None
     if not isinstance(value, dict):
         raise _unreadable_error(f"{what} is not a JSON object", "the file is damaged")

@@ -10,6 +10,7 @@ from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy
 from etcdmeta.commands.query import DropContinuousQuery
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import DropUser, GrantPrivilege, RevokePrivilege, SetAdmin
+from etcdmeta.errors import MessageTooLarge
 from etcdmeta.influxql.clauses import ClauseParser
 from etcdmeta.influxql.scanner import REDACTED, Scanner, format_duration, quote_string
 from etcdmeta.influxql.scanner import quote_identifier as quote
@@ -29,16 +30,23 @@ _POLICY_OPTIONS: Final = {
 """The first keyword of an option → the field of the command."""
 
 
-def parse_query(text: str, database: str = "", parameters: Mapping[str, object] | None = None) -> list[Statement]:
+def parse_query(
+    text: str, database: str = "", parameters: Mapping[str, object] | None = None, *, limit: int | None = None
+) -> list[Statement]:
     """Parses statements that are separated by semicolons. Raises `InvalidQuery`, which never shows a password.
 
-    ``database``: for statements that name none. ``parameters``: the values for ``$name``.
+    ``database``: for statements that name none. ``parameters``: the values for ``$name``. After ``limit``
+    statements it raises `MessageTooLarge`, without reading the rest.
     """
     scanner = Scanner(text, parameters or {})
     parser, statements = _Parser(scanner, database), []
     try:
         while not scanner.accept("EOF"):
             if not scanner.accept(";"):
+                if len(statements) == limit:
+                    raise MessageTooLarge(
+                        f"the query has more than {limit} statements", rule=f"the limit is {limit}", remedy="split it"
+                    )
                 statements.append(parser.statement())
                 if scanner.next.kind != "EOF":
                     scanner.expect(";")

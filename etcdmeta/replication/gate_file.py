@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from etcdmeta.errors import ConfigurationInvalid, NodeAlreadyRunning
+from etcdmeta.reading import decode_text, parse_json
 from etcdmeta.store.cache_file import replace_file
 
 GATE_FILE_FORMAT = "etcdmeta gate 1"
@@ -56,15 +57,20 @@ class GateFile:
         """None if the file is missing or damaged. Raises `ConfigurationInvalid`."""
         try:
             with self.path.open("rb") as file:
-                line, _, checksum = file.read(_MAX_BYTES).partition(b"\n")
+                line, _, checksum = decode_text(file.read(_MAX_BYTES), "replace").encode().partition(b"\n")
         except FileNotFoundError:
             return None
         except OSError as error:
             raise self._unusable(error) from None
-        if checksum.strip() != _checksum(line):
+        if checksum.strip() != _checksum(line.rstrip()):
             return None
-        fields = json.loads(line)
-        return Floor(*(fields[name] for name in Floor._fields)) if fields["format"] == GATE_FILE_FORMAT else None
+        try:
+            fields = parse_json(line)
+            return (
+                Floor(*(int(fields[name]) for name in Floor._fields)) if fields["format"] == GATE_FILE_FORMAT else None
+            )
+        except (ValueError, TypeError, KeyError):
+            return None
 
     def write(self, floor: Floor) -> None:
         """Returns when the floor survives a power failure. Raises `ConfigurationInvalid`."""

@@ -23,6 +23,7 @@ from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.cache.diff import list_records
 from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.reading import MAX_BACKUP_BYTES, MAX_SETTINGS_BYTES, read_file
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import KeyValue
 
@@ -91,8 +92,11 @@ def load_snapshot(path: Path, cluster: str) -> CachedSnapshot | None:
     `ConfigurationInvalid` if the file belongs to another cluster.
     """
     try:
-        raw = path.read_bytes()
+        raw = read_file(path, lambda head: MAX_BACKUP_BYTES if is_cache_file(head) else MAX_SETTINGS_BYTES)
     except FileNotFoundError:
+        return None
+    except OSError as error:
+        log.warning("cannot read the cache file %s (%s): starting without it", path, error.strerror)
         return None
     parsed = parse_cache_file(raw)
     if parsed is None:
@@ -109,6 +113,12 @@ def load_snapshot(path: Path, cluster: str) -> CachedSnapshot | None:
     return cached
 
 
+def is_cache_file(head: bytes) -> bool:
+    """Whether the first line of a file may be the header of a cache file."""
+    line, newline, _ = head[:4096].partition(b"\n")
+    return bool(newline) and b'"sha256"' in line
+
+
 def parse_cache_file(raw: bytes) -> tuple[str, CachedSnapshot] | None:
     """The name of the cluster and the snapshot in the content of a cache file. None if it is damaged."""
     line, _, body = raw.partition(b"\n")
@@ -117,10 +127,10 @@ def parse_cache_file(raw: bytes) -> tuple[str, CachedSnapshot] | None:
         if header["format"] != CACHE_FILE_FORMAT or hashlib.sha256(body).hexdigest() != header["sha256"]:
             return None
         revision, current_at, name = int(header["revision"]), int(header["provenAt"]), header["cluster"]
-    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        loader = SnapshotLoader(0)
+        loader.add(_decode(body))
+    except (ValueError, TypeError, KeyError, OverflowError, RecursionError, struct.error):
         return None
-    loader = SnapshotLoader(0)
-    loader.add(_decode(body))
     return name, CachedSnapshot(loader.finish(revision), max(0.0, (time.time_ns() - current_at) / 1e9))
 
 

@@ -264,7 +264,7 @@ GROUP_PATH = "databases[0].policies[0].groups[0]"
         (f"{GROUP}.end", "2027-01-01T00:00:00Z", "groups 1 and 3 of policy 'autogen' overlap"),
         (f"{GROUP}.id", "3", "the group 3 is not unique"),
         (f"{GROUP}.id", str(2**64), f"{GROUP_PATH}.id: Input should be less than"),
-        (f"{GROUP}.deletedAt", 2**64, "Value out of range"),
+        (f"{GROUP}.deletedAt", 2**64, f"{GROUP_PATH}.deletedAt: "),
         (f"{GROUP}.truncatedAt", [], f"{GROUP_PATH}.truncatedAt: "),
         (f"{GROUP}.shards.0.owners.0.attempt", -1, "Value out of range"),
         (f"{GROUP}.shards", {}, f"{GROUP_PATH}.shards: "),

@@ -99,7 +99,8 @@ def test_an_unreported_problem_is_noticed(monkeypatch: pytest.MonkeyPatch) -> No
     content = PROBLEMATIC.SerializeToString()
     # `find_expected_problems` does not know these rules.
     assert find_expected_problems(PROBLEMATIC) == set(Rule) - {
-        Rule.UNUSUAL_NAME, Rule.ODD_ENCODING, Rule.UNKNOWN_KEY, Rule.QUERY_NOT_RENAMED
+        Rule.UNUSUAL_NAME, Rule.ODD_ENCODING, Rule.UNKNOWN_KEY, Rule.QUERY_NOT_RENAMED,
+        Rule.VALUE_UNKNOWN, Rule.SAME_ADDRESS,
     }  # fmt: skip
     original = damage.read_metadata
     for rule in find_expected_problems(PROBLEMATIC):

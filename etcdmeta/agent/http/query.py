@@ -27,7 +27,6 @@ from etcdmeta.commands.base import Command
 from etcdmeta.errors import (
     EtcdMetaError,
     InvalidInput,
-    MessageTooLarge,
     PermissionDenied,
     TooManyRequests,
     UnreadableRequest,
@@ -142,9 +141,7 @@ class InfluxApi:
             parameters = False
         if not isinstance(parameters, dict | None):
             raise InvalidInput("error parsing query parameters", rule="params is a JSON object")
-        statements = parse_query(text, form.get("db", ""), parameters)
-        if len(statements) > MAX_STATEMENTS:
-            raise MessageTooLarge(f"the query has {len(statements)} statements", rule=f"the limit is {MAX_STATEMENTS}")
+        statements = parse_query(text, form.get("db", ""), parameters, limit=MAX_STATEMENTS)
         if user is not None:
             for statement in statements:
                 statement.authorize(user, self._store().snapshot())

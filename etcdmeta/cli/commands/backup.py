@@ -9,9 +9,8 @@ from typing import Annotated
 
 import typer
 
-from etcdmeta.admin.recovery import read_backup_file
 from etcdmeta.backup.create import write_backup
-from etcdmeta.backup.file import Backup
+from etcdmeta.backup.file import Backup, read_backup_file
 from etcdmeta.cli.runtime.app import YES, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.model.names import pluralize

@@ -26,6 +26,7 @@ from etcdmeta.influxql.statements import DropShard, NewPassword, Statement
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.reading import MAX_TEXT_BYTES, as_binary, read_text
 from etcdmeta.report.items import Item
 from etcdmeta.report.listing import Column, Listing
 
@@ -68,7 +69,10 @@ def query(
     from etcdmeta.influxql.parser import parse_query
     from etcdmeta.store.query import StatementExecutor
 
-    statements = parse_query(session.stdin.read() if text == "-" else text, db or "")
+    try:
+        statements = parse_query(read_text(as_binary(session.stdin), MAX_TEXT_BYTES) if text == "-" else text, db or "")
+    except OSError as error:
+        raise InvalidInput(f"cannot read standard input: {error.strerror}") from None
     if not statements:
         raise InvalidInput("the query has no statement", remedy="`etcdmeta help influxql` lists the statements")
     if text != "-" and any(isinstance(statement.action, NewPassword) for statement in statements):

@@ -16,6 +16,7 @@ from pydantic import BaseModel, ValidationError
 from etcdmeta.cli.runtime.settings import CliSettings
 from etcdmeta.errors import EtcdMetaError, LimitReached, Unavailable
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file
 from etcdmeta.store import MetaStore
 from etcdmeta.store.cache_file import replace_file
 
@@ -41,7 +42,7 @@ class KnownAgents:
         self._saved = _AgentsFile()
         try:
             if self._path is not None and self._path.exists():
-                self._saved = _AgentsFile.model_validate_json(self._path.read_bytes())
+                self._saved = _AgentsFile.model_validate_json(read_file(self._path, MAX_SETTINGS_BYTES))
         except (OSError, ValidationError) as error:
             log.info("cannot read the agents of the last run from %s: %s", self._path, error)
         self.addresses = list(dict.fromkeys([*self._saved.addresses, *_configured_agents(settings)]))

@@ -10,10 +10,11 @@ import stat
 from collections.abc import Callable, Mapping
 from functools import partial
 from getpass import getpass
-from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
 from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.quoting import quote_path
+from etcdmeta.reading import as_binary, expand_home, read_password
 
 if TYPE_CHECKING:
     from etcdmeta.cli.runtime.settings import CliSettings
@@ -68,13 +69,13 @@ def read_user_password(
 
 def read_password_file(name: str, stdin: TextIO) -> str:
     """Return the first line of a file; "-" is standard input. Refuses files that strangers can read."""
-    if name == "-":
-        return _parse_password(stdin.readline(), "standard input")
     from etcdmeta.store.file_modes import KUBERNETES_REMEDY, access_of_strangers
 
-    path = Path(name).expanduser()
+    path = expand_home(name)
     try:
-        with path.open(encoding="utf-8") as stream:
+        if name == "-":
+            return _require_password(read_password(as_binary(stdin)), "standard input")
+        with path.open("rb") as stream:
             status = os.fstat(stream.fileno())
             mode = status.st_mode
             if stat.S_ISREG(mode) and access_of_strangers(status) & stat.S_IROTH:
@@ -82,17 +83,16 @@ def read_password_file(name: str, stdin: TextIO) -> str:
                     f"password file {path} can be read by other users (mode {stat.S_IMODE(mode):04o})",
                     value=str(path),
                     rule="only its owner and a group of this process may read it",
-                    remedy=f"chmod 600 {path}; {KUBERNETES_REMEDY}",
+                    remedy=f"chmod 600 {quote_path(path)}; {KUBERNETES_REMEDY}",
                 )
-            return _parse_password(stream.readline(), str(path))
+            return _require_password(read_password(stream), str(path))
     except OSError as error:
         raise ConfigurationInvalid(f"cannot read password file {path}: {error.strerror}", value=str(path)) from error
     except UnicodeDecodeError as error:
         raise ConfigurationInvalid(f"password file {path} is not UTF-8", value=str(path)) from error
 
 
-def _parse_password(line: str, source: str) -> str:
-    password = line.rstrip("\r\n")
+def _require_password(password: str, source: str) -> str:
     if not password:
         raise ConfigurationInvalid(f"the first line of {source} is empty: no password", value=source)
     return password

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from etcdmeta.cli.tree import LOG_FORMATS, OUTPUT_FORMATS
 from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.reading import MAX_SETTINGS_BYTES, expand_home, parse_toml, read_text
 from etcdmeta.report.printed_commands import without_password
 
 
@@ -190,7 +191,7 @@ def _find_given(spec: _SettingSpec, flags: Mapping[str, Any], environ: Mapping[s
         if value is True:
             return Setting(spec.name, "true", source)
         if value:
-            return Setting(spec.name, str(Path(value).expanduser()) if spec.is_path else value, source)
+            return Setting(spec.name, str(expand_home(value)) if spec.is_path else value, source)
     return Setting(spec.name)
 
 
@@ -219,7 +220,7 @@ def _load_file(path: Setting, context: Setting, environ: Mapping[str, str]) -> C
     """
     if path.value is None:
         home = environ.get("XDG_CONFIG_HOME") or Path(environ.get("HOME") or "~", ".config")
-        user_file = Path(home).expanduser() / "etcdmeta" / "config.toml"
+        user_file = expand_home(home) / "etcdmeta" / "config.toml"
         existing = next((file for file in (user_file, SYSTEM_FILE) if file.exists()), None)
         if existing is None:
             if context.value is not None:
@@ -230,7 +231,7 @@ def _load_file(path: Setting, context: Setting, environ: Mapping[str, str]) -> C
                 )
             return ConfigFile(Setting("config", None, "no file"), context)
         path = Setting("config", str(existing), "default path")
-    file = Path(path.value or "").expanduser()
+    file = expand_home(path.value or "")
     document = _read_toml(file, path.source)
     tables, agent = document.pop("contexts", {}), document.pop("agent", {})
     current = document.pop("current-context", None)
@@ -256,16 +257,14 @@ def _load_file(path: Setting, context: Setting, environ: Mapping[str, str]) -> C
 
 
 def _read_toml(path: Path, source: str) -> dict[str, Any]:
-    import tomllib
-
     try:
         with path.open("rb") as stream:
-            return tomllib.load(stream)
+            return parse_toml(read_text(stream, MAX_SETTINGS_BYTES))
     except OSError as error:
         raise ConfigurationInvalid(
             f"cannot read {path} ({source}): {error.strerror}", value=str(path), remedy="name another with --config"
         ) from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except ValueError as error:
         raise ConfigurationInvalid(f"{path} is not valid TOML: {error}", value=str(path)) from error
 
 
@@ -311,8 +310,10 @@ def _parse_table(
         if not isinstance(value, str) and not (spec.is_list and is_list):
             kind = "neither a string nor a list of strings" if spec.is_list else "not a string"
             raise ConfigurationInvalid(f"{location}: {key} is {kind}", value=value, remedy=f'write {key} = "…"')
+        if "\0" in value:
+            raise ConfigurationInvalid(f"{location}: {key} contains the character U+0000", value=key)
         if spec.is_path:
-            values[key] = str(file.parent / Path(value).expanduser())
+            values[key] = str(file.parent / expand_home(value))
         else:
             values[key] = [value] if spec.is_list and isinstance(value, str) else value
     return values
