@@ -106,8 +106,12 @@ def evaluate_statuses(
     shard_ids: Collection[int] = (),
     node_ids: Collection[int] = (),
     include_deleted: bool = False,
+    skip: Callable[[OwnerPattern], bool] | None = None,
 ) -> ShardStatuses:
-    """The status of all shards, or only of those in these groups, with these ids, and on any of these nodes."""
+    """The status of all shards, or only of those in these groups, with these ids, and on any of these nodes.
+
+    ``skip`` leaves patterns out before they are evaluated, which matters where thousands of them exist.
+    """
     if group_ids is None:
         index = snapshot.shard_index()
     else:
@@ -122,6 +126,8 @@ def evaluate_statuses(
         policy = database.policy_by_id(policy_id).record
         policies[database_id, policy_id], name = (database.name, policy), (database.name, policy.name)
         for pattern, refs in patterns.items():
+            if skip is not None and skip(pattern):
+                continue
             if selected := [ref for ref in refs if ref[2] in shard_ids] if shard_ids else refs:
                 alike[policy.replicas, is_deleted, pattern][name] = selected
 

@@ -60,7 +60,7 @@ from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
 from etcdmeta.model.routing import MissingGroup, Point, Route
 from etcdmeta.model.shard_index import ShardIndex
-from etcdmeta.model.states import NodeState, Privilege
+from etcdmeta.model.states import NodeState, OwnerStatus, Privilege
 from etcdmeta.model.tables import (
     DatabaseTable,
     DecodedRecordCache,
@@ -316,7 +316,10 @@ class Snapshot:
         def matches(owner_id: int, owner_status: str) -> bool:
             return node_id in (None, owner_id) and status in (None, owner_status)
 
-        for row in self.tables.groups.values():
+        stored_status = b"" if status is None or status == OwnerStatus.ACTIVE else status.encode()
+        for _, row in self.tables.groups.items():
+            if stored_status not in row[0]:
+                continue
             placements = self.decoder.group_placements(row[0])
             if any(matches(*owner) for _, owners in placements for owner in owners.items()):
                 group = self.decode_group(row)

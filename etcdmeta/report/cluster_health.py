@@ -184,7 +184,13 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
 
 def count_troubled_shards(snapshot: Snapshot) -> tuple[int, int]:
     """Count the shards that no owner serves, and the others at which an owner must catch up."""
-    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, time.time_ns()))
+    nodes = {node.id for node in snapshot.nodes()}
+    up = {node_id for node_id in nodes if snapshot.is_live(node_id) is not False}
+    statuses = evaluate_statuses(
+        snapshot,
+        ShardStatusBuilder.of(snapshot, time.time_ns()),
+        skip=lambda pattern: nodes.issuperset(pattern) and not up.isdisjoint(pattern),  # all active, and one is up
+    )
     catching_up = statuses.where(lambda status: status.ready and any(owner.catching_up for owner in status.owners))
     return len(statuses.where(lambda status: not status.ready)), len(catching_up)
 

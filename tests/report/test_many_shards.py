@@ -12,6 +12,7 @@ from etcdmeta.cli.display.output import Output
 from etcdmeta.cli.display.shard_screen import status_screen, status_table
 from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.model.health import Health, ShardStatusBuilder
+from etcdmeta.report.cluster_health import count_troubled_shards
 from etcdmeta.report.listing import make_envelope
 from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
 from etcdmeta.report.shard_overview import count_copies_by_node, find_problems
@@ -39,6 +40,9 @@ def test_outputs_equal_those_of_the_plain_evaluation(random, selection, deleted,
     assert list(make_status_listing(view).dicts()) == [ShardStatusItem.model_validate(s).to_dict() for s in plain]
     assert find_problems(view.statuses) == find_problems(plain)
     assert count_copies_by_node(view.statuses) == count_copies_by_node(plain)
+    live = evaluate_each(snapshot, ShardStatusBuilder.of(snapshot, NOW), deleted=False)
+    catching_up = sum(any(o.catching_up for o in s.owners) for s in live if s.ready)
+    assert count_troubled_shards(snapshot) == (sum(not s.ready for s in live), catching_up)
     options = RenderOptions(quiet=True, wide=wide)
     assert status_screen(view, options) == (list(status_table(plain, options)) if plain else [])
 
