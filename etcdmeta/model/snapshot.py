@@ -317,7 +317,7 @@ class Snapshot:
             return node_id in (None, owner_id) and status in (None, owner_status)
 
         stored_status = b"" if status is None or status == OwnerStatus.ACTIVE else status.encode()
-        for _, row in self.tables.groups.items():
+        for row in self.tables.groups.values():
             if stored_status not in row[0]:
                 continue
             placements = self.decoder.group_placements(row[0])
