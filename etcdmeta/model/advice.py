@@ -2,6 +2,9 @@
 
 Everything is calculated from one snapshot. The step that moves the least data comes first: a node that is down is
 started, not replaced. The table of troubles in docs/operating.md has the result for each trouble.
+
+Advice never leads in a circle: of `shard status`, `plan show`, `shard explain` and `node show`, a screen points only to
+later ones. They point to `health` only while the data is not current, and it points to them only while it is.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from etcdmeta.model.health import (
     count_alike,
     format_seconds,
 )
-from etcdmeta.model.moves import PlannedMove, find_active_moves, find_silent_targets, needs_new_target
+from etcdmeta.model.moves import PlannedMove, find_active_moves, find_silent_targets
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.shard_statuses import evaluate_node_shards
@@ -86,8 +89,10 @@ def advise_on_shards(
     advice += _advise_on_catching_up(snapshot, unhealthy, max_nodes)
     if unhealthy:
         advice.append(Advice(f"etcdmeta shard explain {unhealthy[0][0].shard_id}"))
+    elif failed := [s for s in samples if not s.is_deleted and any(o.condition == "failed" for o in s.owners)]:
+        advice.append(Advice(f"etcdmeta shard explain {failed[0].shard_id}"))
     elif any(owner.status == OwnerStatus.COPYING for s in samples if not s.is_deleted for owner in s.owners):
-        advice.append(Advice("etcdmeta shard status --copying --watch"))
+        advice += [] if filtered else [Advice("etcdmeta shard status --copying --watch")]
     elif any(status.shared_zone for status in samples):
         advice.append(Advice("etcdmeta plan rebalance"))
     targets = _target_nodes(snapshot)
@@ -104,7 +109,7 @@ def _show_stuck_plans(snapshot: Snapshot) -> Iterator[Advice]:
     """The shards of such a plan are usually healthy, so nothing else points to it."""
     for plan in snapshot.plans():
         moves = snapshot.plan_moves(plan.id) if plan.state == PlanState.RUNNING else ()
-        if moves and (find_silent_targets(snapshot, moves) or any(needs_new_target(snapshot, m) for m in moves)):
+        if find_silent_targets(snapshot, moves):
             yield Advice(f"etcdmeta plan show {plan.id}", "it cannot continue")
 
 
@@ -155,9 +160,12 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     if not sources and (complete := [f"n{o.node_id}" for o in status.owners if o.record.serves]):
         advice += _force_best_copy(status, f"only if the data of {' and '.join(complete)} is gone for good")
     if active:
-        advice += [
-            Advice(f"etcdmeta plan {'apply' if s == PlanState.PAUSED else 'show'} {n}") for n, s in active.items()
-        ]
+        for plan_id, state in active.items():
+            if state == PlanState.ABORTING:
+                advice.append(Advice(f"etcdmeta plan abort {plan_id}", "completes the abort"))
+            else:
+                remark = "it is paused" if state == PlanState.PAUSED else "waits for the plan"
+                advice.append(Advice(f"etcdmeta plan apply {plan_id}", remark))
     elif status.health is Health.SURPLUS:  # the owner that was added last is the least likely to be in use
         advice.append(Advice(f"etcdmeta shard remove-owner {shard} {sources[-1]}"))
     elif _is_repairable(status, targets):
@@ -194,7 +202,7 @@ def _advise_on_catching_up(
                 by_node.setdefault(owner.node_id, []).append((status, owner))
                 if owner.catch_up_failure:
                     failures_by_node[owner.node_id][owner.catch_up_failure] += number
-    advice, unaided = [], []
+    advice, repairs, unaided = [], [], []
     for node_id, owned in sorted(by_node.items()):
         node = snapshot.node(node_id)
         waiting = [status for status, owner in owned if owner.status == OwnerStatus.FAILED]
@@ -208,11 +216,19 @@ def _advise_on_catching_up(
                 f"{failures.most_common(1)[0][0]}. It tries again by itself; if this stays, remove the cause."
             )
             advice.append(Advice(remark=text))
+            hopeless = (s for s, o in owned if o.record.keeps_failing and _has_free_node(snapshot, s))
+            repairs += [
+                Advice(f"etcdmeta shard repair {s.shard_id}", f"replaces n{node_id}") for s in islice(hopeless, 1)
+            ]
         elif not any(owner.stalled for _, owner in owned):
             condition = "" if snapshot.is_live(node_id) else " if its database runs"
             text = f"n{node_id} missed writes and catches up by itself: no operator is needed{condition}."
             unaided.append(Advice(remark=text))
-    return [*advice, *unaided][:max_nodes]
+    return [*advice, *unaided][:max_nodes] + repairs[:1]
+
+
+def _has_free_node(snapshot: Snapshot, status: ShardStatus) -> bool:
+    return bool(_target_nodes(snapshot) - {owner.node_id for owner in status.owners})
 
 
 def _force_best_copy(status: ShardStatus, condition: str) -> list[Advice]:
@@ -328,9 +344,9 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
             yield Advice(remark="If it is gone for good, start an agent on a new machine, and look here again.")
     yield Advice(remark="If its data is lost, for example because it was rebuilt with an empty disk:")
     for shard in shards:
-        has_part = any(owner.status == OwnerStatus.FAILED and owner.node_id != node.id for owner in shard.owners)
-        if has_part and not shard.ready:
-            yield Advice(f"etcdmeta shard explain {shard.shard_id}", "another node may have a part of it")
+        if not shard.ready and (forced := _force_best_copy(shard, "another node may have a part of it")):
+            yield from forced
+            yield Advice(remark="Look here again for further such shards, before you go on.")
             break
     remove = f"etcdmeta node remove {node.id} --force --reason 'data lost'"
     if last_copies:

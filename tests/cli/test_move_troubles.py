@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
+from etcdmeta.admin.plan_reporter import PlanReporter
 from etcdmeta.errors import NodeNotFound, NodeRemoved
 from etcdmeta.model.durations import DAY, HOUR
+from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.report.plan_review import describe_short_downtimes, describe_stalled_copy
 from tests.cli.test_troubles import TIMEOUT, Site, _nodes_are_not_new, site
 from tests.store.worlds import wait_until
@@ -117,3 +120,44 @@ def test_no_agent_runs_the_service_plans(site: Site, through_agent: bool) -> Non
     site.start(3, services=("plans",))
     again = f"etcdmeta plan apply 1 --detach {flags}"
     wait_until(lambda: "an agent carries it out" in site.run(again).messages, "the new agent runs the service")
+
+
+def test_the_copy_of_a_drain_fails(site, monkeypatch):
+    store, clock, operator = site.store, Mock(wraps=time), Mock()
+    site.create(nodes=1, replicas=1)
+    for weeks in range(1, 4):
+        store.create_shard_group("metrics", "autogen", at=time.time_ns() - 7 * weeks * DAY)
+    store.add_node("db-2:8088")
+    site.run("etcdmeta node drain 1 --detach")
+    monkeypatch.setattr("etcdmeta.admin.plan_reporter.time", clock)
+    clock.monotonic.return_value = 0
+    reporter = PlanReporter(operator)
+
+    def has_estimate(after):
+        clock.monotonic.return_value += after
+        snapshot = store.read_consistent()
+        reporter.update(snapshot, snapshot.plan(1))
+        return operator.show_progress.call_args.args[1].endswith(" left")
+
+    assert not has_estimate(after=0)
+    for shard in (2, 3, 4):
+        store.begin_copy(shard, 1, 2)
+        store.finish_copy(shard, 2, store.snapshot().shard(shard).last_attempt)
+        store.remove_owner(shard, 1)
+    assert [has_estimate(after=30), has_estimate(after=30)] == [True, False]
+    for failures in range(1, MAX_FAILED_COPIES + 1):
+        store.begin_copy(1, 1, 2)
+        assert has_estimate(after=1) == (failures == 1)
+        store.fail_owner(1, 2, "disk full")
+        assert not has_estimate(after=1)
+        if failures in (1, MAX_FAILED_COPIES):
+            status = site.run("etcdmeta shard status")
+            assert status.code == 10
+            for screen in (status, site.follow(site.follow(status, "plan show"), "shard explain")):
+                assert (
+                    f"Plan 1 {'has failed copies' if failures == 1 else 'is blocked'}: n2"
+                    in screen.out.partition("Next")[2]
+                )
+            site.check_no_circle({}, "shard status")
+    assert "blocked" in site.run("etcdmeta plan list").out
+    assert "add a node" in site.run("etcdmeta plan show 1 -o json").items[0]["obstacles"][0]

@@ -76,7 +76,7 @@ def paste(cli: Cli, command: str) -> CliResult:
     if shell.returncode:
         return CliResult(USAGE, "", shell.stderr)
     words = shell.stdout.split("\0")[:-1]
-    if {"agent", "run"} <= set(words):  # would never end; the options are parsed all the same
+    if "run" in words:  # would never end; the options are parsed all the same
         words.append("--help")
     if "agent://" in command:  # there is no such agent
         words += ["--timeout", "200ms"]

@@ -125,7 +125,18 @@ class Site:
         if promtool.IS_EXPECTED:
             alert = ROWS[trouble][-1].strip("`")
             promtool.assert_alerts(self.store, [alert], among=alert)
+        if screens[0].code != 12:  # without etcd, each further screen would wait for it
+            self.check_no_circle(dict(zip(commands, screens, strict=True)), "shard status")
         return screens[0]
+
+    def check_no_circle(self, screens, *path):
+        """Follow each suggested screen, and those that it suggests."""
+        if path[-1] not in screens:
+            screens[path[-1]] = self.run(f"etcdmeta {path[-1]}")
+        text = screens[path[-1]].out.partition("Next")[2] + screens[path[-1]].err
+        for command in set(re.findall(r"etcdmeta (health|shard status(?! -)|\w+ (?:show|explain)(?: \d+)+)", text)):
+            assert command not in path, " → ".join([*path, command])
+            self.check_no_circle(screens, *path, command)
 
     def check_healthy(self) -> None:
         for command in ("shard status", "health"):
@@ -237,7 +248,10 @@ def test_etcd_without_majority(
         survivor = etcd.endpoints[0]
         wait_until(lambda: getattr(site.store.members()[survivor], "leader", None) == 0, "the other member has noticed")
         status = site.check_row("etcd has no majority", node=1, timeout="2s")
-        assert "metrics.autogen" in status.out
+        header, _, footer = (" ".join(part.split()) for part in status.out.partition("metrics.autogen"))
+        assert (status.code, header.split()[0]) == (12, "UNKNOWN")
+        for part in (header, footer, status.err.splitlines()[-1]):
+            assert "etcd has no majority" in part
         env = {"ETCDMETA_ENDPOINTS": ",".join(etcd.endpoints), "ETCDMETA_CLUSTER": "prod", "ETCDCTL_USER": "ann:secret"}
         assert "metrics.autogen" in cli("shard", "status", "--timeout", "500ms", env=env).out
         elsewhere = env | {"HOME": str(tmp_path / "another machine")}

@@ -42,6 +42,12 @@ def behind(node_id: int, status: str = "failed", **fields: int) -> ShardOwner:
     return owner(node_id, status, catch_up_attempt=0, has_served=True, **fields)
 
 
+def failing_to_catch_up():
+    cluster = build_cluster(owner(1), behind(2, source=1, retries=4, reason="disk full"))
+    cluster.put(keys.node(2), cluster.snapshot().node(2).model_copy(update={"uses_gate": True}))
+    return cluster
+
+
 WAIT = "shard wait 1 --for ok"
 REPAIR = "shard repair 1"
 BY_HAND = "(by hand)"
@@ -77,6 +83,7 @@ TABLE = {
     "nothing to catch up from": (build_cluster(behind(1), owner(2, "failed")), GIVE_UP),
     "missed writes, no gate": (build_cluster(owner(1), behind(2)), ("shard copy 1 --from 1 --to 2", WAIT)),
     "missed writes, down": (build_cluster(owner(1), behind(2), down=2), (*START_2, REPAIR)),
+    "keeps failing to catch up": (failing_to_catch_up(), (BY_HAND, REPAIR, WAIT)),
     "catching up": (build_cluster(owner(1), behind(2, "copying", source=1)), (BY_HAND, WAIT)),
     "catching up, no progress": (
         build_cluster(owner(1), behind(2, "copying", source=1, since=NOW - DAY)),
@@ -115,7 +122,7 @@ def plan(state: PlanState) -> MovePlan:
     return MovePlan(id=3, kind=PlanKind.REBALANCE, state=state, moves=1, pages=1)
 
 
-@pytest.mark.parametrize(("state", "first"), [(PlanState.PAUSED, "plan apply 3"), (PlanState.RUNNING, "plan show 3")])
+@pytest.mark.parametrize(("state", "first"), [(PlanState.PAUSED, "plan apply 3"), (PlanState.RUNNING, "plan apply 3")])
 def test_active_plans_are_suggested(state: PlanState, first: str) -> None:
     assert suggest(build_cluster(owner(1), copying(1)), PlannedMove(plan(state), Move(1, 1, 2))) == (first, WAIT)
 

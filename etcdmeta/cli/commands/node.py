@@ -201,7 +201,7 @@ def owned_shard_fields(snapshot: Snapshot, node_id: int, max_lines: int | None =
     listed = unusual[: available - len(shown_policies)]
     fields += [("Shard", shard.text) for shard in listed]
     hint = f"to list them: -o wide, or `etcdmeta shard status --node {node_id}`"
-    return [*fields, ("", f"and {len(owned) - len(listed):,} more; {hint}")]
+    return [*fields, ("", f"and {len(owned) - len(listed):,} more; {hint}" if listed else hint)]
 
 
 def _find_owned_shards(snapshot: Snapshot, node_id: int) -> list[_OwnedShard]:

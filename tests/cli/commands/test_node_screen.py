@@ -167,3 +167,14 @@ def test_exit_code_and_keys_of_the_json(etcd_cli: Cli) -> None:
     listed = etcd_cli("node", "list", "-o", "json").items[0]
     assert list(listed) == KEYS
     assert listed["condition"] == "unknown"
+
+
+def test_counted_shards_are_not_followed_by_more():
+    cluster = ClusterBuilder()
+    add(cluster, 1, None)
+    cluster.policy("db", "autogen")
+    cluster.group(1, ("db", "autogen"), "2026-11-16", {number: [owner(1)] for number in range(1, 141)})
+    (item,) = make_node_listing(cluster.snapshot(), cluster.snapshot().nodes()).items
+    *_, counted, hint = format_node_details(cluster.snapshot(), item, 24)
+    assert counted.endswith("140 active")
+    assert hint.strip().startswith("to list them")
