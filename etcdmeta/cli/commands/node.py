@@ -206,12 +206,14 @@ def owned_shard_fields(snapshot: Snapshot, node_id: int, max_lines: int | None =
 
 def _find_owned_shards(snapshot: Snapshot, node_id: int) -> list[_OwnedShard]:
     found = []
-    for shard in evaluate_node_shards(snapshot, node_id, time.time_ns()).outlines():
-        owner = next(owner for owner in shard.owners if owner.node_id == node_id)
-        policy, status = format_policy(shard.database, shard.policy), owner.shown_status
-        reason = f" ({owner.record.reason})" if owner.record.reason else ""
-        text = f"{shard.shard_id}  {policy}  group {shard.group_id}  {status}{reason}"
-        found.append(_OwnedShard(shard.shard_id, policy, status, text))
+    for cohort in evaluate_node_shards(snapshot, node_id, time.time_ns()).cohorts:
+        owner = next(owner for owner in cohort.first.owners if owner.node_id == node_id)
+        status, reason = owner.shown_status, f" ({owner.record.reason})" if owner.record.reason else ""
+        for name, shards in cohort.members.items():
+            policy = format_policy(*name)
+            for _, group_id, shard_id in shards:
+                text = f"{shard_id}  {policy}  group {group_id}  {status}{reason}"
+                found.append(_OwnedShard(shard_id, policy, status, text))
     return sorted(found)
 
 
