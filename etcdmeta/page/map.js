@@ -5,7 +5,7 @@
 /** From best to worst. */
 export const HEALTH_MARKS = { ok: "✓", surplus: "+", orphan: "⊘", degraded: "!", unknown: "?", unavailable: "✖" };
 const HEALTHS = Object.keys(HEALTH_MARKS);
-const MIN_TROUBLE_PIXELS = 4;
+const MIN_TROUBLE_PIXELS = 2;
 
 const sum = (numbers) => numbers.reduce((a, b) => a + b, 0);
 export const isCalm = (state) => state === "ok" || state === "active";

@@ -178,7 +178,8 @@ function mapRow(row, { all, columns }, paint) {
   };
   paint(canvas, row);
   const ok = row.parts.find(({ state }) => isCalm(state))?.total ?? 0;
-  const share = row.node ? `${number(row.total)} of ${number(all.total)}` : `${number(ok)} of ${number(row.total)} ok`;
+  const isUnknown = row.parts.some(({ state }) => state === "unknown");
+  const share = row.node ? `${number(row.total)} of ${number(all.total)}` : `${isUnknown ? "?" : number(ok)} of ${number(row.total)} ok`;
   return element("div", { className: `row of-${kind ?? "all"}` },
     kind ? narrowButton(name, { [kind]: isChosen ? null : row[kind] }, { ariaPressed: isChosen, title: name }) : bold("all"),
     canvas,
@@ -199,9 +200,17 @@ function showMap() {
   const width = $("dates").clientWidth;
   const map = countShards(policies, nodeIds, legend, only, Math.max(1, Math.floor(width / rem)));
   const worstFirst = map.policies.sort((a, b) => b.parts[0].severity - a.parts[0].severity);
-  const listed = only.allPolicies ? worstFirst : worstFirst.slice(0, MAX_POLICIES);
-  const rows = present([listed.length > 1 && map.all, listed, map.nodes]);
-  const paint = rowPainter(width, Math.round(Math.min(2.6 * rem, Math.max(rem, (0.36 * innerHeight) / rows.length))));
+  const listed = only.everything ? worstFirst : worstFirst.slice(0, MAX_POLICIES);
+  const severity = ({ parts }) => parts[0]?.severity ?? -1;
+  const worstNodes = only.everything || map.nodes.length <= MANY_NODES ? map.nodes : [...map.nodes]
+    .sort((a, b) => (b.node === only.node) - (a.node === only.node) || severity(b) - severity(a) || b.total - a.total)
+    .slice(0, MANY_NODES);
+  const rows = present([listed.length > 1 && map.all, listed, worstNodes]);
+  const hidden = present([
+    listed.length < worstFirst.length && `${worstFirst.length} policies`,
+    worstNodes.length < map.nodes.length && `${map.nodes.length} nodes`,
+  ]);
+  const paint = rowPainter(width, Math.round(Math.min(2.6 * rem, Math.max(1.7 * rem, (0.36 * innerHeight) / rows.length))));
   const focused = document.activeElement.closest("#map button")?.value;
   $("map").replaceChildren(...rows.map((row) => mapRow(row, map, paint)));
   [...$("map").querySelectorAll("button")].find(({ value }) => value === focused)?.focus({ preventScroll: true });
@@ -213,7 +222,7 @@ function showMap() {
   const scope = present([only.policy && ` of ${only.policy}`, only.node && ` on n${only.node}`]);
   show("scope",
     scope.length && [line(`Only the ${count(map.all.total, "shard")}`, scope), narrowButton("Show all", { policy: null, node: null })],
-    listed.length < worstFirst.length && narrowButton(`List all ${worstFirst.length} policies`, { allPolicies: true }),
+    hidden.length && [note("The worst rows are shown."), narrowButton(`List all ${hidden.join(" and ")}`, { everything: true })],
   );
   const used = new Set(map.nodes.flatMap(({ parts }) => parts.map(({ state }) => state)));
   show("legend",

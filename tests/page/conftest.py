@@ -66,4 +66,4 @@ def page(chromium: webdriver.Chrome) -> Iterator[Page]:
     """The test fails if a script fails, or violates the Content-Security-Policy."""
     yield Page(chromium)
     chromium.get("about:blank")
-    assert [entry for entry in chromium.get_log("browser") if entry["source"] not in ("network", "rendering")] == []
+    assert [entry for entry in chromium.get_log("browser") if entry["source"] != "network"] == []

@@ -170,6 +170,8 @@ def test_one_bad_shard_among_10_000_is_seen(
     nodes[3].stop(SECONDS)
     page.wait_for("#verdict", "node down: n2, n3")
     page.check_layout("large")
+    page.find("#scope button").click()
+    assert page.script("return document.querySelectorAll('.of-node').length") == 50
     with request(agent, "/api/v1/summary") as response:
         size = len(response.read())
     print(f"the summary has {size} bytes")

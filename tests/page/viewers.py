@@ -99,7 +99,9 @@ class Page:
         find = """
             for (const map of document.querySelectorAll("#map canvas")) {
                 const colour = parseInt(getComputedStyle(map).getPropertyValue(arguments[0]).slice(1), 16);
-                const { data } = map.getContext("2d").getImageData(0, 0, map.width, map.height);
+                const copy = new OffscreenCanvas(map.width, map.height).getContext("2d");
+                copy.drawImage(map, 0, 0);
+                const { data } = copy.getImageData(0, 0, map.width, map.height);
                 map.scrollIntoView({ block: "center" });
                 const { x, y, width } = map.getBoundingClientRect(), scale = width / map.width;
                 for (let pixel = 0; 4 * pixel < data.length; pixel++)
@@ -117,7 +119,9 @@ class Page:
         measure = """
             const map = document.querySelector(`#map [value="${arguments[0]}"] + canvas`);
             const colour = parseInt(getComputedStyle(map).getPropertyValue(arguments[1]).slice(1), 16);
-            const { data } = map.getContext("2d").getImageData(0, 0, map.width, map.height);
+            const copy = new OffscreenCanvas(map.width, map.height).getContext("2d");
+            copy.drawImage(map, 0, 0);
+            const { data } = copy.getImageData(0, 0, map.width, map.height);
             const painted = [...data.keys()].filter((n) => n % 4 === 0 && data[n + 3]);
             const matching = painted.filter((n) => (data[n] << 16 | data[n + 1] << 8 | data[n + 2]) === colour);
             return matching.length / painted.length;
