@@ -18,6 +18,8 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any, TextIO
 
+from etcdmeta.quoting import escape_json
+
 LOGGERS = ("etcdmeta", "grpc", "asyncio")
 """Our own, and those of the libraries that log problems of this process."""
 _FIELDS_ATTRIBUTE = "etcdmeta_fields"
@@ -91,4 +93,4 @@ class _LogFormatter(logging.Formatter):
 def _quote(value: object) -> str:
     """Quotes a value like JSON, which also escapes line breaks. Simple values stay unquoted."""
     text = str(value)
-    return text if text and _UNQUOTED_CHARACTERS.issuperset(text) else json.dumps(text, ensure_ascii=False)
+    return text if text and _UNQUOTED_CHARACTERS.issuperset(text) else escape_json(json.dumps(text, ensure_ascii=False))

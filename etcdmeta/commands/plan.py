@@ -124,6 +124,8 @@ class CreatePlan(Command):
                 value=(self.per_target, self.per_source, self.at_once),
                 rule="each limit is at least 1",
             )
+        if (highest := max(self.per_target, self.per_source, self.at_once)) >= 2**32:
+            raise InvalidInput(f"a limit of {highest} copies is too high", value=highest, rule="each is below 2^32")
         snapshot = context.snapshot
         moves = parse_moves(self.moves)
         is_complete = _check_pages(moves, 0, self.total)

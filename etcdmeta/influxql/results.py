@@ -6,7 +6,7 @@ import csv
 import io
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -61,8 +61,13 @@ def format_json(document: Mapping[str, Any], *, pretty: bool = False) -> str:
     return re.sub(r"[<>&\u2028\u2029]", lambda match: f"\\u{ord(match[0]):04x}", text) + "\n"
 
 
-def format_csv(results: Iterable[StatementResult | str], delimiter: str = ",") -> str:
-    """Results and errors as CSV. An empty line and a new header separate statements, and series with other columns."""
+def format_csv(
+    results: Iterable[StatementResult | str], delimiter: str = ",", protect: Callable[[str], str] = str
+) -> str:
+    """Results and errors as CSV. An empty line and a new header separate statements, and series with other columns.
+
+    ``protect`` is applied to each value that is not a number.
+    """
     output = io.StringIO()
     write = csv.writer(output, lineterminator="\n", delimiter=delimiter).writerow
 
@@ -79,7 +84,10 @@ def format_csv(results: Iterable[StatementResult | str], delimiter: str = ",") -
             if not index or series.columns != result.series[index - 1].columns:
                 begin("name", "tags", *series.columns)
             for row in series.values:
-                write([series.name, format_cell(series.tags), *map(format_cell, row)])
+                cells = series.name, series.tags, *row
+                write(
+                    format_cell(cell) if isinstance(cell, int | float) else protect(format_cell(cell)) for cell in cells
+                )
     return output.getvalue()
 
 

@@ -31,7 +31,10 @@ def parse_options() -> argparse.Namespace:
     add("--ttl", type=float, default=10.0, help="seconds until a dead node counts as down")
     add("--grace", type=float, default=86400.0, help="seconds until the file of a moved shard is deleted")
     add("--shard-files", choices=["intact", "lost"], help="only after the gate's file was lost")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if not options.grace >= 0:
+        parser.error(f"--grace is at least 0 seconds, not {options.grace}")
+    return options
 
 
 def configure_agent(options: argparse.Namespace) -> AgentConfig:
@@ -39,8 +42,8 @@ def configure_agent(options: argparse.Namespace) -> AgentConfig:
         data_dir=options.data_dir / "agent",
         host=options.host,
         listen=options.listen,
-        endpoints=() if options.join else tuple(options.endpoints.split(",")),
-        join=tuple(options.join.split(",")) if options.join else (),
+        endpoints=() if options.join else tuple(options.endpoints.replace(",", " ").split()),
+        join=tuple(options.join.replace(",", " ").split()) if options.join else (),
         delegate=bool(options.join),
         cluster=options.cluster,
         ttl=options.ttl,

@@ -14,12 +14,12 @@ from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, w
 from aiohttp.typedefs import Handler
 
 from etcdmeta import AsyncMetaStore, errors
+from etcdmeta.reference.bodies import MAX_ROWS_BYTES, MAX_WRITE_BYTES, collect_points, decompress, parse_rows
 from etcdmeta.reference.line_protocol import MAX_TIME, MIN_TIME, Point, format_line, parse
 from etcdmeta.reference.storage import Row, Storage
 from etcdmeta.replication import Admission, AsyncRouter, Destination, Gate, ShardRead, remote_error
 from etcdmeta.services.copying import CopyJob, ShardTransfer
 
-MAX_WRITE_BYTES = 25_000_000
 SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
 
 
@@ -33,7 +33,9 @@ class Node:
         self.peers = peers
 
     def application(self) -> web.Application:
-        application = web.Application(middlewares=[report_errors], client_max_size=MAX_WRITE_BYTES)
+        application = web.Application(
+            middlewares=[report_errors], client_max_size=MAX_WRITE_BYTES, handler_args={"auto_decompress": False}
+        )
         application.router.add_post("/write", self.write)
         application.router.add_get("/read", self.read)
         application.router.add_post("/shard/write", self.write_shard)
@@ -44,8 +46,9 @@ class Node:
     # --- As a router
 
     async def write(self, request: web.Request) -> web.Response:
-        lines = parse(await request.read(), request.query.get("precision") or "ns", time.time_ns())
-        points = await asyncio.to_thread(lambda: list(lines))
+        body = decompress(await request.read(), request.headers.get("Content-Encoding", ""))
+        lines = parse(body, request.query.get("precision") or "ns", time.time_ns())
+        points = await asyncio.to_thread(collect_points, lines)
         await self.router.write(*get_policy(request), points, min_copies=get_number(request, "min_copies", 1))
         return web.Response(status=204)
 
@@ -76,7 +79,7 @@ class Node:
     # --- As an owner. Storage is touched only inside the gate.
 
     async def write_shard(self, request: web.Request) -> web.Response:
-        rows = json.loads(await request.content.read())
+        rows = parse_rows(await request.clone(client_max_size=MAX_ROWS_BYTES).read())
         async with self.gate.admit(request.query.get("ticket", "")) as shard_id:
             await asyncio.to_thread(self.storage.merge, shard_id, rows)
         return web.Response(status=204)
@@ -161,7 +164,7 @@ def get_policy(request: web.Request) -> tuple[str, str]:
 def get_number(request: web.Request, name: str, default: int) -> int:
     text = request.query.get(name) or default
     try:
-        return int(text)
+        return max(MIN_TIME, min(int(text), MAX_TIME))
     except ValueError:
         rule = "an integer; times are nanoseconds since 1970"
         raise errors.InvalidInput(f"invalid value for {name}: {text!r}", value=text, rule=rule) from None

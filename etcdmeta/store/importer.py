@@ -21,6 +21,7 @@ from itertools import chain
 from typing import Final
 
 from etcdmeta.cache.metadata import ClusterMetadata, iterate_groups
+from etcdmeta.commands.base import MAX_REASON_BYTES
 from etcdmeta.commands.imports import (
     PRESERVED_ID_KINDS,
     AbortImport,
@@ -253,7 +254,7 @@ def _prepare_import(
     record = Import(
         id=first["import"],
         state=ImportState.LOADING,
-        source=request.source,
+        source=_to_printable_line(request.source),
         digest=request.digest,
         author=store.actor,
         first_database=first["database"],
@@ -471,3 +472,9 @@ def read_id_map(store: MetaStore, import_id: int, *, timeout: float | None = Non
             kind = store.keyspace.relative(kv.key).split(b"/")[3].decode()
             for run in parse_message(pb.IdRuns, kv.value).runs:
                 yield kind, run
+
+
+def _to_printable_line(source: str) -> str:
+    """A path can have any characters and length, the record of an import cannot. Keeps the end."""
+    text = "".join(character if character.isprintable() else ascii(character)[1:-1] for character in source)
+    return text.encode()[-MAX_REASON_BYTES:].decode(errors="ignore")

@@ -43,14 +43,20 @@ def test_commas_separate_labels(etcd_cli):
     assert etcd_cli("node", "label", "1", "zone=b,rack-", "-o", "json").items[0]["labels"] == {"zone": "b"}
 
 
-def test_numbers_that_are_hardly_nanoseconds_change_nothing(etcd_cli, store):
+def test_unclear_and_impossible_values_change_nothing(etcd_cli, store):
     store.create_database("m")
     assert etcd_cli("group", "create", "m", "--at", "1798243200000000000").code == 0
+    etcd_cli("node", "join", "second:1")
     before = store.read_consistent().generation
     times = "20261226", "2026", "20261226120000", "1798243200000", "1798243200000000", "-1", "+60"
     for command, advice in [
         *((f"group truncate m --yes --at {time}", "2026-11-23, now") for time in times),
         ("group truncate m --yes --at now-60", "60s"),
+        ("history --operation \udcff", "not UTF-8"),
+        (f"backup {'x' * 300}", "too long"),
+        (f"group show {'9' * 5000}", "not a valid"),
+        ("db list --config ~no-such-user/file", "cannot read"),
+        (f"node drain 1 --yes --at-once {2**64}", "too high"),
         ("history --since 20261226", "2026-11-23, now"),
         ("db create n --shard-duration 86400", "86400s"),
         ("rp create m.p --replicas 1 --duration 30d --shard-duration 86400000", "has no unit"),

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import urllib.request
+from gzip import compress
 
 import pytest
 from influxdb import InfluxDBClient
@@ -29,9 +30,11 @@ def cluster(single_etcd, tmp_path_factory):
     lease.release()
 
 
-def request(url, body=None):
+def request(url, body=None, headers=()):
     try:
-        with urllib.request.urlopen(f"http://{url}", body, timeout=60) as response:
+        with urllib.request.urlopen(
+            urllib.request.Request(f"http://{url}", body, dict(headers)), timeout=60
+        ) as response:
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         return error.code, json.load(error)["error"]
@@ -71,7 +74,12 @@ def test_refusals_store_nothing(cluster):
         ("write?db=none", b"m v=1 1", 404, "no database"),
         ("read?db=strict&start=soon", None, 400, "start"),
         ("shard/write", b"[]", 400, "ticket"),
+        ("shard/write", b"[" * 50_000, 400, "invalid rows"),
+        ("shard/write", b'[["soon", "m", "v", 1, "1"]]', 400, "invalid rows"),
+        ("write?db=strict", b"m" * 100_000 + b" " + b",".join(b"f%d=1" % n for n in range(3000)), 400, "too many"),
     ]:
         answer = request(f"{two}/{url}", body)
         assert (answer[0], text in answer[1]) == (status, True), answer
-    assert request(f"{one}/read?db=strict") == (200, "")
+    for body in (compress(b"m v=123456", 0)[:-11], compress(b"\n" * 25_000_001)):
+        assert request(f"{two}/write?db=strict", body, {"Content-Encoding": "gzip"})[0] == 400
+    assert request(f"{one}/read?db=strict&end={10**30}") == (200, "")

@@ -150,10 +150,10 @@ def _print_results(session: CliSession, statements: Sequence[Statement], results
     if output.is_table:
         _print_tables(session, results)
     elif output.format in ("csv", "tsv"):
-        output.stream.write(format_csv(results, "," if output.format == "csv" else "\t"))
+        output.stream.write(format_csv(results, "," if output.format == "csv" else "\t", output.protect))
     elif output.format == "name":
         rows = (row for result in results for row in result.rows)
-        output.print_lines(format_cell(row.get("name", next(iter(row.values())))) for row in rows)
+        output.print_lines(output.protect(format_cell(row.get("name", next(iter(row.values()))))) for row in rows)
     else:
         items = [StatementItem.of(result, statement=statements[index].text) for index, result in enumerate(results)]
         output.print_listing(Listing(StatementItem, items), session.read_snapshot()[1])

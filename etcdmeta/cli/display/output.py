@@ -19,6 +19,7 @@ from pydantic_core import to_json
 from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.display.text import escape_unprintable, fit_to_terminal, to_ascii
 from etcdmeta.errors import InvalidInput
+from etcdmeta.quoting import defuse_formula, escape_controls, escape_json
 from etcdmeta.report.items import Item
 from etcdmeta.report.listing import Column, JsonObject, Listing, SnapshotInfo, make_envelope
 from etcdmeta.report.printed_commands import add_connection_flags
@@ -52,6 +53,7 @@ class Output:
         self.is_terminal = self.stream.isatty()
         is_utf8_stream = (getattr(self.stream, "encoding", None) or "utf-8").lower().replace("-", "") == "utf8"
         self.utf8 = is_utf8_stream and not (self.ascii_only and self.is_terminal)
+        self._is_raw = bool(self.flags.get("raw"))
         self.marks = self.is_terminal and self.utf8
         reconfigure = getattr(self.stream, "reconfigure", None)
         if reconfigure is not None:
@@ -72,7 +74,7 @@ class Output:
             self.print_table(listing.columns, listing.items)
         elif self.format == "name":
             name = listing.name or listing.columns[0].text
-            self.print_lines(str(name(item)) for item in listing.items)
+            self.print_lines(self.protect(str(name(item))) for item in listing.items)
         elif self.format == "jsonl":
             self.print_lines(map(self.to_json_line, listing.dicts()))
         elif self.format in ("csv", "tsv"):
@@ -126,9 +128,17 @@ class Output:
         for batch in _batches(lines):
             self.stream.write("\n".join([add_connection_flags(line, flags) for line in batch]) + "\n")
 
+    def protect(self, text: str) -> str:
+        """Return a text as a value of ``csv``, ``tsv`` or ``name``. A terminal never gets control characters."""
+        if not self._is_raw and self.format != "name":
+            text = defuse_formula(text)
+        if self._is_raw and not self.is_terminal:
+            return text
+        return escape_controls(text, keep="\n" if self.format == "csv" else "")  # CSV quotes a cell with lines
+
     def to_json_line(self, value: JsonObject) -> str:
         """Return a JSON object as one line."""
-        return json.dumps(value, ensure_ascii=not self.utf8)
+        return escape_json(json.dumps(value, ensure_ascii=not self.utf8))
 
     def _print_yaml(self, envelope: JsonObject, listing: Listing[ItemT]) -> None:
         """Print the items into the empty envelope, one by one."""
@@ -149,11 +159,11 @@ class Output:
     def _print_json(self, envelope: JsonObject, listing: Listing[ItemT]) -> None:
         """Print the items into the empty envelope, a few at a time."""
         before, opening, after = json.dumps(envelope, indent=2, ensure_ascii=not self.utf8).partition('\n  "items": [')
-        self.stream.write(before + opening)
+        self.stream.write(escape_json(before) + opening)
         for number, batch in enumerate(_batches(listing.dicts())):
-            elements = self._to_indented_json([batch]).removeprefix("[\n  [").removesuffix("\n  ]\n]")
+            elements = escape_json(self._to_indented_json([batch])).removeprefix("[\n  [").removesuffix("\n  ]\n]")
             self.stream.write("," + elements if number else elements)
-        self.stream.write(("\n  " if listing.items else "") + after + "\n")
+        self.stream.write(("\n  " if listing.items else "") + escape_json(after) + "\n")
 
     def _to_indented_json(self, value: object) -> str:
         """pydantic is much faster than `json`, but refuses names that are not UTF-8, and writes nothing else."""
@@ -165,10 +175,17 @@ class Output:
 
     def _print_separated(self, listing: Listing[ItemT]) -> None:
         names = [field.alias or name for name, field in listing.model.model_fields.items()]
+
+        def make_cell(item: ItemT, values: JsonObject, name: str) -> str:
+            text = _csv_cell(listing, item, values, name)
+            if not text or isinstance(values.get(name), int | float):
+                return text
+            return self.protect(text.translate(_TSV_ESCAPES) if self.format == "tsv" else text)
+
         both = zip(listing.items, listing.dicts(), strict=True)
-        rows = chain([names], ([_csv_cell(listing, item, values, name) for name in names] for item, values in both))
+        rows = chain([names], ([make_cell(item, values, name) for name in names] for item, values in both))
         if self.format == "tsv":
-            self.print_lines("\t".join(cell.translate(_TSV_ESCAPES) for cell in row) for row in rows)
+            self.print_lines(map("\t".join, rows))
         else:
             csv.writer(self.stream, lineterminator="\n").writerows(rows)
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import inspect
 import re
-import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import copy
@@ -36,6 +35,7 @@ from etcdmeta.cli.runtime.known_names import complete_names, find_name_kind, sug
 from etcdmeta.cli.runtime.session import CliSession, check_at_generation
 from etcdmeta.cli.tree import COMMANDS, OUTPUT_FORMATS, TopLevelCommand, translate_command
 from etcdmeta.errors import NotFound, Unavailable
+from etcdmeta.quoting import quote_word
 
 PROGRAM = "etcdmeta"
 
@@ -289,7 +289,7 @@ def _describe_unknown_command(ctx: Any, arguments: list[str]) -> str:
     for name, rest in translate_command([*group, *words]):
         noun, verb, *_ = name.split()
         if command := ctx.find_root().command.get_command(ctx, noun).commands.get(verb):
-            suggestion = shlex.join([PROGRAM, *name.split(), *_translate_arguments(command, rest)])
+            suggestion = " ".join(map(quote_word, [PROGRAM, *name.split(), *_translate_arguments(command, rest)]))
             return f"{unknown}; use `{suggestion}`" + (as_query and f" or `{as_query}`")
     if as_query:
         return f"{unknown}; use `{as_query}`"
@@ -312,7 +312,7 @@ def _suggest_query(text: str) -> str:
         return ""
     if not statements or any(isinstance(statement.action, DataAccess | NewPassword) for statement in statements):
         return ""
-    return shlex.join([PROGRAM, "query", text])
+    return f"{PROGRAM} query {quote_word(text)}"
 
 
 def _translate_arguments(command: Any, words: Sequence[str]) -> Sequence[str]:
@@ -384,6 +384,7 @@ global_options.__signature__ = inspect.Signature([  # type: ignore[attr-defined]
         "--at-generation", "Show the metadata as it was at this generation (lists, screens).", int, metavar="N", min=1
     ),
     _global_option("--ascii", "Print words instead of symbols.", bool),
+    _global_option("--raw", "With -o csv, tsv or name: keep formulas and control characters.", bool),
 ])  # fmt: skip
 
 

@@ -62,6 +62,7 @@ _CONNECTION_ERRORS = (
     errors.OutcomeUnknown,
 )
 """Errors whose message lists the connection settings, because one of them may be wrong."""
+_PATH_ERRORS = (errno.ENAMETOOLONG, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EACCES, errno.EROFS)
 
 
 class PartlyDone(Exception):
@@ -85,6 +86,7 @@ def find_verdict_exit_code(verdict: str) -> int:
 
 def report_error(session: CliSession, error: BaseException, *, code: int | None = None) -> int:
     """Print why a command failed, and return its exit code, or ``code`` if it is given."""
+    error = _as_input_error(error) or error
     code = find_exit_code(error) if code is None else code
     match error:
         case PartlyDone():
@@ -105,6 +107,9 @@ def report_error(session: CliSession, error: BaseException, *, code: int | None 
             remedy = "free some space; `etcdmeta history` shows whether the command had changed anything"
             message = f"cannot write {error.filename or 'the output'}: {error.strerror}"
             _print_error(session, message, {"reason": "OUTPUT", "remedy": remedy}, code)
+        case MemoryError():
+            remedy = "give the process more; `etcdmeta history` shows whether the command had changed anything"
+            _print_error(session, "out of memory", {"reason": "MEMORY", "remedy": remedy}, code)
         case _:
             message = f"unexpected error: {type(error).__name__}: {error}".rstrip(": ")
             remedy = "please report this, with the output of `etcdmeta version` and of the same command with -vv"
@@ -112,6 +117,18 @@ def report_error(session: CliSession, error: BaseException, *, code: int | None 
             if session.verbosity >= 2:
                 session.stderr.write("".join(traceback.format_exception(error)))
     return code
+
+
+def _as_input_error(error: BaseException) -> errors.InvalidInput | None:
+    """Any argument can have bytes that are no text, and any path can be unusable."""
+    match error:
+        case UnicodeEncodeError(encoding="utf-8"):  # the text is not shown: it may be a password
+            return errors.InvalidInput("an argument or variable is not UTF-8", remedy="check the terminal's encoding")
+        case OSError(filename=str(path)) if error.errno in _PATH_ERRORS:
+            return errors.InvalidInput(
+                f"cannot use {path[:200]}: {error.strerror}", value=path, remedy="check the path"
+            )
+    return None
 
 
 def report_usage_error(session: CliSession, message: str, ctx: Any) -> int:

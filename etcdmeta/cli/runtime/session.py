@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TextIO, overload
 from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.runtime.passwords import find_etcd_password
 from etcdmeta.errors import ConfigurationInvalid, InvalidInput, Unavailable, WaitTimedOut
+from etcdmeta.quoting import escape_controls
 from etcdmeta.report.printed_commands import add_connection_flags
 
 if TYPE_CHECKING:
@@ -149,10 +150,10 @@ class CliSession:
         self.status_line.print_message(text)
 
     def fit_message(self, text: str) -> str:
-        """Wrap a text for stderr, if that is a terminal."""
+        """Escape a text for stderr, and wrap it if that is a terminal."""
         from etcdmeta.cli.display.text import fit_to_terminal
 
-        return fit_to_terminal(text, self.stderr)
+        return fit_to_terminal(escape_controls(text, keep="\n\t"), self.stderr)
 
     def repeat_old_data_warning(self) -> None:
         """For the end of a command: on a terminal, its output may have pushed the first warning out of sight."""

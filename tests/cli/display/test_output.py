@@ -125,7 +125,7 @@ def test_csv_and_tsv() -> None:
     assert csv[:2] == ["id,name,live,tags,labels", '1,metrics,true,"a,b",zone=x']
     tsv = render("tsv")[0].splitlines()
     assert tsv[1] == "1\tmetrics\ttrue\ta,b\tzone=x"
-    assert tsv[2].split("\t")[1] == "lögs\\t\x1b[31m"
+    assert tsv[2].split("\t")[1] == "lögs\\t\\x1b[31m"
 
 
 def test_name() -> None:

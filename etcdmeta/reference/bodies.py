@@ -1,0 +1,47 @@
+"""The bodies of requests: each is read whole and within a limit, or refused."""
+
+import gzip
+import io
+import json
+import zlib
+from collections.abc import Iterable
+from typing import Annotated
+
+from pydantic import FailFast, Field, TypeAdapter
+
+from etcdmeta.errors import PointsRefused
+from etcdmeta.reference.line_protocol import Point
+from etcdmeta.reference.storage import Row
+
+MAX_WRITE_BYTES = 25_000_000
+MAX_ROWS_BYTES = 500_000_000
+
+_Int64 = Annotated[int, Field(ge=-(2**63), lt=2**63)]
+_ROWS = TypeAdapter[list[Row]](Annotated[list[tuple[_Int64, str, str, _Int64, str]], FailFast()])
+
+
+def decompress(body: bytes, encoding: str) -> bytes:
+    """aiohttp would take a gzip stream that was cut off for the whole."""
+    try:
+        if encoding.lower() not in ("", "identity"):
+            body = gzip.GzipFile(fileobj=io.BytesIO(body)).read(MAX_WRITE_BYTES + 1)
+    except (OSError, EOFError, zlib.error) as error:
+        raise PointsRefused(f"the body is not valid gzip: {error}") from None
+    if len(body) > MAX_WRITE_BYTES:
+        raise PointsRefused("the body is too large", rule=f"at most {MAX_WRITE_BYTES:,} bytes", remedy="split it")
+    return body
+
+
+def collect_points(lines: Iterable[Point]) -> list[Point]:
+    """Each row repeats its series, so a small body can have more rows than an owner takes."""
+    points = list(lines)
+    if sum((len(json.dumps(point.series)) + 60) * len(point.fields) for point in points) > MAX_ROWS_BYTES // 2:
+        raise PointsRefused("the write has too many fields for the length of its series", remedy="split it")
+    return points
+
+
+def parse_rows(body: bytes) -> list[Row]:
+    try:
+        return _ROWS.validate_json(body, strict=True)
+    except ValueError:
+        raise PointsRefused("invalid rows", rule="a JSON list of [time, series, field, received, value]") from None
