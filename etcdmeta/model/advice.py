@@ -379,4 +379,6 @@ def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
         unavailable = len(shards.where(lambda status: not status.ready))
         text += f" That brings back {pluralize(len(shards), 'shard')}"
         text += f" ({unavailable:,} unavailable now)." if unavailable else "."
+    if node.is_in_maintenance(now):
+        text = f"n{node.id} is in maintenance until {format_time(node.maintenance_until)}. {text}"
     return Advice(remark=text)

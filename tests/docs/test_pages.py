@@ -28,6 +28,7 @@ from etcdmeta.rpc.pb import agent_pb2, node_pb2
 from etcdmeta.services import copying
 from etcdmeta.testing import plugin
 from tests.cli.small_cluster import simulated_copies, small_cluster
+from tests.alerts.promtool import ALERTS
 from tests.docs import reference
 from tests.docs.pages import (
     COLUMNS,
@@ -225,7 +226,7 @@ def test_named_parts_of_the_library_exist() -> None:
             assert hasattr(plugin, name) or hasattr(testing, name), name
         for name in re.findall(r"`([A-Z][a-z]\w+)`", text):
             places = (errors, etcdmeta, agent, embedded, copying, replication, error_details_pb2)
-            assert name in calls or any(hasattr(place, name) for place in places), f"{path.name}: {name}"
+            assert name in calls | ALERTS or any(hasattr(place, name) for place in places), f"{path.name}: {name}"
 
 
 # --- tables

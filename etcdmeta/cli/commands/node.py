@@ -29,6 +29,7 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
+from etcdmeta.model.times import format_time
 from etcdmeta.report.nodes import NodeItem, format_node_state, format_since, list_nodes, make_node_listing, or_unknown
 
 app = command_group("node")
@@ -144,6 +145,9 @@ def format_node_details(snapshot: Snapshot, item: NodeItem, height: int | None =
         ("Labels", ", ".join(f"{key}={value}" for key, value in item.labels.items()) or "none"),
         ("Gate", "used" if item.uses_gate else "not used"),
     ]
+    if item.maintenance_until:
+        until = f"until {format_time(item.maintenance_until)}"
+        fields.append(("Maintenance", f"{until}: {item.maintenance_reason}" if item.maintenance_reason else until))
     if item.database_problem:
         fields.append(("Database", f"down: {item.database_problem}"))
     if item.instance is not None:

@@ -102,9 +102,10 @@ def test_absence_alone_raises_no_alert_until_the_period_ends(site):
     site.store.add_node("db-3:8088")
     site.store.begin_copy(1, 2, 3)
     site.stop(2)
-    for command, code in {"check --any-version": 0, "health": 0, "node list": 0}.items():
+    for command, code in {"check --any-version": 0, "health": 0, "shard status": 10, "node list": 0}.items():
         screen = site.run(f"etcdmeta {command}")
         assert (screen.code, "maintenance" in screen.out) == (code, True), screen
+    assert re.search(r"until \S+: fan", site.run("etcdmeta node show 2").out)
     later = [time.time_ns() + HOUR // 2, time.time_ns() + HOUR]
     assert [len(list(find_stuck_copies(site.store.latest(), now))) for now in later] == [0, 1]
     assert_alerts(site.store, [])
