@@ -23,6 +23,7 @@ from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.repair import RepairService
 from etcdmeta.services.retention import RetentionService
 from etcdmeta.services.stuck import StuckCopyService
+from etcdmeta.store.logins import DEFAULT_GRACE_SECONDS, check_grace
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -100,8 +101,11 @@ class AgentConfig:
     database_check: str | Callable[[], object] | None = None
     """A URL that must answer GET with a 2xx status, or a function, plain or async, that must neither raise nor return
     False. While it fails, the node is down; see `etcdmeta.agent.database_check`."""
+    login_grace: float = DEFAULT_GRACE_SECONDS
+    """Seconds without contact to etcd during which users who have logged in at the HTTP port keep their access."""
 
     def __post_init__(self) -> None:
+        check_grace(self.login_grace)
         check_listen_address(self.listen, self.tls, self.insecure)
         CertificateAuthorizer(self.rules, self.tls)  # checks that the rules can have an effect
         if self.metrics_listen is not None:

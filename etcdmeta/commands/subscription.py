@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Any, ClassVar
+
+from pydantic import Field
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.errors import InvalidInput, SubscriptionExists
 from etcdmeta.model.entities import Subscription
-from etcdmeta.model.names import check_destination, check_printable_name, mask_passwords
+from etcdmeta.model.names import check_destination, check_printable_name, mask_destination
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.states import SubscriptionMode
 from etcdmeta.records import keys
@@ -34,7 +36,14 @@ class CreateSubscription(Command):
     policy: str = ""
     name: str
     mode: SubscriptionMode
-    destinations: tuple[str, ...]
+    destinations: tuple[str, ...] = Field(repr=False)
+
+    @property
+    def has_token(self) -> bool:
+        return any(mask_destination(url) != url for url in self.destinations)
+
+    def public_fields(self) -> dict[str, Any]:
+        return super().public_fields() | {"destinations": [mask_destination(url) for url in self.destinations]}
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_printable_name(self.name, "subscription")
@@ -51,7 +60,7 @@ class CreateSubscription(Command):
                 return unchanged(f"subscription {self.name!r} already exists", result)
             raise SubscriptionExists(
                 f"subscription {self.name!r} already exists on {_policy_name(policy)}: {existing.mode} of "
-                f"{', '.join(map(mask_passwords, existing.destinations))}",
+                f"{', '.join(map(mask_destination, existing.destinations))}",
                 value=self.name,
                 rule="creating a subscription again changes nothing, so its settings must match the existing ones",
                 remedy="drop it first, or choose another name",

@@ -66,13 +66,20 @@ class ClauseParser:
         self._sources()
         self._filters()
 
-    def scope(self) -> str:
-        """What follows ``SHOW TAG KEYS``, ``DELETE`` and the like. Returns the database after ``ON``, if any."""
-        scanner, database = self._scanner, ""
+    def scope(self) -> str | None:
+        """What follows ``SHOW TAG KEYS``, ``DELETE`` and the like. Returns the database after ``ON``, if any.
+
+        None stands for ``SHOW MEASUREMENTS ON *``.
+        """
+        scanner = self._scanner
+        database: str | None = ""
         self.parts += [f" {word}" for word in ("EXACT", "CARDINALITY") if scanner.accept(word)]
         if scanner.accept("ON"):
-            database = scanner.identifier()
-            self.parts.append(f" ON {quote_identifier(database)}")
+            has_wildcards = self.parts[0] == "SHOW MEASUREMENTS"
+            database = None if has_wildcards and scanner.accept("*") else scanner.identifier()
+            self.parts.append(f" ON {'*' if database is None else quote_identifier(database)}")
+            if has_wildcards and scanner.accept("."):
+                self.parts.append("." + (scanner.accept("*") or self._name()))
         if scanner.accept("FROM"):
             self._sources()
         if scanner.accept("WITH"):

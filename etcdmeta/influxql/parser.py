@@ -17,7 +17,7 @@ from etcdmeta.influxql.scanner import quote_identifier as quote
 from etcdmeta.influxql.show import PRIVILEGE_NAMES
 from etcdmeta.influxql.statements import DataAccess, DropShard, NewContinuousQuery, NewPassword, Show, Statement
 from etcdmeta.model.durations import Duration
-from etcdmeta.model.names import mask_passwords
+from etcdmeta.model.names import mask_destination
 from etcdmeta.model.states import Privilege, SubscriptionMode
 
 _POLICY_OPTIONS: Final = {
@@ -153,6 +153,7 @@ class _Parser:
         if scanner.accept("WITH"):
             keywords = ("DURATION", "REPLICATION", "SHARD", "NAME")
             options = {keyword: self._option(keyword) for keyword in keywords if scanner.accept(keyword)}
+            self._refuse_write_limits()
             if not options:
                 raise scanner.unexpected(*sorted(keywords))
             text += " WITH" + _format_options(_without_defaults(options), str)
@@ -169,6 +170,7 @@ class _Parser:
         options |= {
             keyword: self._policy_option(keyword) for keyword in ("SHARD", "DEFAULT") if scanner.accept(keyword)
         }
+        self._refuse_write_limits()
         command = CreatePolicy(database=database, name=name, **_fields(options))
         return Statement(text + _format_options(_without_defaults(options)), command)
 
@@ -181,9 +183,16 @@ class _Parser:
             if keyword in options:
                 raise scanner.error(f"found duplicate {keyword} option", scanner.previous)
             options[keyword] = self._policy_option(keyword)
+        self._refuse_write_limits()
         if not options:
             raise scanner.unexpected(*keywords)
         return Statement(text + _format_options(options), AlterPolicy(database=database, name=name, **_fields(options)))
+
+    def _refuse_write_limits(self) -> None:
+        for word in ("PAST", "FUTURE"):
+            if self._scanner.accept_word(word):
+                problem = f"{word} LIMIT of InfluxDB 1.12 is not supported: remove it"
+                raise self._scanner.error(problem, self._scanner.previous)
 
     def _option(self, keyword: str) -> Any:
         """Parses the value of one of the `_POLICY_OPTIONS`."""
@@ -261,7 +270,7 @@ class _Parser:
         urls = [scanner.expect("string")]
         while scanner.accept(","):
             urls.append(scanner.expect("string"))
-        shown = ", ".join(quote_string(mask_passwords(url[:2048])) for url in urls)
+        shown = ", ".join(quote_string(mask_destination(url)[:2048]) for url in urls)
         command = CreateSubscription(database=database, policy=policy, name=name, mode=mode, destinations=tuple(urls))
         return Statement(f"{text}.{quote(policy)} DESTINATIONS {mode} {shown}", command)
 
@@ -307,12 +316,16 @@ class _Parser:
 
     def _explain(self, head: str) -> Statement:
         prefix = "EXPLAIN ANALYZE " if self._scanner.accept("ANALYZE") else "EXPLAIN "
+        prefix += "VERBOSE " * self._scanner.accept_word("VERBOSE")
         self._scanner.expect("SELECT")
         return self._select(head, prefix)
 
     def _series(self, head: str) -> Statement:
         query = ClauseParser(self._scanner, head)
-        database, is_read_only = query.scope() or self._database, head.startswith("SHOW")
+        named, is_read_only = query.scope(), head.startswith("SHOW")
+        if named is None:  # only for admins, because the agent cannot filter the answer
+            return Statement(query.text, DataAccess(head, is_read_only))
+        database = named or self._database
         privilege = Privilege.READ if is_read_only else Privilege.WRITE
         privileges = ((privilege, database), *_privileges(query, database, privilege))
         return Statement(query.text, DataAccess(head, is_read_only), privileges)

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from etcdmeta.errors import InvalidDuration, InvalidQuery
 from etcdmeta.model.durations import Duration
-from etcdmeta.model.names import mask_passwords
+from etcdmeta.model.names import mask_destination
 
 REDACTED: Final = "[REDACTED]"
 KEYWORDS: Final = frozenset(
@@ -20,6 +20,8 @@ KEYWORDS: Final = frozenset(
     SLIMIT SOFFSET STATS SUBSCRIPTION SUBSCRIPTIONS TAG TO TRUE USER USERS VALUES WHERE WITH WRITE
     """.split()  # noqa: SIM905 - a list would take 80 lines
 )
+_QUOTED: Final = KEYWORDS | {"FUTURE", "PAST", "VERBOSE"}
+"""With the keywords of InfluxDB 1.11 and 1.12, which are names here."""
 
 _WORD: Final = "[A-Za-z_][A-Za-z0-9_]*"
 _SPACE: Final = re.compile(r"(?:[ \t\n]+|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
@@ -42,7 +44,7 @@ class Token(NamedTuple):
     """A token. ``offset`` is the position that InfluxDB reports for it, which is not always its first character.
 
     ``kind`` is a keyword in upper case, a symbol, ``identifier``, ``string``, ``integer``, ``number``, ``duration``,
-    ``EOF`` or ``ILLEGAL``.
+    ``regex`` (only of a parameter), ``EOF`` or ``ILLEGAL``.
     """
 
     kind: str
@@ -74,6 +76,8 @@ class Scanner:
 
     def accept_regex(self) -> str:
         """Consumes ``/…/`` and returns it. Only the parser knows whether a slash can begin one, or is a division."""
+        if self.accept("regex"):
+            return self.previous.value
         if self.next.kind != "/":
             return ""
         match = _REGEX.match(self._text, self._start)
@@ -114,7 +118,7 @@ class Scanner:
     def unexpected(self, *expected: str, found: Token | None = None) -> InvalidQuery:
         """The error for a token, by default the next one, that is none of the expected ones."""
         found = found or self.next
-        shown = REDACTED if self.hides_tokens and found.kind != "EOF" else mask_passwords(found.value[:255])
+        shown = REDACTED if self.hides_tokens and found.kind != "EOF" else mask_destination(found.value)[:255]
         return self.error(f"found {shown}, expected {', '.join(expected)}", found)
 
     def error(self, problem: str, token: Token | None = None) -> InvalidQuery:
@@ -148,15 +152,27 @@ class Scanner:
 
     def _bind(self, name: str, offset: int) -> Token:
         match self._parameters.get(name):
-            case bool(value):
+            case dict(typed) if len(typed) != 1:
+                pass
+            case bool(value) | {"boolean": bool(value)}:
                 return Token(str(value).upper(), str(value).upper(), offset)
-            case int(value):
+            case dict(typed) if any(isinstance(value, bool) for value in typed.values()):
+                pass
+            case int(value) | {"int": int(value)} | {"integer": int(value)}:
                 return Token("integer", str(value), offset)
-            case float(value) if Decimal(value).is_finite():
-                return Token("number", repr(value), offset)
-            case str(value):
+            case float(number) | {"float": int() | float() as number} | {"number": int() | float() as number} if (
+                Decimal(number).is_finite()
+            ):
+                return Token("number", repr(number), offset)
+            case str(value) | {"string": str(value)}:
                 return Token("string", _check_text(value), offset)
-            case {"identifier": str(value)}:
+            case {"duration": str(value)} if value[:1].isdecimal():
+                return Token("duration", _check_text(value), offset)
+            case {"duration": int(value)} if value >= 0:
+                return Token("duration", f"{value}ns", offset)
+            case {"regex": str(value)} if not value.startswith("*"):  # invalid, and /* would begin a comment
+                return Token("regex", _quote_regex(_check_text(value)), offset)
+            case {"identifier": str(value)} | {"ident": str(value)}:
                 return Token("identifier", _check_text(value), offset)
         problem = "unable to bind parameter" if name in self._parameters else "missing parameter"
         raise self.error(f"{problem}: {REDACTED if self.hides_tokens else name}")
@@ -185,11 +201,16 @@ def _check_text(text: str) -> str:
 
 def quote_identifier(name: str) -> str:
     """A name, in double quotes if it needs them."""
-    return name if re.fullmatch(_WORD, name) and name.upper() not in KEYWORDS else _quote(name, '"')
+    return name if re.fullmatch(_WORD, name) and name.upper() not in _QUOTED else _quote(name, '"')
 
 
 def quote_string(text: str) -> str:
     return _quote(text, "'")
+
+
+def _quote_regex(pattern: str) -> str:
+    """Only slashes are escaped, so a backslash at the end needs an empty group between it and the closing slash."""
+    return "/" + pattern.replace("/", "\\/").replace("\n", "\\n") + "(?:)" * pattern.endswith("\\") + "/"
 
 
 def _quote(text: str, quote: str) -> str:

@@ -10,6 +10,7 @@ from etcdmeta.influxql.results import Series
 from etcdmeta.influxql.statements import Show
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import ShardGroup, User
+from etcdmeta.model.names import mask_destination
 from etcdmeta.model.snapshot import DatabaseView, Snapshot
 from etcdmeta.model.states import Privilege
 from etcdmeta.model.times import format_time
@@ -23,10 +24,10 @@ PRIVILEGE_NAMES: Final[dict[str, str]] = {
 _TIMES: Final = ("start_time", "end_time", "expiry_time")
 
 
-def show_metadata(show: Show, snapshot: Snapshot, user: User | None) -> list[Series]:
+def show_metadata(show: Show, snapshot: Snapshot, user: User | None, *, hides_tokens: bool = False) -> list[Series]:
     """Answers all subjects but ``STATS`` and ``DIAGNOSTICS``. Raises `NotFound`, `InvalidQuery`.
 
-    With a ``user``, ``DATABASES`` lists only those that the user may read or write.
+    With a ``user``, ``DATABASES`` and ``CONTINUOUS QUERIES`` list only databases that the user may read or write.
     """
     databases = snapshot.databases()
     match show.subject:
@@ -46,9 +47,10 @@ def show_metadata(show: Show, snapshot: Snapshot, user: User | None) -> list[Ser
             return [
                 Series(view.name, ["name", "query"], [[query.name, query.query] for query in view.queries()])
                 for view in databases
+                if _is_visible(view, user)
             ]
         case "SUBSCRIPTIONS":
-            return [series for series in map(_subscriptions, databases) if series.values]
+            return [series for view in databases if (series := _subscriptions(view, hides_tokens)).values]
         case "SHARDS":
             return [_shards(view) for view in databases]
         case "SHARD GROUPS":
@@ -75,9 +77,14 @@ def _policies(database: DatabaseView) -> Series:
     return Series("", ["name", "duration", "shardGroupDuration", "replicaN", "default"], rows)
 
 
-def _subscriptions(database: DatabaseView) -> Series:
+def _subscriptions(database: DatabaseView, hides_tokens: bool) -> Series:
     rows = [
-        [policy.name, found.name, str(found.mode), list(found.destinations)]
+        [
+            policy.name,
+            found.name,
+            str(found.mode),
+            [mask_destination(url) if hides_tokens else url for url in found.destinations],
+        ]
         for policy in database.policies()
         for found in policy.subscriptions()
     ]

@@ -12,6 +12,7 @@ from etcdmeta.commands.base import Command
 from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.commands.shard import RemoveOwner
+from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.errors import PermissionDenied, PolicyNotFound
 from etcdmeta.influxql.clauses import Measurement
 from etcdmeta.model.entities import User
@@ -98,6 +99,11 @@ class Statement:
     @property
     def is_read_only(self) -> bool:
         return self.action.is_read_only if isinstance(self.action, DataAccess) else isinstance(self.action, Show)
+
+    @property
+    def has_secret(self) -> bool:
+        action = self.action
+        return action.has_token if isinstance(action, CreateSubscription) else isinstance(action, NewPassword)
 
     def authorize(self, user: User, snapshot: Snapshot) -> None:
         """Raises `PermissionDenied`, with InfluxDB's message."""

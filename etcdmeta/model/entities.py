@@ -119,7 +119,7 @@ class Subscription(Record):
     policy_id: Id
     name: str
     mode: Annotated[SubscriptionMode | str, KNOWN_FIRST]
-    destinations: tuple[str, ...]
+    destinations: tuple[str, ...] = Field(repr=False)  # they may contain tokens
     place: int = 0
 
 

@@ -134,27 +134,34 @@ def mask_passwords(text: str) -> str:
     return _PASSWORD.sub(r"\1:…@", text)
 
 
+def mask_destination(url: str) -> str:
+    """Replace the user and token in one URL by ``…``, whatever characters they have."""
+    before, at, host = url.rpartition("@")
+    if not at or re.match(r"\w+://[^/@]+:[0-9]+/", before):  # the @ is in the path
+        return url
+    scheme = re.match(r"\w+://", before)
+    return f"{scheme[0] if scheme else ''}…@{host}"
+
+
 def check_destination(url: str) -> str:
     """Return the destination of a subscription if it is an http, https or udp URL with a host and a port.
 
-    A URL with a user name or password is refused, because everyone who can read the metadata could read them. Raises
-    `InvalidAddress`, whose message does not contain them.
+    With http and https, it may have ``USER:TOKEN@``. Raises `InvalidAddress`, whose message does not contain them.
     """
     if len(url) > _MAX_URL_LENGTH:
-        raise _invalid_destination(url[:_MAX_SHOWN_LENGTH] + "…", f"a URL has at most {_MAX_URL_LENGTH} characters")
+        shown = mask_destination(url)[:_MAX_SHOWN_LENGTH] + "…"
+        raise _invalid_destination(shown, f"a URL has at most {_MAX_URL_LENGTH} characters")
     if not url.isascii() or not url.isprintable() or " " in url:
         raise _invalid_destination(url, "a URL contains only printable ASCII characters without spaces")
     try:
         parts = urlsplit(url)
-    except ValueError as unreadable:
-        raise _invalid_destination("this address", "the destination is a valid URL") from unreadable
-    if "@" in parts.netloc:
-        raise _invalid_destination(
-            f"a URL of {_without_user(parts)!r} with a user name", "the URL contains no user name and no password"
-        )
+    except ValueError:
+        raise _invalid_destination("this address", "the destination is a valid URL") from None
     if parts.scheme not in _SCHEMES:
         raise _invalid_destination(url, "the scheme is http, https or udp")
-    host, colon, port = parts.netloc.rpartition(":")
+    if "@" in parts.netloc and parts.scheme == "udp":
+        raise _invalid_destination(url, "udp has no user name and no password")
+    host, colon, port = _without_user(parts).rpartition(":")
     if not colon or not _is_host(host) or not _is_port(port):
         raise _invalid_destination(url, "the URL has a host and a port")
     return url
@@ -199,7 +206,8 @@ def _invalid_address(address: str, rule: str) -> InvalidAddress:
     )
 
 
-def _invalid_destination(shown: str, rule: str) -> InvalidAddress:
+def _invalid_destination(url: str, rule: str) -> InvalidAddress:
+    shown = mask_destination(url)
     return InvalidAddress(
         f"a subscription cannot send to {shown}", value=shown, rule=rule, remedy="write it as http://h1:9092"
     )

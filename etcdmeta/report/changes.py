@@ -7,6 +7,7 @@ from typing import Any
 from etcdmeta.cache.changes import Change, display_name
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import CopyProgress, Liveness, Node, Record, Shard, ShardGroup, ShardOwner
+from etcdmeta.model.names import mask_destination
 from etcdmeta.model.times import format_time
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.report.items import Item, Time
@@ -135,5 +136,5 @@ def _format_value(name: str, value: Any) -> str:
     if isinstance(value, int) and name.endswith("_at"):
         return format_time(value)
     if isinstance(value, tuple):
-        return ",".join(map(str, value))
+        return ",".join(map(mask_destination if name == "destinations" else str, value))
     return str(dict(value)) if hasattr(value, "items") else str(value)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from etcdmeta.model.entities import ContinuousQuery, Subscription
-from etcdmeta.model.names import format_policy, quote_name
+from etcdmeta.model.names import format_policy, mask_destination, quote_name
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import Privilege
 from etcdmeta.report.items import GoDuration, Id, Item
@@ -147,4 +147,5 @@ def make_subscription_listing(snapshot: Snapshot, subscriptions: Iterable[Subscr
 def _make_subscription_item(snapshot: Snapshot, subscription: Subscription) -> SubscriptionItem:
     database = snapshot.database_by_id(subscription.database_id)
     policy = database.policy_by_id(subscription.policy_id)
-    return SubscriptionItem.of(subscription, database=database.name, policy=policy.name)
+    shown = [mask_destination(url) for url in subscription.destinations]
+    return SubscriptionItem.of(subscription, destinations=shown, database=database.name, policy=policy.name)

@@ -32,7 +32,7 @@ from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.local_cache import LocalCache, is_other_history
 from etcdmeta.store.operations import Clock, Operation, Outcome, new_operation_id
 from etcdmeta.store.outcome_resolver import deadline_passed, resolution_deadline, unknown_outcome
-from etcdmeta.store.passwords import UNKNOWN_USER_HASH, verify_password
+from etcdmeta.store.passwords import UNKNOWN_USER_HASH, PasswordVerifier, verify_password
 
 TEMPORARY_PROBLEMS = (Unavailable, LimitReached, ConflictPersists, ClusterRestored)
 """With these errors, this submission was not committed. They say nothing about another one with the same operation id,
@@ -72,6 +72,7 @@ class EtcdCommitter:
         self._keyspace = keyspace
         self._cache = cache
         self._clock = clock
+        self._passwords = PasswordVerifier()
         self._thread = CommitThread(strategy, keyspace, cache, clock)
 
     def commit(self, operations: Sequence[Operation], deadline: float) -> tuple[Outcome, ...]:
@@ -144,7 +145,7 @@ class EtcdCommitter:
         if user is None:
             return verify_password(password, UNKNOWN_USER_HASH)
         kvs = self._strategy.read(self._keyspace.absolute(keys.secret(user.id)), deadline=deadline).kvs
-        return verify_password(password, decode_secret(kvs[0].value) if kvs else UNKNOWN_USER_HASH)
+        return self._passwords.verify(user.id, password, decode_secret(kvs[0].value) if kvs else UNKNOWN_USER_HASH)
 
     def prune(self, actor: str, deadline: float, fence: Fence | None = None, now: int | None = None) -> PruneResult:
         before = (self._clock.now() if now is None else now) - LEDGER_RETENTION_NS

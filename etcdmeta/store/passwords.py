@@ -5,6 +5,9 @@ The caller's process creates the hash, because a command is a pure function and 
 
 from __future__ import annotations
 
+import hmac
+import secrets
+
 import bcrypt
 
 from etcdmeta.errors import InvalidInput
@@ -47,4 +50,19 @@ def verify_password(password: str, stored_hash: bytes) -> bool:
     try:
         return bcrypt.checkpw(raw, stored_hash)
     except ValueError:
+        return False
+
+
+class PasswordVerifier:
+    """Like `verify_password`, but remembers the last correct password of each user until the stored hash changes."""
+
+    def __init__(self) -> None:
+        self._key = secrets.token_bytes(32)
+        self._correct: dict[int, bytes] = {}
+
+    def verify(self, user_id: int, password: str, stored_hash: bytes) -> bool:
+        digest = hmac.digest(self._key + stored_hash, password.encode(), "sha256")
+        if hmac.compare_digest(self._correct.get(user_id, b""), digest) or verify_password(password, stored_hash):
+            self._correct[user_id] = digest
+            return True
         return False

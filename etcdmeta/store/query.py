@@ -52,9 +52,11 @@ class StatementExecutor:
 
     store: _Store
     user: User | None = None
-    """Limits ``SHOW DATABASES`` to those of this user."""
+    """Limits ``SHOW DATABASES`` and ``SHOW CONTINUOUS QUERIES`` to the databases of this user."""
     commit: Callable[[Sequence[Command]], tuple[Outcome, ...]] | None = None
     """Replaces `MetaStore.execute_all`, to commit in somebody else's name."""
+    hides_tokens: bool = False
+    """For screens. Programs need the destinations of their subscriptions as they gave them."""
 
     def execute(self, statement: Statement, timeout: float | None = None) -> StatementResult:
         """Raises the errors of the statement's command. ``timeout``: seconds for each request to etcd."""
@@ -111,7 +113,7 @@ class StatementExecutor:
             modules = self._stats(snapshot) if show.subject == "STATS" else _diagnostics(snapshot, freshness)
             series = [module for module in modules if show.argument in ("", module.name)]
         else:
-            series = show_metadata(show, snapshot, self.user)
+            series = show_metadata(show, snapshot, self.user, hides_tokens=self.hides_tokens)
         is_live = freshness.state == "live"
         return StatementResult(series, () if is_live else ("the metadata may be out of date: no contact to etcd",))
 

@@ -89,6 +89,7 @@ def test_privileges(start_server: StartServer, http_agent: StartAgent) -> None:
             {"q": q, "db": "d", "u": user, "p": "pw"}
             for user in ("nobody", "reader", "writer")
             for q in queries.split(";")
+            if (user, q.strip()) != ("reader", "SHOW CONTINUOUS QUERIES")  # 1.6 does not filter them
         ),
         *({"q": "SHOW USERS", **login} for login in logins),
     ]
@@ -111,6 +112,20 @@ def test_the_influx_shell(start_server: StartServer, http_agent: StartAgent, tmp
     ours = run(port)
     assert ours == run(server.http_port)
     assert "ERR: user not found" in ours[1]
+
+
+def test_databases_that_only_one_side_has(start_server: StartServer, http_agent: StartAgent) -> None:
+    server = start_server()
+    store, port = http_agent(data_url=f"http://{HOST}:{server.http_port}")
+    requests = [{"request": "POST /write", "body": b"m v=1", "db": "d"}, {"q": "SELECT v FROM m", "db": "d"}]
+    theirs = [ask(server.http_port, **request)[:2] for request in requests]
+    server.query("CREATE DATABASE d")
+    assert [ask(port, **request)[:2] for request in requests] == theirs
+    store.create_database("e")
+    for request in requests:
+        for headers in ({}, {"Accept-Encoding": "gzip"}):
+            answer = ask(port, **request | {"db": "e"}, headers=headers)
+            assert (answer.status, "stock influxd" in answer.text) == (503, True)
 
 
 def test_data_is_forwarded(start_server: StartServer, http_agent: StartAgent) -> None:

@@ -88,3 +88,55 @@ def test_continuous_queries_give_no_access_to_other_databases(meta_store: MetaSt
     snapshot = meta_store.snapshot()
     with pytest.raises(PermissionDenied, match=r" on e$"):
         parse_query(text, "d")[0].authorize(snapshot.user("u"), snapshot)
+
+
+@pytest.mark.parametrize(
+    ("parameter", "text"),
+    [
+        ({"duration": "24h"}, "1d"),
+        ({"duration": 10**9}, "1s"),
+        ({"ident": "verbose"}, '"verbose"'),
+        ({"string": "it's"}, r"'it\'s'"),
+        ({"int": 3}, "3"),
+        ({"float": 3}, "3.000"),
+        ({"number": 0.5}, "0.500"),
+        ({"regex": "a/b"}, r"/a\/b/"),
+        *((bad, None) for bad in ({}, {"int": "1"}, {"int": True}, {"int": 1, "float": 1}, {"duration": "1d; x"})),
+    ],
+)
+def test_typed_parameters(parameter, text):
+    if text is None:
+        with pytest.raises(InvalidQuery):
+            parse_query("SELECT $x FROM m", "d", {"x": parameter})
+    else:
+        assert parse_query("SELECT $x FROM m", "d", {"x": parameter})[0].text == f"SELECT {text} FROM m"
+
+
+@given(st.text("\\/*-;\n a").filter(lambda pattern: not pattern.startswith("*")))
+def test_a_regex_cannot_change_a_statement(pattern):
+    (statement,) = parse_query("SELECT v FROM $x WHERE h =~ $x", "d", {"x": {"regex": pattern}})
+    assert parse_query(statement.text, "d") == [statement]
+
+
+@pytest.mark.parametrize(
+    ("text", "databases"),
+    [
+        ("EXPLAIN VERBOSE SELECT v FROM e..m", ["e"]),
+        ("EXPLAIN ANALYZE VERBOSE SELECT v FROM m", ["d"]),
+        ("SHOW TAG KEYS WITH KEY =~ /h/", ["d"]),
+        ("SHOW MEASUREMENTS ON e.p", ["e"]),
+        ("SHOW MEASUREMENTS ON e.*", ["e"]),
+        ("SHOW MEASUREMENTS ON *.*", None),
+    ],
+)
+def test_data_statements_of_1_11(text, databases):
+    (statement,) = parse_query(text, "d")
+    assert (statement.text, statement.privileges and [name for _, name in statement.privileges]) == (text, databases)
+
+
+@pytest.mark.parametrize("limit", ["PAST LIMIT", "FUTURE LIMIT"])
+def test_write_limits_are_refused_by_name(limit):
+    create = "CREATE RETENTION POLICY p ON d DURATION 1d REPLICATION 1"
+    for start in ("CREATE DATABASE d WITH", create, f"{create} DEFAULT", "ALTER RETENTION POLICY p ON d"):
+        with pytest.raises(InvalidQuery, match=limit):
+            parse_query(f"{start} {limit.lower()} 1h")

@@ -184,8 +184,8 @@ def test_password_in_an_address_is_masked(text: str) -> None:
     assert "cret" not in f"{refused.value} {refused.value.value} {refused.value!r}"
 
 
-def test_destination_with_a_password_is_refused_without_showing_it() -> None:
-    for url in ("http://me:s3cret@h1:9092", "http://me:s3cret@h1", "udp://s3cret@h1:9092"):
+def test_refusal_of_a_destination_shows_no_token() -> None:
+    for url in ("http://me:s3cret/ x@h1:9092", "http://me:s3cret@h1", "udp://s3cret@h1:9092"):
         with pytest.raises(InvalidAddress) as refused:
             check_destination(url)
         assert "s3cret" not in f"{refused.value} {refused.value.value} {refused.value!r}"

@@ -16,11 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import hmac
-import json
-import secrets
 from collections import Counter
 from collections.abc import Callable
+from functools import cached_property
 
 from aiohttp import web
 
@@ -30,6 +28,7 @@ from etcdmeta.errors import PermissionDenied, TooManyRequests, Unauthenticated
 from etcdmeta.model.entities import User
 from etcdmeta.model.names import is_loopback
 from etcdmeta.store import MetaStore
+from etcdmeta.store.logins import Logins
 
 MAX_RUNNING_CHECKS = 2
 """Passwords that are checked at the same time. Each takes 50 ms of a core, which the database node needs too."""
@@ -46,8 +45,11 @@ class Authenticator:
         self._store = store
         self._running = asyncio.Semaphore(MAX_RUNNING_CHECKS)
         self._waiting: Counter[str] = Counter()
-        self._key = secrets.token_bytes(32)
-        self._verified: dict[str, bytes] = {}  # by user: the `_digest` of the last correct password
+        self._checks: dict[tuple[str, str, int], asyncio.Task[User | None]] = {}
+
+    @cached_property
+    def _logins(self) -> Logins:
+        return Logins(self._store(), grace=self._config.login_grace)
 
     async def authenticate(self, request: web.Request, *, admin: bool = False) -> User | None:
         """Returns the user who sent a request. None if authentication is off: then the caller may do everything.
@@ -70,11 +72,7 @@ class Authenticator:
                 remedy="`etcdmeta user create admin --admin`",
             )
         name, password = _credentials(request)
-        # Shielded, because a check uses its thread until it ends, even if the client has left.
-        is_correct = self._is_remembered(name, password) or await asyncio.shield(
-            self._verify(name, password, request.remote or "")
-        )
-        user = store.snapshot().find_user(name) if is_correct else None
+        user = self._logins.find(name, password) or await self._share_check(name, password, request.remote or "")
         if user is None:
             raise Unauthenticated("authorization failed")
         if admin and not user.admin:
@@ -97,30 +95,25 @@ class Authenticator:
                 else "start it with --tls-cert, --tls-key and --http-auth, or with --insecure",
             )
 
-    async def _verify(self, name: str, password: str, address: str) -> bool:
+    async def _share_check(self, name: str, password: str, address: str) -> User | None:
+        """Equal logins take one place in the queue, and one thread."""
+        key = name, password, self._store().snapshot().generation
+        if key not in self._checks:
+            self._checks[key] = asyncio.create_task(self._check(name, password, address))
+            self._checks[key].add_done_callback(lambda _: self._checks.pop(key))
+        return await asyncio.shield(self._checks[key])  # it uses its thread until it ends, even if the client has left
+
+    async def _check(self, name: str, password: str, address: str) -> User | None:
+        if self._logins.find_earlier(name, password) is not None:  # so it does not wait behind guessed passwords
+            return await run_in_daemon_thread(self._logins.check, name, password)
         if self._waiting.total() >= MAX_WAITING_CHECKS or self._waiting[address] >= MAX_WAITING_CHECKS_PER_ADDRESS:
             raise TooManyRequests("too many passwords are waiting to be checked", remedy="try again in a second")
         self._waiting[address] += 1
         try:
             async with self._running:
-                if self._is_remembered(name, password):  # by a request that was ahead of this one
-                    return True
-                digest = self._digest(password)  # first, because the password can change during the check
-                is_correct = await run_in_daemon_thread(self._store().verify_password, name, password)
-                if is_correct:
-                    self._verified[name] = digest
-                return is_correct
+                return await run_in_daemon_thread(self._logins.check, name, password)
         finally:
             self._waiting -= Counter([address])
-
-    def _is_remembered(self, name: str, password: str) -> bool:
-        return hmac.compare_digest(self._verified.get(name, b""), self._digest(password))
-
-    def _digest(self, password: str) -> bytes:
-        """Identifies a password until the next commit. Snapshots do not show which commit has changed a password."""
-        snapshot = self._store().snapshot()
-        facts = (snapshot.position.epoch, snapshot.generation, password)
-        return hmac.digest(self._key, json.dumps(facts).encode(), "sha256")
 
 
 def _refuse_other_sites(request: web.Request) -> None:

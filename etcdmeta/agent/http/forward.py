@@ -1,13 +1,18 @@
-"""Passes requests about data to the database at ``--data-url``. Bodies are streamed in both directions."""
+"""Passes requests about data to the database at ``--data-url``. Its answers are streamed."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Mapping
+import re
+import zlib
+from collections.abc import AsyncIterator, Mapping
+from typing import IO
 
 import aiohttp
 from aiohttp import web
 
+from etcdmeta.agent.http.body import CHUNK_BYTES
 from etcdmeta.errors import Unavailable
 
 log = logging.getLogger("etcdmeta.agent")
@@ -17,8 +22,10 @@ SILENCE_TIMEOUT_SECONDS = 600.0
 """Time for the database to send the next part of its answer. Queries can take minutes."""
 _VIA = "1.1 etcdmeta"
 _REQUEST_HEADERS = ("Accept", "Accept-Encoding", "Authorization", "User-Agent")
-"""Without Content-Encoding, because aiohttp's server has decompressed the body."""
+"""Without Content-Encoding, because the agent has decompressed the body."""
 _RESPONSE_HEADERS = ("Content-Type", "Content-Encoding", "Request-Id", "WWW-Authenticate", "X-Influxdb-Error")
+_NO_DATABASE = re.compile(rb'{\s*("results":\s*\[\s*{\s*"statement_id":\s*0,\s*)?"error":\s*"database not found')
+_START_BYTES = 256
 
 
 class DataForwarder:
@@ -35,9 +42,12 @@ class DataForwarder:
             await self._session.close()
 
     async def forward(
-        self, request: web.Request, parameters: Mapping[str, str], body: aiohttp.StreamReader | Mapping[str, str]
+        self, request: web.Request, parameters: Mapping[str, str], body: IO[bytes] | Mapping[str, str]
     ) -> web.StreamResponse:
-        """Posts to the same path at the database, with the client's credentials. Raises `Unavailable`."""
+        """Posts to the same path at the database, with the client's credentials. Raises `Unavailable`.
+
+        The metadata has the databases of the request. A file is sent from its start up to its position.
+        """
         if request.headers.get("Via") == _VIA:
             raise Unavailable("--data-url leads to an agent", remedy="use the address of the database")
         if self._session is None:
@@ -48,17 +58,22 @@ class DataForwarder:
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
         headers = {"Via": _VIA, **_select(request.headers, _REQUEST_HEADERS)}
+        data = body if isinstance(body, Mapping) else _read_file(body)
+        if not isinstance(body, Mapping):
+            headers["Content-Length"] = str(body.tell())
         response = web.StreamResponse(headers=self._headers)
         try:
             async with self._session.post(
-                self._url + request.path, params=parameters, data=body, headers=headers, allow_redirects=False
+                self._url + request.path, params=parameters, data=data, headers=headers, allow_redirects=False
             ) as answer:
+                start = await self._read_start(answer)
                 response.set_status(answer.status)
                 response.headers.update(_select(answer.headers, _RESPONSE_HEADERS))
                 await response.prepare(request)
+                await response.write(start)
                 async for chunk in answer.content.iter_any():
                     await response.write(chunk)
-        except (aiohttp.ClientError, OSError) as error:
+        except (aiohttp.ClientError, OSError, zlib.error) as error:
             # Only the name of the error, because its text may contain the URL with a password.
             problem = f"no complete answer from the database at {self._url}: {type(error).__name__}"
             if not response.prepared:
@@ -67,6 +82,28 @@ class DataForwarder:
                 log.warning("%s", problem)
                 request.transport.abort()  # so that the client does not take a part for the whole
         return response
+
+    async def _read_start(self, answer: aiohttp.ClientResponse) -> bytes:
+        """The first bytes of an answer. Raises `Unavailable` if they contradict the metadata."""
+        try:
+            start = await answer.content.readexactly(_START_BYTES)
+        except asyncio.IncompleteReadError as short:
+            start = short.partial
+        is_gzip = answer.headers.get("Content-Encoding") == "gzip"
+        if _NO_DATABASE.match(zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(start) if is_gzip else start):
+            raise Unavailable(
+                f"the metadata has this database, but the server at {self._url} does not",
+                value=self._url,
+                rule="the server at --data-url must take its databases from etcdmeta; a stock influxd keeps its own",
+                remedy="use a database that is built on etcdmeta, or send the request to influxd itself",
+            )
+        return start
+
+
+async def _read_file(file: IO[bytes]) -> AsyncIterator[bytes]:
+    file.seek(0)
+    while chunk := file.read(CHUNK_BYTES):
+        yield chunk
 
 
 def _select(headers: Mapping[str, str], names: tuple[str, ...]) -> dict[str, str]:

@@ -9,24 +9,31 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
+from io import BytesIO
+from tempfile import SpooledTemporaryFile
 from typing import TypeVar
+from urllib.parse import parse_qsl
 
 from aiohttp import web
 
 from etcdmeta import __version__
 from etcdmeta.agent.http.auth import Authenticator
+from etcdmeta.agent.http.body import read_body
 from etcdmeta.agent.http.forward import DataForwarder
 from etcdmeta.agent.http.server import IDLE_TIMEOUT_SECONDS, Handler, error_response
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.commands.base import Command
 from etcdmeta.errors import (
+    DatabaseNotFound,
     EtcdMetaError,
     InvalidInput,
+    LimitReached,
+    MessageTooLarge,
     PermissionDenied,
     TooManyRequests,
     UnreadableRequest,
@@ -46,6 +53,9 @@ T = TypeVar("T")
 MAX_RUNNING_QUERIES = 4
 """Queries that work in a thread at the same time. Others wait."""
 MAX_OPEN_QUERIES = 100
+MAX_WRITE_BYTES = 256 * 2**20
+_IN_MEMORY_BYTES = 4 * 2**20
+"""A larger write waits in a temporary file until it is complete."""
 MAX_STATEMENTS = 1000
 """In one request. Their results are in memory together."""
 _HEADERS = {
@@ -97,9 +107,20 @@ class InfluxApi:
         database = parameters.get("db")
         if not database:
             raise InvalidInput("database is required")
+        if await self._find_missing([database]):
+            raise DatabaseNotFound(f"database not found: {json.dumps(database, ensure_ascii=False)}", value=database)
         if user is not None and not self._store().snapshot().allows(user, Privilege.WRITE, database):
             raise PermissionDenied(f'"{user.name}" user is not authorized to write to database "{database}"')
-        return await self._forwarder.forward(request, parameters, request.content)
+        with SpooledTemporaryFile(_IN_MEMORY_BYTES) as body:
+            await read_body(request, body, MAX_WRITE_BYTES)
+            return await self._forwarder.forward(request, parameters, body)
+
+    async def _find_missing(self, databases: Collection[str]) -> str:
+        """One of these that does not exist, or "". Clients discard their points then, so the cache cannot decide."""
+        snapshot = self._store().snapshot()
+        if not all(map(snapshot.find_database, databases)):
+            snapshot = await self._run_in_thread(self._store().read_consistent)
+        return next((name for name in databases if snapshot.find_database(name) is None), "")
 
     async def _query(self, request: web.Request) -> web.StreamResponse:
         user = await self._authenticator.authenticate(request)
@@ -114,6 +135,11 @@ class InfluxApi:
             return await self._run_in_thread(lambda: _encode(request, form, self._execute(request, statements, user)))
         if not all(for_database):
             raise InvalidInput("the query has statements about both data and metadata", remedy="send them separately")
+        for failed in statements:
+            named = [database for _, database in failed.privileges or ()] or [form.get("db", "")]
+            if missing := await self._find_missing([name for name in named if name]):
+                error = f"database not found: {missing}"
+                return _encode(request, form, [error if each is failed else "not executed" for each in statements])
         parameters = {name: value for name, value in form.items() if name not in ("q", "params")}
         text = "; ".join(statement.text for statement in statements)
         return await self._forwarder.forward(request, parameters, {"q": text})
@@ -176,8 +202,12 @@ class InfluxApi:
 
 async def _read_form(request: web.Request) -> dict[str, str]:
     """The parameters in URL and body. Those in the body win; they may be files, as with ``curl -F q=@file``."""
-    form = dict(request.query)
+    form, decompressed = dict(request.query), BytesIO()
+    if is_encoded := request.headers.get("Content-Encoding", "identity") != "identity":
+        await read_body(request, decompressed, request.client_max_size)
     try:
+        if is_encoded:
+            return form | dict(parse_qsl(decompressed.getvalue().decode(), errors="strict"))
         async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
             body = await request.post()
         for name, field in dict(body).items():
@@ -218,6 +248,11 @@ def _as_influxdb(handler: Handler) -> Handler:
             message, is_csv, pretty = str(error), _wants_csv(request), request.query.get("pretty") == "true"
             text = format_csv([message]) if is_csv else format_json({"error": message}, pretty=pretty)
             response = error_response(error)
+            # After any other status of 4xx, Telegraf discards its batch.
+            if isinstance(error, LimitReached):
+                response.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
+            elif isinstance(error, MessageTooLarge) and request.path == "/write":
+                response.set_status(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
             response.body = text.encode(errors="replace")
             response.headers["Content-Type"] = "text/csv" if is_csv else "application/json"
             response.headers["X-Influxdb-Error"] = message[:1024].encode("unicode_escape").decode()

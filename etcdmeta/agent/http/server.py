@@ -98,6 +98,7 @@ class HttpServer:
             logger=_ServerLog(log),
             max_line_size=MAX_URL_BYTES,
             access_log=None,
+            auto_decompress=False,  # see `etcdmeta.agent.http.body`
             keepalive_timeout=IDLE_TIMEOUT_SECONDS,
             shutdown_timeout=_SHUTDOWN_TIMEOUT_SECONDS,
         )

@@ -109,6 +109,10 @@ class AgentOptions:
         str | None,
         typer.Option(metavar="URL", help="The database, to which the HTTP port forwards /write, SELECT and the like."),
     ] = None
+    login_grace: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION", help="How long users stay logged in without etcd.  [default: 1h]"),
+    ] = None
     database_check: Annotated[
         str | None,
         typer.Option(
@@ -209,6 +213,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
             services=tuple(dict.fromkeys((*services, REPAIR_SERVICE))) if options.auto_repair else services,
             http_auth=options.http_auth,
             data_url=options.data_url,
+            login_grace=parse_seconds(options.login_grace or "1h", "--login-grace"),
             database_check=options.database_check,
             delegate=options.delegate,
             tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca),

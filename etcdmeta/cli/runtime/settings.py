@@ -61,6 +61,7 @@ _AGENT_SPECS = (
     *(_SettingSpec(name) for name in ("host", "listen", "advertise", "ttl", "max-age", "metrics", "services")),
     _SettingSpec("reconnect-delay"),
     _SettingSpec("data-url"),
+    _SettingSpec("login-grace"),
     _SettingSpec("database-check"),
     *(_SettingSpec(name, is_list=True) for name in ("join", "label", "allow-read", "allow-execute", "allow-join")),
 )

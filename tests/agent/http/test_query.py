@@ -150,8 +150,8 @@ def test_guessing_passwords_blocks_nobody_else(http_agent: StartAgent, monkeypat
     count = http_auth.MAX_WAITING_CHECKS_PER_ADDRESS + 1
     with ThreadPoolExecutor(count) as pool, ExitStack() as stack:
         stack.callback(release.set)
-        guesses = as_completed([pool.submit(ask, port, **LOGIN | {"p": "guess"}) for _ in range(count)])
-        assert next(guesses).result().status == 429
+        guesses = as_completed([pool.submit(ask, port, **LOGIN | {"p": f"guess {n}"}) for n in range(count)])
+        assert next(guesses).result().status == 503
         assert (ask(port, "GET /metrics").status, ask(port, **LOGIN).status) == (200, 200)
         assert len(running) <= http_auth.MAX_RUNNING_CHECKS
     assert {guess.result().status for guess in guesses} == {401}

@@ -23,6 +23,17 @@ def test_formats(query: Cli) -> None:
     assert (item["statement"], item["series"][0]["values"]) == ("SHOW DATABASES", [["d"]])
 
 
+def test_tokens_of_subscriptions_are_neither_arguments_nor_shown(query: Cli, etcd_cli: Cli) -> None:
+    url = "http://kapacitor:s3cret@h:9092"
+    create = f"CREATE SUBSCRIPTION s ON d.autogen DESTINATIONS ANY '{url}'"
+    runs = [query(create), etcd_cli("sub", "create", "d.autogen", "s", url)]
+    runs += [query("-", "-o", "json", *flags, stdin=create) for flags in (["--dry-run"], [])]
+    runs += [query("SHOW SUBSCRIPTIONS"), etcd_cli("history", "-o", "json"), etcd_cli("sub", "list", "-o", "json")]
+    assert [run.code for run in runs] == [2, 2, 0, 0, 0, 0, 0]
+    assert runs[-1].items[0]["destinations"] == ["http://…@h:9092"]
+    assert not any("s3cret" in run.out + run.err for run in runs)
+
+
 def test_deleting_needs_confirmation(query: Cli) -> None:
     for statement, extent in {
         "DROP DATABASE d": "1 shard group",

@@ -1,0 +1,75 @@
+"""Reads the body of a request to its end. The first part of a line or of a statement can be valid, and wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import AsyncIterator
+from typing import IO
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from etcdmeta.agent.http.server import IDLE_TIMEOUT_SECONDS
+from etcdmeta.errors import MessageTooLarge, Unavailable, UnreadableRequest
+
+CHUNK_BYTES = 2**16
+_GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
+
+
+async def read_body(request: web.Request, into: IO[bytes], limit: int) -> None:
+    """Writes the decompressed body to a file. Raises `UnreadableRequest`, `MessageTooLarge`, `Unavailable`."""
+    encoding = request.headers.get("Content-Encoding", "").lower()
+    if encoding not in ("", "identity", "gzip", "deflate"):
+        raise _damaged(f"the encoding {encoding[:40]!r} is neither gzip nor deflate")
+    chunks = _receive(request, limit)
+    async for chunk in _decompress(chunks) if encoding in ("gzip", "deflate") else chunks:
+        _check_size(into.tell() + len(chunk), limit)
+        try:
+            into.write(chunk)
+        except OSError as error:
+            raise Unavailable(f"cannot buffer the request: {error.strerror}", remedy="check TMPDIR") from None
+
+
+async def _receive(request: web.Request, limit: int) -> AsyncIterator[bytes]:
+    size = 0
+    while True:
+        try:
+            async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
+                chunk = await request.content.read(CHUNK_BYTES)
+        except TimeoutError:
+            raise Unavailable(f"the request stalled for {IDLE_TIMEOUT_SECONDS:g} s", remedy="send it again") from None
+        except (OSError, HttpProcessingError, web.RequestPayloadError):
+            raise _damaged("it is incomplete") from None
+        if not chunk:
+            return
+        _check_size(size := size + len(chunk), limit)
+        yield chunk
+
+
+async def _decompress(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """aiohttp's own decompression does not notice that a stream is cut off."""
+    stream = None
+    async for chunk in chunks:
+        rest = chunk
+        while rest:
+            if stream is None or stream.eof:  # gzip allows several members
+                stream = zlib.decompressobj(_GZIP_OR_ZLIB)
+            try:
+                yield stream.decompress(rest, CHUNK_BYTES)
+            except zlib.error:
+                raise _damaged("its compressed data is damaged") from None
+            rest = stream.unused_data if stream.eof else stream.unconsumed_tail
+            await asyncio.sleep(0)  # a small body can become a thousand times larger
+    if stream is not None and not stream.eof:
+        raise _damaged("its compressed data is cut off")
+
+
+def _check_size(size: int, limit: int) -> None:
+    if size > limit:
+        rule = f"a body has at most {limit // 2**20} MiB, also after decompression"
+        raise MessageTooLarge("the request is too large", value=size, rule=rule, remedy="split it")
+
+
+def _damaged(why: str) -> UnreadableRequest:
+    return UnreadableRequest(f"cannot read the request: {why}", rule="no part of it is used", remedy="send it again")

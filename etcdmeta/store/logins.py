@@ -1,0 +1,147 @@
+"""`Logins`: checks passwords for a server, from memory where that is safe."""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import math
+import secrets
+import threading
+from collections import deque
+from concurrent.futures import Future
+from typing import NamedTuple
+
+from etcdmeta.cache.state import FollowerState
+from etcdmeta.commands.user import SetPassword
+from etcdmeta.errors import EtcdMetaError, InvalidInput, LimitReached, Unavailable, WaitTimedOut
+from etcdmeta.model.entities import User
+from etcdmeta.records import keys
+from etcdmeta.records.pb import records_pb2 as pb
+from etcdmeta.store.listeners import Publication
+from etcdmeta.store.metastore import MetaStore
+
+log = logging.getLogger("etcdmeta.store")
+
+DEFAULT_GRACE_SECONDS = 3600.0
+_MAX_UNREAD_OPERATIONS = 1000
+
+
+class _Login(NamedTuple):
+    """A password that was correct at this generation."""
+
+    digest: bytes
+    epoch: int
+    generation: int
+
+
+class Logins:
+    """Remembers who has logged in. Create one for a store, and share it between threads.
+
+    A known password costs nothing until the next commit, and then two reads from etcd, but no bcrypt. So a changed
+    password or a dropped user takes effect as soon as the cache has that commit. Equal logins share one check.
+
+    ``grace``: for how many seconds after the last contact to etcd known passwords stay valid.
+    """
+
+    def __init__(self, store: MetaStore, *, grace: float = DEFAULT_GRACE_SECONDS) -> None:
+        self._grace = check_grace(grace)
+        self._store = store
+        self._key = secrets.token_bytes(32)
+        self._lock = threading.Lock()
+        self._known: dict[int, _Login] = {}
+        self._running: dict[tuple[str, _Login], Future[User | None]] = {}
+        self._unread: deque[tuple[str, int]] = deque(maxlen=_MAX_UNREAD_OPERATIONS)
+        self._is_reading = False
+        store.internal.tap(self._on_publication)
+
+    def check(self, name: str, password: str) -> User | None:
+        """The user, or None if name or password is wrong. Raises `Unavailable` if only etcd could say."""
+        if (user := self.find(name, password)) is not None:
+            return user
+        login, mine = self._login_now(password), Future[User | None]()
+        running = self._running.setdefault((name, login), mine)
+        if running is mine:
+            try:
+                mine.set_result(self._verify(name, password, login))
+            except BaseException as error:
+                mine.set_exception(error if isinstance(error, Exception) else Unavailable("the check was interrupted"))
+                raise
+            finally:
+                del self._running[name, login]
+        return running.result()
+
+    def find(self, name: str, password: str) -> User | None:
+        """The user if memory alone can say that the password is correct. Never blocks: None means "call `check`"."""
+        user, freshness = self.find_earlier(name, password), self._store.freshness()
+        if user is None or (known := self._known.get(user.id)) is None:
+            return None
+        if freshness.state is FollowerState.LIVE:
+            return user if known.generation == freshness.generation else None
+        return user if freshness.age <= self._grace else None
+
+    def find_earlier(self, name: str, password: str) -> User | None:
+        """The user if this was the password of the last login. That admits nobody, but `check` is cheap then."""
+        user, now = self._store.snapshot().find_user(name), self._login_now(password)
+        known = None if user is None else self._known.get(user.id)
+        return user if known and known.epoch == now.epoch and hmac.compare_digest(known.digest, now.digest) else None
+
+    def _login_now(self, password: str) -> _Login:
+        snapshot = self._store.snapshot()
+        digest = hmac.digest(self._key, password.encode(errors="surrogatepass"), "sha256")
+        return _Login(digest, snapshot.position.epoch, snapshot.generation)
+
+    def _verify(self, name: str, password: str, login: _Login) -> User | None:
+        user = self._store.snapshot().find_user(name) or self._store.read_consistent().find_user(name)
+        try:
+            is_correct = self._store.verify_password(name, password)
+        except (Unavailable, LimitReached, WaitTimedOut):
+            if self._store.freshness().age > self._grace or self.find_earlier(name, password) is None:
+                raise
+            return user
+        current = self._store.snapshot().find_user(name)
+        if user is None or current is None or current.id != user.id:
+            return None
+        if is_correct:
+            self._known[user.id] = login
+        elif self.find_earlier(name, password) is not None:
+            self._known.pop(user.id, None)
+        return current if is_correct else None
+
+    # --- A password that was changed must not come back during a later outage. Only the ledger shows such a change.
+
+    def _on_publication(self, publication: Publication) -> None:
+        if not self._known:
+            return
+        generation_key = self._store.keyspace.absolute(keys.GENERATION)
+        commits = (event.kv.value for event in publication.events if event.kv.key == generation_key)
+        operations = [found for value in commits for found in pb.Generation.FromString(value).operation_ids]
+        changes_records = any(change.kind not in ("liveness", "progress") for change in publication.changes)
+        if len(operations) > changes_records:  # a new password changes no record
+            with self._lock:
+                self._unread.extend((operation, publication.snapshot.generation) for operation in operations)
+                if not self._is_reading:
+                    self._is_reading = True
+                    threading.Thread(target=self._forget_changed, name="etcdmeta-logins", daemon=True).start()
+
+    def _forget_changed(self) -> None:
+        while True:
+            with self._lock:
+                if not self._unread:
+                    self._is_reading = False
+                    return
+                operation, generation = self._unread.popleft()
+            try:
+                entries = self._store.history(operation_id=operation)
+            except EtcdMetaError as error:
+                log.info("cannot read whether operation %s has set a password: %s", operation, error.message)
+                continue
+            for user_id in (entry.result.get("user_id", 0) for entry in entries if entry.command == SetPassword.NAME):
+                if (known := self._known.get(user_id)) is not None and known.generation < generation:
+                    self._known.pop(user_id, None)
+
+
+def check_grace(seconds: float) -> float:
+    """Raises `InvalidInput`."""
+    if not 0 <= seconds <= math.inf:
+        raise InvalidInput(f"invalid grace period for logins: {seconds}", value=seconds, rule="0 or more seconds")
+    return seconds

@@ -1,0 +1,109 @@
+"""Requests as Telegraf, Kapacitor and broken networks send them, with a database that records what reaches it."""
+
+import gzip
+import socket
+import threading
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from unittest.mock import Mock
+
+import bcrypt
+import pytest
+
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.page import page_routes
+from tests.agent.client import SECONDS
+from tests.agent.http_client import ask, http_agent
+from tests.store.worlds import wait_until
+
+__all__ = ["http_agent"]
+
+SETUP = "CREATE USER admin WITH PASSWORD 'pw' WITH ALL PRIVILEGES; CREATE DATABASE d"
+ADMIN = {"u": "admin", "p": "pw"}
+GZIP = {"Content-Encoding": "gzip"}
+
+
+@pytest.fixture
+def database():
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            server.bodies.append(self.rfile.read(int(self.headers["Content-Length"])))
+            self.send_response(204)
+            self.end_headers()
+
+    class Server(ThreadingHTTPServer):
+        request_queue_size = 128
+
+    with Server(("127.0.0.1", 0), Handler) as server:
+        server.bodies, server.url = [], f"http://127.0.0.1:{server.server_port}"
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server
+        server.shutdown()
+
+
+def test_only_whole_bodies_reach_the_database(http_agent, database, monkeypatch):
+    monkeypatch.setattr("etcdmeta.agent.http.query.MAX_WRITE_BYTES", 2**20)
+    store, port = http_agent(data_url=database.url)
+    store.create_database("d")
+    line = b"m v=123456\n"
+    whole = gzip.compress(line, 0)
+    for body in (*(whole[:size] for size in range(1, len(whole))), whole.replace(b"456", b"457"), whole + b"x", line):
+        assert ask(port, "POST /write", db="d", headers=GZIP, body=body).status == 400, body
+    assert ask(port, "POST /write", db="d", headers=GZIP, body=gzip.compress(line * 10**5)).status == 413
+    for rest in (b"Content-Length: 10\r\n\r\nm v=123", b"Transfer-Encoding: chunked\r\n\r\n7\r\nm v=123\r\n"):
+        with socket.create_connection(("127.0.0.1", port), SECONDS) as connection:
+            connection.sendall(b"POST /write?db=d HTTP/1.1\r\nHost: 127.0.0.1\r\n" + rest)
+            connection.shutdown(socket.SHUT_WR)
+            assert b" 204 " not in connection.recv(100)
+    form, drop = GZIP | {"Content-Type": "application/x-www-form-urlencoded"}, gzip.compress(b"q=DROP+DATABASE+d2", 0)
+    assert [ask(port, headers=form, body=body).status for body in (drop[:-9], drop)] == [400, 200]
+    for encoding, body in (("gzip", whole * 2), ("deflate", zlib.compress(line * 20_000)), ("identity", line)):
+        assert ask(port, "POST /write", db="d", headers={"Content-Encoding": encoding}, body=body).status == 204
+    assert database.bodies == [line * 2, line * 20_000, line]
+
+
+def test_simultaneous_writes_share_one_check(http_agent, database, monkeypatch):
+    store, port = http_agent(data_url=database.url, http_auth=True)
+    store.query(SETUP)
+    monkeypatch.setattr(bcrypt, "checkpw", Mock(wraps=bcrypt.checkpw))
+    with ThreadPoolExecutor(60) as pool:
+        for name in ("one", "two"):
+            store.create_database(name)
+            writes = [pool.submit(ask, port, "POST /write", db="d", body=b"m v=1", **ADMIN) for _ in range(60)]
+            assert {write.result().status for write in writes} == {204}
+    assert bcrypt.checkpw.call_count == 1
+
+
+@pytest.mark.parametrize(("grace", "status"), [(3600, 200), (0, 503)])
+def test_logins_during_an_outage(single_etcd, etcd_prefix, proxy_factory, grace, status):
+    proxy = proxy_factory(single_etcd.endpoints[0])
+    ports = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "endpoints": (proxy.address,), "sync": False}
+    config = AgentConfig(cluster=etcd_prefix, http_auth=True, login_grace=grace, timeout=SECONDS, **ports)
+    with Agent(config, routes=page_routes) as agent:
+        store, port = agent.store, agent.metrics_port
+        store.init_cluster()
+        store.query(SETUP)
+        assert ask(port, q="CREATE DATABASE later", **ADMIN).status == 200
+        store.internal._timeout = 0.05
+        proxy.cut()
+        wait_until(lambda: store.freshness().state != "live", "the outage is noticed")
+        assert ask(port, q="SHOW DATABASES", **ADMIN).status == ask(port, "GET /", **ADMIN).status == status
+
+
+def test_readers_see_their_own_queries_and_no_token(http_agent, caplog):
+    caplog.set_level("DEBUG")
+    store, port = http_agent(http_auth=True)
+    store.query(f"{SETUP}; CREATE DATABASE e; CREATE USER ann WITH PASSWORD 'pw'; GRANT READ ON d TO ann")
+    store.query("CREATE CONTINUOUS QUERY q ON e BEGIN SELECT v INTO t FROM m END")
+    ann = {"u": "ann", "p": "pw", "db": "d"}
+    for login, names in ((ann, ["d"]), (ADMIN, ["d", "e"])):
+        assert [each["name"] for each in ask(port, q="SHOW CONTINUOUS QUERIES", **login).results[0]["series"]] == names
+    url = "http://~subscriber:s3cret,s3cret=@kapacitor:9092"
+    create = f"CREATE SUBSCRIPTION k ON d.autogen DESTINATIONS ANY '{url}'"
+    answers = [ask(port, q=query, **ann) for query in (create, "SHOW SUBSCRIPTIONS")]
+    queries = create, create.replace("9092", "1"), create.replace("9092", "x y"), create.replace("ANY", "")
+    answers += [ask(port, "GET /query", q=query, **ADMIN) for query in queries]
+    assert [answer.status for answer in answers] == [403, 403, 200, 200, 200, 400]
+    assert url in ask(port, q="SHOW SUBSCRIPTIONS", **ADMIN).text
+    assert "s3cret" not in f"{answers} {caplog.text} {store.history()} {store.snapshot().policy('d').subscriptions()}"

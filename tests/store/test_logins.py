@@ -1,0 +1,66 @@
+"""Passwords that are remembered: across commits and outages, but not after they have changed."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from unittest.mock import Mock
+
+import bcrypt
+import pytest
+
+from etcdmeta import MetaStore, errors
+from etcdmeta.commands.database import CreateDatabase
+from etcdmeta.commands.user import SetPassword
+from etcdmeta.store.logins import Logins
+from etcdmeta.store.passwords import hash_password
+from tests.store.worlds import wait_until
+
+
+@pytest.fixture(autouse=True)
+def checks(monkeypatch):
+    monkeypatch.setattr("etcdmeta.store.passwords.BCRYPT_COST", 4)
+    monkeypatch.setattr(bcrypt, "checkpw", Mock(wraps=bcrypt.checkpw))
+    return bcrypt.checkpw
+
+
+def test_only_a_new_password_costs_bcrypt(world, checks):
+    store = world.open()
+    store.init_cluster()
+    store.create_user("ann", "one")
+    logins, together = Logins(store), threading.Barrier(8, timeout=60)
+    with ThreadPoolExecutor(8) as pool:
+        assert {*pool.map(lambda _: (together.wait(), logins.check("ann", "one").name)[1], range(8))} == {"ann"}
+    store.create_database("unrelated")
+    assert logins.check("ann", "one")
+    assert checks.call_count == 1
+    assert logins.check("ann", "guess") is logins.check("bob", "one") is None
+    assert logins.find("ann", "one")
+    store.set_password("ann", "two")
+    assert logins.check("ann", "one") is None
+    assert logins.check("ann", "two")
+    store.drop_user("ann")
+    assert logins.check("ann", "two") is None
+
+
+def test_outage(single_etcd, etcd_prefix, proxy_factory):
+    proxy, names = proxy_factory(single_etcd.endpoints[0]), ["kept", "changed", "batch", "replaced"]
+    with ExitStack() as stack:
+        store = stack.enter_context(MetaStore.open(proxy.address, cluster=etcd_prefix, sync=False, timeout=60))
+        store.init_cluster()
+        logins, strict = Logins(store), Logins(store, grace=0)
+        for name in names:
+            store.create_user(name, "pw")
+            assert logins.check(name, "pw") == strict.check(name, "pw") is not None
+        store.set_password("changed", "new")
+        store.execute_all([CreateDatabase(name="d"), SetPassword(name="batch", password_hash=hash_password("new"))])
+        store.drop_user("replaced")
+        store.create_user("replaced", "new")
+        wait_until(lambda: not any(logins.find_earlier(name, "pw") for name in names[1:]), "the changes are noticed")
+        store.internal._timeout = 0.05
+        proxy.cut()
+        assert logins.check("kept", "pw")
+        wait_until(lambda: store.freshness().state != "live", "the outage is noticed")
+        assert logins.find("kept", "pw")
+        for checker, name, password in [(strict, "kept", "pw"), (logins, "kept", "x"), (logins, "changed", "pw")]:
+            with pytest.raises(errors.Unavailable):
+                checker.check(name, password)
