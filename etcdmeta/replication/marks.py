@@ -17,8 +17,8 @@ from etcdmeta.store import MetaStore
 
 log = logging.getLogger("etcdmeta.replication")
 
-MARKS_PER_COMMIT = 50
-"""Each can write a group and delete a progress record (invariant I5)."""
+MARKS_PER_COMMIT = 24
+"""Each can write a group and delete a progress record. The ledger lists that many keys, for a shard's history."""
 
 
 def commit_marks(

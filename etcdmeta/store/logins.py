@@ -24,6 +24,7 @@ log = logging.getLogger("etcdmeta.store")
 
 DEFAULT_GRACE_SECONDS = 3600.0
 _MAX_UNREAD_OPERATIONS = 1000
+_NOT_RECORDS = (keys.RecordKind.GENERATION, keys.RecordKind.LIVENESS, keys.RecordKind.PROGRESS)
 
 
 class _Login(NamedTuple):
@@ -115,7 +116,7 @@ class Logins:
         generation_key = self._store.keyspace.absolute(keys.GENERATION)
         commits = (event.kv.value for event in publication.events if event.kv.key == generation_key)
         operations = [found for value in commits for found in pb.Generation.FromString(value).operation_ids]
-        changes_records = any(change.kind not in ("liveness", "progress") for change in publication.changes)
+        changes_records = any(change.ref[0] not in _NOT_RECORDS for change in publication.changes)
         if len(operations) > changes_records:  # a new password changes no record
             with self._lock:
                 self._unread.extend((operation, publication.snapshot.generation) for operation in operations)

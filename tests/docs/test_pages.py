@@ -27,8 +27,8 @@ from etcdmeta.report.printed_commands import has_command
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
 from etcdmeta.services import copying
 from etcdmeta.testing import plugin
-from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.alerts.promtool import ALERTS
+from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.docs import reference
 from tests.docs.pages import (
     COLUMNS,

@@ -22,7 +22,7 @@ from etcdmeta.commands.subscription import DropSubscription
 from etcdmeta.commands.user import DropUser
 from etcdmeta.errors import EtcdMetaError, InvalidInput, NotFound
 from etcdmeta.influxql.results import StatementResult, format_cell, format_csv
-from etcdmeta.influxql.statements import DropShard, NewPassword, Statement
+from etcdmeta.influxql.statements import DropShard, Statement
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import Snapshot
@@ -75,7 +75,7 @@ def query(
         raise InvalidInput(f"cannot read standard input: {error.strerror}") from None
     if not statements:
         raise InvalidInput("the query has no statement", remedy="`etcdmeta help influxql` lists the statements")
-    if text != "-" and any(isinstance(statement.action, NewPassword) for statement in statements):
+    if text != "-" and any(statement.has_secret for statement in statements):
         raise InvalidInput(
             "the query contains a password",
             rule="passwords are not accepted in arguments, which other users of this machine can see",
@@ -87,7 +87,7 @@ def query(
         return 0
     if losses := [f"{each.text} {loss}" for each in statements if (loss := _describe_loss(each, snapshot))]:
         confirm(session, escape_unprintable("; ".join(losses)))
-    executor = StatementExecutor(session.store())
+    executor = StatementExecutor(session.store(), hides_tokens=True)
     results: list[StatementResult] = []
     try:
         with session.show_progress("executing statements"):
