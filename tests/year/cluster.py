@@ -24,7 +24,7 @@ from etcdmeta.store import Fence, MetaStore
 MINUTE, HOUR, DAY = 60, 3600, 86_400
 START = 1_700_006_400 + 17 * MINUTE
 TIMEOUT = 60.0
-QUIET_INTERVALS = {"ledger": DAY, "stuck": DAY, "repair": 6 * HOUR}
+QUIET_INTERVALS = {"ledger": DAY, "stuck": DAY, "repair": DAY}
 """These scan everything, so they run less often than in an agent. Repair does so only while all is well."""
 
 
@@ -69,10 +69,10 @@ class SimulatedCluster:
             self._elect()
 
     def run(self, seconds):
-        """Time passes in steps of an hour, or of a minute while anything is wrong."""
+        """Time passes in steps of three hours, or of two minutes while anything is wrong."""
         end = self.seconds + seconds
         while self.seconds < end:
-            self.seconds = min(end, self.seconds + (MINUTE if self._is_busy else HOUR))
+            self.seconds = min(end, self.seconds + (2 * MINUTE if self._is_busy or self.full else 3 * HOUR))
             if self.seconds - self._reported_at >= 5 * MINUTE:
                 self._report_clocks()
             self._run_services()

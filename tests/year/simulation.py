@@ -15,7 +15,8 @@ from etcdmeta.store import committer, ledger
 from tests.year.cluster import DAY, HOUR, MINUTE, SimulatedCluster
 
 NODES = 6
-DURATIONS = ("2h", *["2d", "3d", "7d"] * 6, "30d")
+DURATIONS = (("6h", "3h"), *[("2d", "1d"), ("3d", "1d"), ("7d", "1d")] * 6, ("30d", "1d"))
+"""Of policies, and of their groups. Each midnight, more groups expire than the cap of retention allows."""
 
 
 def owners_of(cluster):
@@ -38,7 +39,7 @@ def rolling_restart(cluster, rng):
 def full_disk(cluster, rng, hours=None):
     cluster.full = {rng.choice(sorted(cluster.up))}
     before = owners_of(cluster)
-    cluster.run((hours or rng.randint(3, 6)) * HOUR)
+    cluster.run((hours or rng.randint(2, 4)) * HOUR)
     check_shards(cluster, before)  # before anybody has made room
     cluster.full = set()
 
@@ -83,7 +84,7 @@ def schedule(days, rng):
 def simulate(days, databases, seed, report=print):
     """Returns what has happened, and how often. Raises AssertionError at the first finding."""
     rng, month = random.Random(seed), min(30, max(1, days // 6))
-    events, generations, sizes = schedule(days, rng), [], []
+    events, sizes = schedule(days, rng), []
     with (
         patch("etcdmeta.services.catching_up.random", random.Random(seed)),
         patch.object(ledger, "MIN_KEPT_ENTRIES", 10),  # otherwise this minimum would hide the limit of the age
@@ -91,10 +92,10 @@ def simulate(days, databases, seed, report=print):
         closing(SimulatedCluster(NODES)) as cluster,
     ):
         for number in range(databases):
-            cluster.store.create_database(f"db{number}", duration=DURATIONS[number % len(DURATIONS)], replicas=2)
+            keep, group = DURATIONS[number % len(DURATIONS)]
+            cluster.store.create_database(f"db{number}", duration=keep, group_duration=group, replicas=2)
         cluster.write_points()
         for day in range(days):
-            generations.append(cluster.store.latest().generation if day else 0)
             if day in events:
                 cluster.run(rng.randrange(1, 8 * HOUR))
                 events[day](cluster, rng)
@@ -103,17 +104,18 @@ def simulate(days, databases, seed, report=print):
             check_day(cluster)
             (entries, records), snapshot = cluster.count_keys(), cluster.store.latest()
             plans = max((plan.id for plan in snapshot.plans()), default=0)
-            recent = snapshot.generation - generations[max(0, day - month - 1)]
-            assert entries <= recent + 3 * plans, f"the ledger has {entries} entries, for {recent} recent commits"
             sizes.append((records, sys.getallocatedblocks()))
             if (day + 1) % month == 0 or day + 1 == days:
+                before = cluster.now() - (month * DAY + 30 * HOUR) * SECOND
+                old = [e for e in cluster.store.history(limit=entries) if e.time < before and not e.lasting]
+                assert not old, f"the ledger keeps {len(old)} old entries"
                 report(f"day {day + 1}: {records:,} keys, {entries:,} ledger entries, {sizes[-1][1]:,} memory blocks")
         if days >= 180:  # everything has filled up in the first half
             for name, values in zip(("keys", "memory"), zip(*sizes, strict=True), strict=True):
                 early, late = max(values[: days // 2]), max(values[-days // 4 :])
                 report(f"peak of {name}: {early:,} in the first half, {late:,} in the last quarter")
                 assert late <= 1.1 * early, f"growth of {name}"
-        return {**cluster.counts, "repair plans": plans, "commits": snapshot.generation, "ledger entries": entries}
+        return {**cluster.counts, "repair plans": plans, "commits": snapshot.generation}
 
 
 def main():

@@ -1,10 +1,24 @@
 """The short form of `scripts/soak year`."""
 
-from tests.year.simulation import simulate
+from contextlib import closing
+
+from etcdmeta.model.expiry import expired_groups
+from tests.year.cluster import MINUTE, SimulatedCluster
+from tests.year.simulation import check_day, simulate
 
 
 def test_each_fault_once_without_an_operator():
     totals = simulate(days=4, databases=4, seed=1)
     assert all(totals[name] for name in ("rolling restart", "dead node", "full disk", "outage", "failed copies"))
     assert totals["repair plans"] >= 2
-    assert totals["ledger entries"] < totals["commits"]
+
+
+def test_many_short_policies_keep_up():
+    with closing(SimulatedCluster(2)) as cluster:
+        for number in range(40):
+            cluster.store.create_database(f"db{number}", duration="2h", replicas=2)
+        cluster.write_points()
+        for _ in range(10):
+            cluster.run(30 * MINUTE)
+            assert not any(expired_groups(cluster.store.latest(), cluster.now()))
+        check_day(cluster)
