@@ -337,8 +337,10 @@ def is_json_object(content: bytes) -> bool:
 
 def is_document(content: bytes) -> bool:
     """Whether the content is a JSON document of etcdmeta. If ``apiVersion`` is its first key, 100 bytes are enough."""
-    parts = content[:4096], content
-    return is_json_object(content) and any(_DOCUMENT_MARK.search(decode_text(part, "ignore")) for part in parts)
+    head = decode_text(content[:4096], "ignore")
+    if _DOCUMENT_MARK.search(head):  # also behind a comment, which is then reported as invalid JSON
+        return re.search(r"[\0-\x08]", head) is None  # InfluxDB's files have such bytes
+    return is_json_object(content) and _DOCUMENT_MARK.search(decode_text(content, "ignore")) is not None
 
 
 def read_document(content: bytes) -> tuple[ClusterMetadata, list[str]]:

@@ -39,7 +39,7 @@ def parse_query(
     statements it raises `MessageTooLarge`, without reading the rest.
     """
     scanner = Scanner(text, parameters or {})
-    parser, statements = _Parser(scanner, database), []
+    parser, statements = _Parser(scanner, database), list[Statement]()
     try:
         while not scanner.accept("EOF"):
             if not scanner.accept(";"):

@@ -84,6 +84,7 @@ def test_documents_get_the_rules_of_every_source(etcd_cli, tmp_path):
 
     for old, new, code, cause in [
         (*GROUP_DURATION, 4, "policies[0].shardGroupDuration: it is 0"),
+        ('{\n"api', '// mine\n{"api', 2, "line 1 column 1"),
         ("active", "aktiv", 4, "owners[0].status: 'aktiv'"),
         ('"m"', '"m\\nn"', 4, "databases[0].name: 'm\\nn'"),
         ('"p"', '""', 4, "empty-name"),

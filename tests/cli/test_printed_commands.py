@@ -166,6 +166,11 @@ def find_texts(node: ast.AST) -> Iterator[str]:
             yield text
         case ast.FormattedValue(value=ast.IfExp(body=ast.Constant(value=str(text)))):
             yield text
+        case ast.FormattedValue(value=ast.Call(func=ast.Name(id="quote_arguments")) as call):
+            parts = [*(ast.FormattedValue(name, -1) for name in call.args), *call.keywords]
+            yield " ".join(text for part in parts for text in find_texts(part))
+        case ast.BinOp(left=left, right=ast.Call(func=ast.Name(id="quote_arguments")) as call):
+            yield from find_texts(ast.JoinedStr([left, ast.FormattedValue(call, -1)]))
         case ast.FormattedValue():
             yield next((value for pattern, value in SAMPLES.items() if re.search(pattern, ast.unparse(node))), "1")
         case ast.JoinedStr():
