@@ -49,6 +49,7 @@ class Advice(NamedTuple):
 
 
 CHECK_ETCD = Advice("etcdmeta health", "the data is not current")
+WATCH_COPIES = Advice("etcdmeta shard status --copying --watch")
 AFTER_RESTORE = (
     Advice("etcdmeta cluster recover --dry-run", "shows what the agents still have"),
     Advice("etcdmeta cluster accept-restore", "gives up the lost changes"),
@@ -92,7 +93,7 @@ def advise_on_shards(
     elif failed := [s for s in samples if not s.is_deleted and any(o.condition == "failed" for o in s.owners)]:
         advice.append(Advice(f"etcdmeta shard explain {failed[0].shard_id}"))
     elif any(owner.status == OwnerStatus.COPYING for s in samples if not s.is_deleted for owner in s.owners):
-        advice += [] if filtered else [Advice("etcdmeta shard status --copying --watch")]
+        advice.append(WATCH_COPIES)
     elif any(status.shared_zone for status in samples):
         advice.append(Advice("etcdmeta plan rebalance"))
     targets = _target_nodes(snapshot)

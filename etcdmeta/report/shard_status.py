@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import InvalidInput, PlanConflict, PolicyNotFound
-from etcdmeta.model.advice import AFTER_RESTORE, CHECK_ETCD, Advice, advise_on_shards
+from etcdmeta.model.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, advise_on_shards
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
     CATCHING_UP,
@@ -64,6 +64,7 @@ class StatusView(NamedTuple):
     past: bool = False
     warnings: Sequence[str] = ()
     troubles: Sequence[PlanTrouble] = ()
+    is_watched: bool = False
 
     def describe_causes(self) -> list[str]:
         """Return what lowers the verdict, although all shards may be ok."""
@@ -83,6 +84,8 @@ class StatusView(NamedTuple):
         if self.problem or self.summary.verdict is Health.UNKNOWN:
             return [Advice(remark=describe_old_data(self.snapshot_info.age, self.problem, "This is") + "."), CHECK_ETCD]
         advice = advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
+        if self.is_watched and WATCH_COPIES in advice:
+            advice.remove(WATCH_COPIES)
         for trouble in self.troubles[:1]:
             show = Advice(f"etcdmeta plan show {trouble.plan_id}", "it cannot continue" if trouble.is_blocked else "")
             others = [step for step in advice if step.command != show.command]

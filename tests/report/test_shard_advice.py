@@ -172,3 +172,18 @@ def test_find_active_moves_ignores_proposed_plans() -> None:
     cluster = planned(Move(1, 1, 2), PlanState.RUNNING, owner(1), owner(3))
     assert [found.move for found in find_active_moves(cluster.snapshot(), 1)] == [Move(1, 1, 2)]
     assert find_active_moves(planned(Move(1, 1, 2), PlanState.PROPOSED, owner(1)).snapshot(), 1) == []
+
+
+def test_a_watch_does_not_suggest_itself():
+    snapshot = build_cluster(owner(1), owner(3), copying(1)).snapshot()
+    view = evaluate_shards(snapshot, SNAPSHOT_INFO, ShardFilter(copying=True), now=NOW)
+    assert (len(view.advise()), view._replace(is_watched=True).advise()) == (1, [])
+
+
+@pytest.mark.parametrize(("updated", "down", "left"), [(NOW, 0, 1), (NOW - DAY, 0, None), (NOW, 2, None)])
+def test_only_a_copy_that_moves_has_time_left(updated, down, left):
+    cluster = build_cluster(owner(1), copying(1), down=down)
+    cluster.progress(("db", "p"), 1, 2, attempt=1, done=9, total=10, rate=1, updated=updated)
+    assert (
+        evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW).summary.copies.seconds_left == left
+    )

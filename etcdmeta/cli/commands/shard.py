@@ -95,7 +95,7 @@ def watch_screen(session: CliSession, make_view: Callable[[Snapshot], StatusView
     if output.is_terminal:
         with live_screen(output.stream) as draw_screen:
             for snapshot in session.watch_snapshots():
-                view = make_view(snapshot)
+                view = make_view(snapshot)._replace(is_watched=True)
                 draw_screen(
                     [add_connection_flags(line, session.flags) for line in status_screen(view, output.render_options())]
                 )
@@ -106,7 +106,7 @@ def watch_screen(session: CliSession, make_view: Callable[[Snapshot], StatusView
                 break
             if view is not None and snapshot is view.snapshot and session.store().freshness().problem is None:
                 continue  # only the ages have changed
-            view = make_view(snapshot)
+            view = make_view(snapshot)._replace(is_watched=True)
             lines = status_screen(view, output.render_options())
             if lines != last:
                 output.print_lines(["", *lines] if last else lines)

@@ -287,7 +287,7 @@ def test_unreachable_member(etcd_cli: Cli, etcd_cluster: object) -> None:
 @pytest.mark.parametrize("command", [("health",), ("check",), ("agent", "status", "127.0.0.1:1")])
 def test_used_up_timeout_does_not_wait(cli: Cli, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     """The server never answers. With the default timeout, the command would outlast the test."""
-    for module in ("cluster_health", "agent_status", "session"):
+    for module in ("commands.health", "commands.check", "commands.agent_status", "runtime.session"):
         monkeypatch.setattr(f"etcdmeta.cli.{module}.CONNECT_SECONDS", 3600)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         result = cli(*command, "--timeout", "1ns", "--endpoints", f"127.0.0.1:{silent.getsockname()[1]}")
