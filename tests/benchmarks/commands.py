@@ -43,7 +43,8 @@ class StatusToggle:
 
 
 def run(scale: Scale) -> Iterator[Result]:
-    for members, latency_goal, rate_goal in ((1, 1.5, 0.8), (3, 1.3, 0.9)):
+    # The latency must not grow: its goals are the ratios of version 0.1.0, rounded up.
+    for members, latency_goal, rate_goal in ((1, 2.2, 0.8), (3, 1.7, 0.9)):
         setting = f"{members} member{'s' if members > 1 else ''}, {min(_GROUPS, scale.groups):,} groups"
         with (
             Cluster(members=members, unsafe_no_fsync=True) as cluster,
