@@ -37,9 +37,9 @@ from etcdmeta.records.transaction import AgentWatchResponse, RawEvent, RawWatchR
 # --- Complete revisions
 #
 # A snapshot must never contain half a transaction (F2). etcd never ends a watch response within a revision, unless the
-# client allows it with ``fragment``. We do not: etcd then takes 6 to 23 seconds to split 15,000 events (measured on 3.5
-# to 3.7), and 0.3 seconds without. The revision in the response's header does not show which events are complete: while
-# a watch catches up, it is newer than the events (F3).
+# client allows it with ``fragment``. We do not, because etcd takes quadratic time to split a revision. The revision in
+# the response's header does not show which events are complete: while a watch catches up, it is newer than the
+# events (F3).
 
 
 class Revision(NamedTuple):

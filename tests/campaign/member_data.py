@@ -1,8 +1,7 @@
 """Checks whether the members of an etcd cluster have the same data.
 
 etcd 3.5.0 to 3.5.2 may apply a raft entry twice, or not at all, if a member is killed under load ("data inconsistency"
-in the release notes). After that the revisions of the members differ for good. Measured on 3.5.1 with nothing but puts:
-in 2 of 8 runs of 18 s, with 114 kills in total, one member was off by one revision. Then a store that follows one
+in the release notes). After that the revisions of the members differ for good. Then a store that follows one
 member cannot agree with the answers of another, and a test that finds a difference says nothing about etcdmeta.
 """
 

@@ -6,7 +6,7 @@ unauthenticated, failed precondition, out of range, duplicate key, too many oper
 have been committed. For requests that may be repeated, every other error is `Unavailable`.
 
 "Database space exceeded" is not definite for a transaction: etcd checks its quota again when it applies the
-transaction, applies it, and then gives this answer (measured: 16 of 76 such answers).
+transaction, applies it, and then gives this answer.
 
 The messages come from etcd's ``api/v3rpc/rpctypes/error.go``. Known messages are checked before the status code,
 because releases of etcd use different codes for the same message.
