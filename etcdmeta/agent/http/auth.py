@@ -1,15 +1,6 @@
 """Decides who sent a request to the agent's HTTP port. Every route with metadata calls `Authenticator.authenticate`.
 
-=============================  ====================================================================================
-The agent                      Who may use such a route
-=============================  ====================================================================================
-no TLS, HTTP port on loopback  Every program on this machine, as with the gRPC service.
-no TLS, HTTP port reachable    The cluster's users, with their passwords.
-TLS                            Nobody, because a password must not bypass the rules for certificates.
-``--http-auth``                The cluster's users, with their passwords, in each of these cases.
-=============================  ====================================================================================
-
-Unlike InfluxDB, the agent does not let the first caller create the first admin.
+The rules are in docs/agents.md, "The HTTP port".
 """
 
 from __future__ import annotations
