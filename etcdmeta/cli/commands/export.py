@@ -71,7 +71,8 @@ _COUNT_NAMES = {
 The format influxdb is the meta.db of InfluxDB 1.x, or the state.bin in a raft snapshot of older versions. If it cannot
 store everything, the missing parts are listed and the export is refused (exit code 4) without --lossy.
 
-The format json is complete, and `etcdmeta import` can read it.
+The format json is for other programs and for `etcdmeta import`. It has no plans and no history; `etcdmeta backup` saves
+those, too.
 
 Only you can read the file, because it contains password hashes. The same metadata always gives the same bytes.""",
 )
@@ -98,7 +99,7 @@ def export(
         missing = "--dialect 0.9.4|0.9.6|0.10|1.x" if dialect is None else "--format influxdb"
         raise InvalidInput("--format influxdb and --dialect must be used together", remedy=f"add {missing}")
     if format_ == "json" and (lossy or all_owners):
-        raise InvalidInput("--lossy and --all-owners are only for --format influxdb", rule="json is always complete")
+        raise InvalidInput("--lossy and --all-owners are only for --format influxdb", rule="json has all owners")
     if file == "-":
         _check_stdout(session, format_)
     overwrite = file != "-" and Path(file).exists()
