@@ -190,6 +190,20 @@ def test_named_files_exist() -> None:
             assert "://" in link or (path.parent / link).exists(), f"{path.name}: {link}"
 
 
+def test_links_lead_to_a_heading() -> None:
+    for path in PAGES:
+        for name, anchor in re.findall(r"\]\(([^):#]*)#([^)]+)\)", path.read_text()):
+            text = (path.parent / name if name else path).read_text()
+            headings = re.findall(r"^#+ (.*)", text, re.MULTILINE)
+            anchors = {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
+            assert anchor in anchors or f'<a id="{anchor}">' in text, f"{path.name}: {name}#{anchor}"
+
+
+def test_the_readme_leads_to_every_page() -> None:
+    text = (ROOT / "README.md").read_text()
+    assert [path for path in PAGES[1:] if f"({path.relative_to(ROOT)})" not in text] == []
+
+
 def test_the_architecture_page_names_what_exists() -> None:
     package = ROOT / "etcdmeta"
     text = (package / "README.md").read_text()
