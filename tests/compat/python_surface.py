@@ -46,6 +46,10 @@ def describe_object(value, prefer=()):
         return ""
     if inspect.isclass(value) and (issubclass(value, enum.Enum) or vars(value).get("_is_protocol")):
         return ""
+    if hasattr(value, "model_fields"):  # pydantic's signature depends on whether the model was used before
+        value.model_rebuild()
+        words = [name + "=" * (not field.is_required()) for name, field in value.model_fields.items()]
+        return f"(* {' '.join(words)})"
     return describe_signature(value, prefer)
 
 
