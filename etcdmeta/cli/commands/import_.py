@@ -203,7 +203,6 @@ def _parse_node_map(
 
     Raises `InvalidInput`, `NodeNotFound`.
     """
-    by_host = {node.host: node.id for node in source.metadata.snapshot.nodes() if node.host}
     node_map = {}
     for text in options.nodes or ():
         old, equals, new = text.rpartition("=")
@@ -213,7 +212,8 @@ def _parse_node_map(
                 value=text,
                 rule="OLD=NEW: a node of the source, an existing node",
             )
-        old_id = by_host[old] if old in by_host else parse_id(old.removeprefix("n"), "node")
+        found = source.metadata.snapshot.node_by_host(old)
+        old_id = found.id if found else parse_id(old.removeprefix("n"), "node")
         node_map[old_id] = snapshot.node(new).id
     if options.owner is not None:
         owner = snapshot.node(options.owner)
