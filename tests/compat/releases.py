@@ -36,7 +36,7 @@ def etcd():
         yield cluster
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=[pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in RELEASES])
 def release(request):
     return request.param
 
@@ -169,6 +169,13 @@ LISTINGS = ("export - -o table", "plan show 1 --moves", "import --list", "histor
 VOLATILE = r"^/(asOf|ageSeconds|exportedAt|revision|warnings|counters/plan)|[rR]evision$|/why$"
 
 
+def has_snapshot(store):
+    try:
+        return store.latest() is not None
+    except etcdmeta.errors.Unavailable:
+        return False
+
+
 def test_stored_data(old, new):
     with old.agent("db-1", "--services", "none"):
         old.run(*FILL)
@@ -194,7 +201,8 @@ def test_stored_data(old, new):
             assert list(cached.snapshot().groups()) == groups
         with offline.agent("db-1", "--no-sync", ready=False) as agent:
             agent.wait_until(lambda: "listening" in agent.log.read_text())
-            with MetaStore.open(f"agent://{agent.address}", cluster=new.cluster, timeout=SECONDS) as served:
+            with MetaStore.open(f"agent://{agent.address}", cluster=new.cluster, wait=False) as served:
+                agent.wait_until(lambda: has_snapshot(served))  # it does not become live without etcd
                 assert list(served.snapshot().groups()) == groups
         with new.agent("db-1", "--services", "none"):
             store.wait_for(lambda snapshot: snapshot.is_live(1), SECONDS)
