@@ -6,7 +6,9 @@ There is only one policy, because that makes the search by time harder.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from itertools import islice
 
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.consensus.etcd.messages import rpc
@@ -58,15 +60,20 @@ def make_cluster(endpoints: list[str], cluster: str, groups: int) -> Keyspace:
         for node_id in NODES:
             store.add_node(f"node-{node_id}.example.com:8088")
         store.create_database(DATABASE, replicas=len(NODES), group_duration="1h")
-    member = RawMember(endpoints[0])
-    for first in range(1, groups + 1, _PUTS):
-        request = rpc.TxnRequest()
-        for group_id in range(first, min(first + _PUTS, groups + 1)):
-            put = request.success.add().request_put
-            put.key, put.value = keyspace.absolute(group_key(group_id)), group_value(group_id)
-        member.txn(request, timeout=30.0)
-    member.close()
+    put_all(endpoints[0], keyspace, ((group_key(group), group_value(group)) for group in range(1, groups + 1)))
     return keyspace
+
+
+def put_all(endpoint: str, keyspace: Keyspace, records: Iterable[tuple[bytes, bytes]]) -> None:
+    """Writes relative keys and their values directly to etcd."""
+    left = iter(records)
+    with closing(RawMember(endpoint)) as member:
+        while batch := list(islice(left, _PUTS)):
+            request = rpc.TxnRequest()
+            for key, value in batch:
+                put = request.success.add().request_put
+                put.key, put.value = keyspace.absolute(key), value
+            member.txn(request, timeout=30.0)
 
 
 def open_store(endpoints: list[str], cluster: str) -> tuple[MetaStore, Recorder]:

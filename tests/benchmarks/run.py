@@ -20,6 +20,7 @@ from tests.benchmarks import (
     memory_gc,
     planning,
     routing,
+    shards,
     snapshot,
     startup,
     writes,
@@ -36,6 +37,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "writes": writes.run,
     "memory_gc": memory_gc.run,
     "startup": startup.run,
+    "shards": shards.run,
     "agents": agents.run,
     "planning": planning.run,
     "applying": applying.run,
@@ -66,10 +68,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         metavar="N",
         help=f"number of rounds (default: {FULL.rounds}, or {QUICK.rounds} with --quick)",
     )
+    parser.add_argument("--size", type=int, metavar="N", help="number of groups; for the topic shards, of shards")
     options = parser.parse_args(arguments)
     scale = QUICK if options.quick else FULL
     if options.rounds:
         scale = replace(scale, rounds=options.rounds)
+    if options.size:
+        scale = replace(scale, groups=options.size)
     results = []
     for result in measure(scale, options.only or ()):
         results.append(result)

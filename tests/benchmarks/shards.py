@@ -1,0 +1,192 @@
+"""Screens and the page's summary in a large cluster. The baseline is the same request with 100 shards.
+
+Everything is CPU time and peak memory of a whole process, on which other load has less effect than on wall time.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from etcdmeta.embedded import Cluster
+from etcdmeta.model.entities import Liveness
+from etcdmeta.placement.new_groups import choose_group_owners
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_id_counter, encode_record
+from etcdmeta.records.keys import Keyspace
+from etcdmeta.records.pb import records_pb2 as pb
+from etcdmeta.store import MetaStore, new_operation_id
+from tests.benchmarks.dataset import FIRST, HOUR, put_all
+from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio
+
+_ROW = 31
+_SMALL, _NODES, _DATABASES, _SHARDS_PER_GROUP = 100, 30, 10, 10
+_GOALS_UP_TO = 100_000
+_TIMEOUT = 300
+_CASES = (
+    # arguments, on a terminal, goal for the ratio, goal in MB
+    ("health", False, None, None),
+    ("shard status --health unavailable", False, 2.5, 120),
+    ("shard status", True, 2.5, 120),
+    ("shard status", False, 4, 150),
+    ("shard status -o json", False, 10, 150),
+    ("node show 7", False, 2.5, 120),
+)
+# The peak that wait4 reports includes the memory of the parent.
+_COMMAND = """
+import atexit, sys
+atexit.register(lambda: print(open("/proc/self/status").read(), file=sys.stderr))
+from etcdmeta.cli.main import main
+sys.exit(main())
+"""
+
+
+class Cost(NamedTuple):
+    seconds: float
+    megabytes: float
+
+
+def run(scale: Scale) -> Iterator[Result]:
+    """``scale.groups`` is the number of shards here."""
+    shards, rounds = scale.groups, scale.rounds
+    with Cluster(members=1, unsafe_no_fsync=True) as etcd:
+        for down in (False, True) if _SMALL < shards <= _GOALS_UP_TO else (True,):
+            clusters = [LargeCluster(etcd.endpoints[0], size, down) for size in sorted({_SMALL, shards})]
+            setting = f"{shards:,} shards" + ", n7 down" * down
+            for arguments, terminal, *goals in _CASES if shards > _SMALL else _CASES[2:3]:  # one for the smoke test
+                costs = [[cluster.run(arguments, terminal) for cluster in clusters] for _ in range(rounds)]
+                what = f"`{arguments}` {'on a terminal' if terminal else 'into a pipe'}"
+                yield from _report(what, setting, costs, *(goals if shards <= _GOALS_UP_TO else ()))
+            first, *later = zip(*(cluster.ask_agent(rounds) for cluster in clusters), strict=True)
+            goal, *goals = (1, 3, 200) if shards <= _GOALS_UP_TO else (None,)
+            yield Result(_ROW, "first `/api/v1/summary`", setting, Spread.of([first[-1].seconds]), "s", goal)
+            yield from _report("`/api/v1/summary` after a commit", setting, later, *goals)
+        small, entries = clusters[0], min(50_000, shards // 2)
+        empty = [small.run("shard explain 1").seconds for _ in range(rounds)]
+        small.fill_ledger(entries)
+        pairs = [Pair(small.run("shard explain 1").seconds, seconds) for seconds in empty]
+        yield ratio(_ROW, "`shard explain` ÷ the same, empty ledger", f"{entries:,} entries", pairs, unit="s", goal=2)
+
+
+def _report(what, setting, costs, goal=None, megabytes=None) -> Iterator[Result]:
+    """``costs``: for each round those of the clusters, the smallest first."""
+    pairs = [Pair(each[-1].seconds, each[0].seconds) for each in costs]
+    yield ratio(_ROW, f"{what} ÷ the same with {_SMALL} shards", setting, pairs, unit="s", goal=goal)
+    yield Result(_ROW, f"{what}, peak memory", setting, Spread.of([c[-1].megabytes for c in costs]), "MB", megabytes)
+
+
+class LargeCluster:
+    """30 nodes and 10 databases, with daily groups of 10 shards that have 3 owners, placed as by the commands."""
+
+    def __init__(self, endpoint: str, shards: int, down: bool) -> None:
+        self.endpoint, self.name = endpoint, f"shards-{shards}" + "-down" * down
+        self.flags = ["--endpoints", endpoint, "--cluster", self.name]
+        with MetaStore.open([endpoint], cluster=self.name) as store:
+            nodes = [store.add_node(f"node-{number}.example.com:8088") for number in range(_NODES)]
+            for number in range(_DATABASES):
+                store.create_database(f"db{number}", replicas=3, group_duration="1d")
+            self._policies = [(db.id, db.default_policy.id) for db in store.snapshot().databases()]
+        zones = {node.id: node.zone() for node in nodes}
+        self._placements = [choose_group_owners(zones, 3, position, {}) for position in range(_NODES)]
+        self._put(map(self._make_group, range(shards // _SHARDS_PER_GROUP)))
+        self._put((keys.id_counter(kind), encode_id_counter(shards)) for kind in ("group", "shard"))
+        self._put((keys.node(n.id), encode_record(n.model_copy(update={"reports_liveness": True}))) for n in nodes)
+        reports = [Liveness(node_id=n.id, instance=1, since=FIRST, host=n.host) for n in nodes if not down or n.id != 7]
+        self._put((keys.liveness(report.node_id), encode_record(report)) for report in reports)
+
+    def _put(self, records) -> None:
+        put_all(self.endpoint, Keyspace(self.name), records)
+
+    def _make_group(self, number: int) -> tuple[bytes, bytes]:
+        day, database = divmod(number, _DATABASES)
+        start = FIRST + day * 24 * HOUR
+        group = pb.ShardGroup(id=number + 1, start=start, end=start + 24 * HOUR)
+        for shard_id, owners in enumerate(self._placements[(day + database) % _NODES], number * _SHARDS_PER_GROUP + 1):
+            group.shards.add(id=shard_id, owners=[{"node_id": node, "since": start + number} for node in owners])
+        return keys.group(*self._policies[database], start, group.id), group.SerializeToString()
+
+    def fill_ledger(self, entries: int) -> None:
+        """Adds operations on other groups of the first policy."""
+
+        def make_entry(number: int) -> tuple[bytes, bytes]:
+            entry = pb.LedgerEntry(
+                operation_id=new_operation_id(),
+                command="finish copy",
+                fingerprint=bytes(16),
+                summary=f"node 3 has finished its copy of shard {number}",
+                result=json.dumps({"shard_id": number, "node_id": 3}).encode(),
+                actor="agent@node-3.example.com",
+                time=time.time_ns(),
+                touched=[keys.group(*self._policies[0], FIRST, number).decode()],
+                touched_count=1,
+            )
+            return keys.ledger(entry.operation_id), entry.SerializeToString()
+
+        self._put(map(make_entry, range(1000, 1000 + entries)))
+
+    def run(self, arguments: str, terminal: bool = False) -> Cost:
+        reader, writer = pty.openpty() if terminal else os.pipe()
+        command = [sys.executable, "-c", _COMMAND, *self.flags, "--timeout", f"{_TIMEOUT}s", *arguments.split()]
+        environment = os.environ | {"COLUMNS": "120", "LINES": "40", "PAGER": ""}
+        with subprocess.Popen(command, stdout=writer, stderr=subprocess.PIPE, text=True, env=environment) as process:
+            os.close(writer)
+            with open(reader, "rb", buffering=0) as output, suppress(OSError):  # a terminal ends with EIO
+                while output.read(1 << 20):
+                    pass
+            errors = process.stderr.read()
+            _, status, usage = os.wait4(process.pid, 0)
+        if (code := os.waitstatus_to_exitcode(status)) not in (0, 10):
+            raise RuntimeError(f"{arguments}: exit code {code}: " + errors.partition("Name:")[0])
+        return Cost(usage.ru_utime + usage.ru_stime, _peak_megabytes(errors))
+
+    def ask_agent(self, commits: int) -> list[Cost]:
+        """What the first summary costs an agent, and the one after each change of an owner."""
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            port = free.getsockname()[1]
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            MetaStore.open([self.endpoint], cluster=self.name, timeout=_TIMEOUT) as store,
+        ):
+            options = f"--host agent.example.com:8088 --listen 127.0.0.1:0 --metrics {port} --services none -q"
+            program = Path(sys.executable).with_name("etcdmeta")
+            with subprocess.Popen(
+                [program, *self.flags, "agent", "run", "--data-dir", directory, *options.split()]
+            ) as agent:
+                try:
+                    _measure_request(agent, f"http://127.0.0.1:{port}/ready")
+                    url = f"http://127.0.0.1:{port}/api/v1/summary"
+                    costs = [_measure_request(agent, url)]
+                    for shard in map(store.snapshot().shard, range(11, 11 + commits)):
+                        store.set_owner_status(shard.id, shard.owners[0].node_id, "leaving")
+                        costs.append(_measure_request(agent, url, store.snapshot().generation))
+                    return costs
+                finally:
+                    agent.kill()
+
+
+def _measure_request(agent: subprocess.Popen, url: str, generation: int = 0) -> Cost:
+    """The cost of the first request whose answer has the generation. While the agent rests, it repeats an old one."""
+    clock, deadline = (~agent.pid << 3) | 2, time.monotonic() + _TIMEOUT  # Linux's clock_getcpuclockid
+    while agent.poll() is None and time.monotonic() < deadline:
+        before = time.clock_gettime(clock)
+        with suppress(OSError), urllib.request.urlopen(url, timeout=_TIMEOUT) as answer:
+            if (json.load(answer).get("generation") or 0) >= generation:
+                seconds = time.clock_gettime(clock) - before
+                return Cost(seconds, _peak_megabytes(Path(f"/proc/{agent.pid}/status").read_text()))
+        time.sleep(0.1)
+    raise RuntimeError(f"no current answer from {url}")
+
+
+def _peak_megabytes(process_status: str) -> float:
+    return int(process_status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
