@@ -28,6 +28,7 @@ from pathlib import Path
 
 from etcdmeta.agent.database_check import DatabaseState
 from etcdmeta.agent.datadir import InterruptionHistory
+from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.consensus.leased_key import LeasedKey
 from etcdmeta.errors import (
     ConfigurationInvalid,
@@ -230,6 +231,8 @@ class Heartbeat:
         try:
             check_not_removed(self._store.latest(), self._node_id)
             delay = self._maintain() if self._live_since else self._acquire()
+            if self._end_downtime():
+                delay = min(delay, self.key.next_renewal - self._monotonic())
         except (NodeIdentityRefused, StoreClosed):
             raise
         except EtcdMetaError as error:
@@ -309,6 +312,24 @@ class Heartbeat:
             needs_update = False
         next_step = min(self.key.next_renewal, update_due) if needs_update else self.key.next_renewal
         return next_step - self._monotonic()
+
+    def _end_downtime(self) -> bool:
+        """Resets `Node.down_since` if the node is back. Returns whether etcd was asked.
+
+        The service ``downtime`` can miss a short return, and the next outage would then count from the earlier one.
+        """
+        snapshot, record = self._store.latest(), self._stored_record
+        node = snapshot.find_node(self._node_id)
+        is_live = self._live_since and record is not None and not record.database_problem
+        if not (is_live and node and node.down_since and snapshot.cluster and not snapshot.cluster.read_only):
+            return False
+        timeout = self._ttl / 6  # both calls end before the lease needs renewing
+        try:
+            self._store.read_consistent(timeout)
+            self._store.execute(RecordDowntime(node_id=self._node_id), timeout=timeout)
+        except EtcdMetaError as error:
+            log.debug("node %d: cannot record yet that it is back: %s", self._node_id, error.message)
+        return True
 
     def _mark_lost(self, reason: str) -> float:
         self.losses += 1

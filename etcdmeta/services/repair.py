@@ -106,9 +106,8 @@ class RepairService(ClusterService):
         """Returns ``is_due`` for `plan_repair`. Losses that it is not asked about in this pass are forgotten."""
         now, before, self._first_seen = self._monotonic(), self._first_seen, {}
         down_since = {node.id: since for node in snapshot.nodes() if (since := snapshot.down_since(node.id))}
-        for node_id, since in down_since.items():
-            if self._down_since.get(node_id, since) != since:
-                before.pop((0, node_id), None)  # it was back between two passes
+        for node_id, _ in down_since.items() ^ self._down_since.items():
+            before.pop((0, node_id), None)  # it may have been back between two passes
         self._down_since = down_since
 
         def is_due(shard_id: int, node_id: int) -> bool:

@@ -697,3 +697,11 @@ def shard_status(scenario: Scenario) -> tuple[str, Any]:
     view: StatusView = evaluate_shards(snapshot, picture, ShardFilter(), now=NOW)
     lines = status_screen(view, RenderOptions(width=None, marks=False, colour=False))
     return "\n".join(lines[:3]), view.statuses[0]
+
+
+def test_a_short_return_ends_the_outage(scenario: Scenario) -> None:
+    scenario.join(NODE, down_since=NOW)
+    assert scenario.current_snapshot().down_since(NODE) == NOW
+    scenario.live_heartbeat().key.release()
+    snapshot = scenario.current_snapshot()
+    assert (snapshot.is_live(NODE), snapshot.down_since(NODE)) == (False, None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.model.plans import PlanKind, PlanState
 from etcdmeta.services.repair import RepairService
 from tests.services.applying.plans import add_nodes, create_shards
@@ -101,3 +102,17 @@ def test_delay_counts_for_each_node(world, new_context):
     minutes[0] = 27
     assert service.run(context)
     assert [move.from_node for move in store.snapshot().plan_moves(1)] == [3]
+
+
+def test_delay_starts_again_before_the_next_outage_is_recorded(local: World, new_context: PassContexts) -> None:
+    store, seconds = local.open(clock=WrongClock()), [0.0]
+    create_four_nodes(store, replicas=2)
+    service, context = RepairService(delay=60.0, monotonic=lambda: seconds[0]), new_context(store, "repair")
+    report_live(local, store, 4)
+    delete_liveness(local, store, 4)
+    store.execute(RecordDowntime(node_id=4))
+    assert service.run(context) == ""
+    report_live(local, store, 4)
+    store.execute(RecordDowntime(node_id=4))
+    delete_liveness(local, store, 4)
+    assert [bool(service.run(context)) for seconds[0] in (60.0, 120.0)] == [False, True]
