@@ -40,18 +40,15 @@ def parse_query(
     """
     scanner = Scanner(text, parameters or {})
     parser, statements = _Parser(scanner, database), list[Statement]()
-    try:
-        while not scanner.accept("EOF"):
-            if not scanner.accept(";"):
-                if len(statements) == limit:
-                    raise MessageTooLarge(
-                        f"the query has more than {limit} statements", rule=f"the limit is {limit}", remedy="split it"
-                    )
-                statements.append(parser.statement())
-                if scanner.next.kind != "EOF":
-                    scanner.expect(";")
-    except RecursionError:
-        raise scanner.error("too many nested parentheses", scanner.next) from None
+    while not scanner.accept("EOF"):
+        if not scanner.accept(";"):
+            if len(statements) == limit:
+                raise MessageTooLarge(
+                    f"the query has more than {limit} statements", rule=f"the limit is {limit}", remedy="split it"
+                )
+            statements.append(parser.statement())
+            if scanner.next.kind != "EOF":
+                scanner.expect(";")
     return statements
 
 

@@ -23,6 +23,9 @@ KEYWORDS: Final = frozenset(
 _QUOTED: Final = KEYWORDS | {"FUTURE", "PAST", "VERBOSE"}
 """With the keywords of InfluxDB 1.11 and 1.12, which are names here."""
 
+MAX_NESTING: Final = 100
+"""Levels of parentheses. The parser recurses only at these, with up to six frames for each."""
+
 _WORD: Final = "[A-Za-z_][A-Za-z0-9_]*"
 _SPACE: Final = re.compile(r"(?:[ \t\n]+|--[^\n]*|/\*.*?\*/)*+", re.DOTALL)
 _TOKEN: Final = re.compile(
@@ -60,13 +63,16 @@ class Scanner:
         """Whether errors must not show the text, because it may be part of a password."""
         self._text = _check_text(re.sub(r"\r\n?", "\n", text))
         self._parameters = parameters
-        self._start = self._end = 0
+        self._start = self._end = self._depth = 0
         self.previous = self.next = self._scan()
 
     def accept(self, *kinds: str) -> str:
         """Consumes the next token if it has one of these kinds. Returns its kind, otherwise an empty string."""
         if self.next.kind not in kinds:
             return ""
+        self._depth += (self.next.kind == "(") - (self.next.kind == ")")
+        if self._depth > MAX_NESTING:
+            raise self.error(f"too many nested parentheses (the limit is {MAX_NESTING})", self.next)
         self.previous, self.next = self.next, self._scan()
         return self.previous.kind
 

@@ -140,3 +140,13 @@ def test_write_limits_are_refused_by_name(limit):
     for start in ("CREATE DATABASE d WITH", create, f"{create} DEFAULT", "ALTER RETENTION POLICY p ON d"):
         with pytest.raises(InvalidQuery, match=limit):
             parse_query(f"{start} {limit.lower()} 1h")
+
+
+@pytest.mark.parametrize(
+    ("form", "level"), [("SELECT {} FROM m", "("), ("SELECT {} FROM m", "f("), ("SELECT v FROM {}", "(SELECT v FROM ")]
+)
+def test_nesting_limit(form: str, level: str) -> None:
+    deepest, too_deep = (form.format(level * depth + "v" + ")" * depth) for depth in (100, 101))
+    assert len(parse_query(f"{deepest}; {deepest}", "d")) == 2
+    with pytest.raises(InvalidQuery, match="the limit is 100"):
+        parse_query(too_deep, "d")
