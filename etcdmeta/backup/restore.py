@@ -29,7 +29,7 @@ from etcdmeta.consensus.base import Ambiguous, Strategy
 from etcdmeta.errors import ConflictPersists, Fenced, NotFound, PrefixNotEmpty, Refused, SchemaTooNew, Unavailable
 from etcdmeta.model.entities import ClusterRecord, Liveness, Node
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory, begin_epoch
-from etcdmeta.model.names import text_from_bytes
+from etcdmeta.model.names import canonical_address, text_from_bytes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.records import keys
@@ -214,12 +214,13 @@ def _find_later_nodes(snapshot: Snapshot, known: Sequence[Snapshot], running: It
     newest = max(known, key=lambda other: other.generation, default=snapshot)
     candidates = {live.node_id: Node(id=live.node_id, host=live.host, reports_liveness=True) for live in running}
     candidates |= {node.id: node.model_copy(update={"state": NodeState.JOINED}) for node in newest.nodes()}
+    taken = set(map(canonical_address, snapshot.tables.host_names))
     by_host = {
-        node.host: node
+        canonical_address(node.host): node
         for node in candidates.values()
         if node.host
         and node.id not in snapshot.tables.nodes
-        and node.host not in snapshot.tables.host_names
+        and canonical_address(node.host) not in taken
         and keys.node(node.id) not in snapshot.unreadable
     }
     return sorted(by_host.values(), key=lambda node: node.id)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from etcdmeta import admin
 from etcdmeta.backup import restore as restore_module
 from etcdmeta.backup.create import compare_with_backup, write_backup
 from etcdmeta.backup.file import Backup
@@ -280,3 +281,15 @@ def test_lists_keep_their_order_of_creation(tmp_path: Path) -> None:
         restore(LocalStrategy(cluster), write_backup(store, tmp_path / "b", now=NOW))
         with open_restored(cluster) as restored:
             assert [view.name for view in restored.snapshot().databases()] == ["higher id", "lower id"]
+
+
+def test_a_later_node_cannot_return_at_another_spelling_of_a_taken_address(tmp_path) -> None:
+    with local_store() as store:
+        store.add_node("db-1:8088")
+        backup = write_backup(store, tmp_path / "b", now=NOW)
+        admin.remove(store, 1)
+        store.add_node("DB-1.:8088")
+        store.add_node("db-3:8088")
+        known = [store.snapshot()]
+    strategy = LocalStrategy(LocalCluster())
+    assert restore_backup(strategy, TARGET, backup, source="b", actor="test", now=NOW, known=known).added_nodes == (3,)
