@@ -89,4 +89,4 @@ if __name__ == "__main__":
     try:
         asyncio.run(run(parse_options()))
     except* (errors.EtcdMetaError, OSError) as failed:
-        sys.exit(f"error: {failed.exceptions[0]}")
+        sys.exit(f"error: {failed.exceptions[0]}".replace("shard_files=", "--shard-files "))

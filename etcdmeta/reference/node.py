@@ -9,6 +9,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, web
 from aiohttp.typedefs import Handler
@@ -38,6 +39,7 @@ class Node:
         )
         application.router.add_post("/write", self.write)
         application.router.add_get("/read", self.read)
+        application.router.add_route("*", "/query", refuse_query)
         application.router.add_post("/shard/write", self.write_shard)
         application.router.add_get("/shard/read", self.read_shard)
         application.router.add_get("/shard/export", self.export_shard)
@@ -94,10 +96,11 @@ class Node:
         start, end = get_number(request, "start", MIN_TIME), get_number(request, "end", MAX_TIME)
         async with admission as shard_id:
             response, pages = web.StreamResponse(), self.storage.pages(shard_id, start, end)
-            await response.prepare(request)
-            while rows := await asyncio.to_thread(lambda: next(pages, None)):
-                await response.write(encode_page(json.dumps(rows).encode()))
-            await response.write(encode_page(b""))
+            with suppress(ConnectionError):  # the receiver has gone
+                await response.prepare(request)
+                while rows := await asyncio.to_thread(lambda: next(pages, None)):
+                    await response.write(encode_page(json.dumps(rows).encode()))
+                await response.write(encode_page(b""))
         return response
 
 
@@ -153,6 +156,10 @@ async def report_errors(request: web.Request, handler: Handler) -> web.StreamRes
         cause = error.failures[0][1] if isinstance(error, errors.NotAcknowledged) and not error.is_retryable else error
         status = 400 if isinstance(cause, errors.InvalidInput) else 404 if isinstance(cause, errors.NotFound) else 503
         return web.json_response({"error": str(error)}, status=status, headers={"X-Reason": error.reason})
+
+
+async def refuse_query(_: web.Request) -> web.Response:
+    raise errors.InvalidInput("the reference node has no SELECT or other queries", remedy="use its /read?db=NAME")
 
 
 def get_policy(request: web.Request) -> tuple[str, str]:

@@ -1,16 +1,22 @@
 """Reference nodes as processes, with InfluxDB's own clients."""
 
+import asyncio
 import json
 import os
 import subprocess
 import urllib.request
+from contextlib import nullcontext
 from gzip import compress
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 from influxdb import InfluxDBClient
 
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded.ports import PortLease
+from etcdmeta.reference.node import Node
+from etcdmeta.reference.storage import Storage
 from tests.influxdb_server.conftest import influxd  # noqa: F401
 
 pytestmark = pytest.mark.xdist_group("reference")
@@ -80,6 +86,16 @@ def test_refusals_store_nothing(cluster):
     ]:
         answer = request(f"{two}/{url}", body)
         assert (answer[0], text in answer[1]) == (status, True), answer
+    status, text = request(f"127.0.0.1:{port}/query?db=strict", b"q=SELECT v FROM m")
+    assert (status, "has no SELECT" in text) == (400, True)
     for body in (compress(b"m v=123456", 0)[:-11], compress(b"\n" * 25_000_001)):
         assert request(f"{two}/write?db=strict", body, {"Content-Encoding": "gzip"})[0] == 400
     assert request(f"{one}/read?db=strict&end={10**30}") == (200, "")
+
+
+def test_a_receiver_may_disconnect(tmp_path):
+    asked = make_mocked_request("GET", "/shard/export")
+    asked.writer.write = AsyncMock(side_effect=ConnectionResetError)
+    node = Node(Mock(), Mock(), Storage(tmp_path), Mock())
+    assert asyncio.run(node.stream(asked, nullcontext(1))).prepared
+    asked.writer.write.assert_awaited_once()
