@@ -143,8 +143,7 @@ def find_cluster_problem(snapshot: Snapshot, *, initialised: bool) -> EtcdMetaEr
         if key in snapshot.unreadable:
             name = key.decode()
             return RecordUnreadable(
-                f"the record {name} cannot be decoded ({snapshot.unreadable[key]}); reads continue with the last "
-                "snapshot",
+                f"the record {name} cannot be decoded ({snapshot.unreadable[key]}); caches keep their last snapshot",
                 value=name,
                 rule="the cluster record and the generation are needed to interpret all other records",
                 remedy="find out what wrote it with `etcdctl get`, and put its last valid value back",
@@ -177,8 +176,8 @@ def find_emptied_cluster(snapshot: Snapshot) -> ClusterDestroyed | None:
 def cluster_destroyed() -> ClusterDestroyed:
     """The error for F19. An empty snapshot is never published in this case."""
     return ClusterDestroyed(
-        "the cluster record or the generation was deleted from etcd; reads continue with the last snapshot, and writes "
-        "are refused",
+        "the cluster record or the generation was deleted from etcd; consistent reads and changes of the metadata "
+        "are refused, and caches keep their last snapshot",
         rule="etcdmeta never deletes these records",
         remedy="find out what deleted them, then run `etcdmeta cluster recover`",
     )
