@@ -1,7 +1,7 @@
 """Finds the classes, functions and constants that the library offers.
 
 Offered is what ``etcdmeta`` or one of its direct subpackages has in ``__all__``, what the manual imports, the errors,
-the commands, and every class that those take or return.
+the commands, and every class and type alias that those take or return.
 
 This module imports nothing of etcdmeta by name, so that it can describe earlier releases, too.
 """
@@ -18,12 +18,21 @@ from collections.abc import Iterable, Iterator
 from functools import cache, cached_property
 from importlib import import_module
 from types import ModuleType, UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
 PACKAGE = "etcdmeta"
 _PROTOCOLS = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|len|getitem|contains|call)__")
 _OPAQUE = re.compile(r"etcdmeta\.(\w+\.pb|model\.(tables|persistentmap|timeindex)|store\.internals)\b")
 """Modules with protobuf messages, which their schemas describe, and with the inside of snapshots and stores."""
+
+
+class Alias(NamedTuple):
+    """A name for a type, such as ``AnyTime``."""
+
+    module: str
+    name: str
+    definition: str
+    doc: str
 
 
 def find_offered(manual: str, more: Iterable[str] = ()) -> dict[str, Any]:
@@ -38,7 +47,8 @@ def find_offered(manual: str, more: Iterable[str] = ()) -> dict[str, Any]:
         for used in _used_classes(queue.popleft()):
             if id(used) not in seen:
                 seen.add(id(used))
-                found[f"{used.__module__}.{used.__name__}"] = used
+                module, name = used[:2] if isinstance(used, Alias) else (used.__module__, used.__name__)
+                found[f"{module}.{name}"] = used
                 queue.append(used)
     return found
 
@@ -123,14 +133,18 @@ def format_annotation(annotation: Any) -> str:
     origin, arguments = get_origin(annotation), [*map(format_annotation, get_args(annotation))]
     if origin is Annotated:
         return arguments[0]
+    if origin is Literal:
+        arguments = [*map(repr, get_args(annotation))]
     if origin in (Union, UnionType):
         return " | ".join(arguments)
     name = getattr(origin or annotation, "__name__", str(annotation))
     return f"{name}[{', '.join(arguments)}]" if arguments else {"NoneType": "None", "Ellipsis": "..."}.get(name, name)
 
 
-def _used_classes(value: Any) -> Iterator[type]:
-    """Yields the classes in the annotations of a function, or of the public members of a class."""
+def _used_classes(value: Any) -> Iterator[type | Alias]:
+    """Yields the classes and aliases in an alias, or in the annotations of a function or a class's public members."""
+    if isinstance(value, Alias):
+        yield from _named_classes(value.definition, value.module)
     if not is_described(value):
         return
     if inspect.isclass(value):
@@ -146,13 +160,31 @@ def _used_classes(value: Any) -> Iterator[type]:
                 yield from _named_classes(annotation, function.__module__)
 
 
-def _named_classes(annotation: object, module_name: str) -> Iterator[type]:
+def _named_classes(annotation: object, module_name: str) -> Iterator[type | Alias]:
     module = sys.modules[module_name]
     for name in re.findall(r"(?<![\w.])[A-Z]\w+", format_annotation(annotation)):
         source = module_name if name in vars(module) else _find_imports(module).get(name, module_name)
         value = getattr(import_module(source), name, None) if source.startswith(PACKAGE) else None
         if inspect.isclass(value) and is_described(value):
             yield value
+        elif get_origin(value) and (alias := _find_alias(source, name)):
+            yield alias
+
+
+@cache
+def _find_alias(module_name: str, name: str) -> Alias | None:
+    """Follows imports to the module that defines the alias."""
+    if not module_name.startswith(PACKAGE) or _OPAQUE.match(module_name):
+        return None
+    module = import_module(module_name)
+    body = _parse(module).body
+    for index, node in enumerate(body):
+        if isinstance(node, ast.ImportFrom) and name in (imported.name for imported in node.names):
+            return _find_alias(node.module or "", name)
+        if isinstance(node, ast.Assign | ast.AnnAssign) and re.match(rf"{name}\b", ast.unparse(node)):
+            doc = ast.get_docstring(ast.Module(body[index + 1 : index + 2], [])) or ""
+            return Alias(module_name, name, format_annotation(getattr(module, name)), doc)
+    return None
 
 
 @cache

@@ -10,7 +10,7 @@ import textwrap
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from etcdmeta.api.offered import find_members, format_annotation, is_described, read_attributes, unwrap_member
+from etcdmeta.api.offered import Alias, find_members, format_annotation, is_described, read_attributes, unwrap_member
 from etcdmeta.errors import NotFound
 
 TITLE = "The Python API"
@@ -60,6 +60,8 @@ def format_reference(offered: Mapping[str, Any], name: str = "", *, width: int =
 
 def _describe_object(path: str, value: Any, classes: set[type]) -> tuple[str, str]:
     """Returns heading and text. ``classes``: all that are offered."""
+    if isinstance(value, Alias):
+        return f"{path} = {value.definition}", value.doc
     if not is_described(value):
         return f"{path} = {value!r}" if isinstance(value, int | float | str) else path, ""
     if not inspect.isclass(value):

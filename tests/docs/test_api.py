@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
+import etcdmeta
 from etcdmeta import MetaStore
 from etcdmeta._compat.tables import MEMBERS
+from etcdmeta.api.offered import find_offered
+from etcdmeta.api.reference import format_reference
 from tests.docs.pages import CommandLine
 
 
@@ -39,3 +43,20 @@ def test_one_name(terminal):
     ]
     assert "did you mean create_database?" in terminal.run("etcdmeta help api MetaStore.create_databse")
     assert terminal.exit_code == 3
+
+
+def test_every_name_in_the_manual_or_in_a_signature_has_an_entry():
+    package = Path(etcdmeta.__file__).parent
+    manual = "\n".join(page.read_text() for page in package.glob("docs/*.md"))
+    text = "\n".join(format_reference(find_offered(manual), width=9999))
+    entries = re.findall(r"^(?:    )?(?:class |async )?([\w.]+)([(:].*| = .*|)$", text, re.MULTILINE)
+    quoted = " ".join(re.findall(r"`(?!etcdmeta.agent.v1)([\w.=]+)(?:\([^`]*)?`", manual))
+    used = set(re.findall(r"\b(?:[a-z]+_\w+|[A-Z][a-z]\w+)", quoted))
+    used |= {name for _, rest in entries for name in re.findall(r"(?:: |-> |\| |\[)([A-Z][a-z]+[A-Z]\w+)", rest)}
+    # gRPC's services, the inside of snapshots, and pytest's fixtures
+    sources = [path for path in package.rglob("*.py") if not re.search("_pb2|tables|persistentmap|plugin", path.name)]
+    definition = re.compile(r"^(?:class |def |async def |(?=\w+(?:: \w+)? = ))(\w+)", re.MULTILINE)
+    defined = {name for path in sources for name in definition.findall(path.read_text())}
+    assert {"AgentFence", "restore_backup", "AnyTime", "OnProgress"} <= used & defined
+    assert (used & defined) - {part for path, _ in entries for part in path.split(".")} == set()
+    assert "AnyTime = datetime | int\n    A datetime with a time zone" in text
