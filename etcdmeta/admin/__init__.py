@@ -8,6 +8,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from etcdmeta.admin.hints import names_cluster
+
 if TYPE_CHECKING:
     from etcdmeta.admin.hold import kept_files, merge, prepare_file_release, prepare_release
     from etcdmeta.admin.maintenance import end_maintenance, ok_to_stop, start_maintenance
@@ -104,7 +106,9 @@ _MODULES = {
 def __getattr__(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"etcdmeta.{_MODULES[name]}"), name)
+    value = getattr(import_module(f"etcdmeta.{_MODULES[name]}"), name)
+    # The command line imports from the modules instead, and adds the flags that its user gave.
+    return globals().setdefault(name, value if isinstance(value, type) else names_cluster(value))
 
 
 def __dir__() -> list[str]:

@@ -7,12 +7,13 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from etcdmeta.admin.hints import names_cluster
 from etcdmeta.admin.operator import OnProgress, Operator
 from etcdmeta.admin.plans import PlanRun, require_drained
 from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import DrainNode
 from etcdmeta.errors import InvalidInput, NodeOwnsShards, NodeUnavailable
-from etcdmeta.model.advice import part_to_start
+from etcdmeta.model.advice import MAKE_ROOM, part_to_start
 from etcdmeta.model.entities import ZONE_LABEL, Node
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
@@ -20,7 +21,7 @@ from etcdmeta.model.plans import MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission, plan_replacement
-from etcdmeta.placement.layout import PlanDraft
+from etcdmeta.placement.layout import NO_TARGET, PlanDraft
 from etcdmeta.report.plan_review import (
     describe_left_out,
     describe_shard_data,
@@ -73,6 +74,7 @@ class NodeChange:
             warnings.append(describe_left_out(self.draft.left_out))
         return text, warnings
 
+    @names_cluster
     def run(
         self,
         *,
@@ -243,13 +245,15 @@ def prepare_remove(
         return change(question=question, force=force, allow_last=allow_last)
     draft = plan_decommission(snapshot, (record.id,), remove=True, zone_label=zone_label)
     if draft.left_out:
+        steps = [MAKE_ROOM] if any(why.startswith(NO_TARGET) for _, why in draft.left_out) else []
+        if draft.moves:
+            steps.append(f"`etcdmeta node drain {record.id}` moves the other shards")
+        steps.append("adding --force --reason TEXT removes the node without moving anything")
         raise NodeOwnsShards(
             f"node {record.id} ({record.host}) cannot be removed: {describe_left_out(draft.left_out)}",
             value=record.id,
             rule="a node can be removed when it owns no shards in live groups",
-            remedy=_wait_for_plans(snapshot, draft)
-            or f"`etcdmeta node drain {record.id}` moves the other shards; adding --force --reason TEXT removes the "
-            "node without moving anything",
+            remedy=_wait_for_plans(snapshot, draft) or "; ".join(steps),
         )
     moved = f"{pluralize(len(draft.moves), 'shard')} {'is' if len(draft.moves) == 1 else 'are'} moved to other nodes"
     question = f"this removes node {record.id} ({record.host}) for good, after {moved}"

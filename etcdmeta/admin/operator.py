@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
+from etcdmeta.admin.hints import add_cluster
 from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.plan_progress import PlanProgress
@@ -54,10 +55,10 @@ class Operator:
         return watch_snapshots(self.store, lambda: self.at_most(math.inf))
 
     def note(self, text: str) -> None:
-        log.info("%s", text)
+        log.info("%s", add_cluster(text, self.store))
 
     def warn(self, text: str) -> None:
-        log.warning("%s", text)
+        log.warning("%s", add_cluster(text, self.store))
 
     def working(self, _label: str) -> AbstractContextManager[object]:
         """Around a step that can take long."""

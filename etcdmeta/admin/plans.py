@@ -7,15 +7,19 @@ process that waits. Any process can continue a plan that another one began.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from etcdmeta.admin.operator import ASK_SECONDS, OnProgress, Operator, uses_agents
 from etcdmeta.admin.plan_reporter import RUNNING_STATES, PlanReporter
 from etcdmeta.errors import EtcdMetaError, NodeOwnsShards, PlanConflict, Unavailable, WaitTimedOut
-from etcdmeta.model.entities import ZONE_LABEL
+from etcdmeta.model.advice import MAKE_ROOM
+from etcdmeta.model.entities import ZONE_LABEL, Node
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
+from etcdmeta.placement import plan_decommission
+from etcdmeta.placement.layout import NO_TARGET
 from etcdmeta.report.plan_review import find_plan_obstacles
 from etcdmeta.report.plan_view import resume_command
 from etcdmeta.report.text import list_some
@@ -205,15 +209,27 @@ class PlanRun:
 
 def find_undrained(snapshot: Snapshot, node_ids: Collection[int]) -> list[NodeOwnsShards]:
     """An error for each of these nodes that still owns shards. Its ``value`` has their ids."""
-    return [
-        NodeOwnsShards(
-            f"node {node_id} still owns {pluralize(len(owned), 'shard')}: {list_some(owned)}",
-            value=owned,
-            remedy=f"to see why: `etcdmeta shard explain {owned[0]}`",
-        )
-        for node_id in node_ids
-        if (owned := tuple(shard.id for _, shard, _ in snapshot.shards_of(node_id)))
-    ]
+    shards = {node_id: tuple(shard.id for _, shard, _ in snapshot.shards_of(node_id)) for node_id in node_ids}
+    causes = dict(plan_decommission(snapshot, [*node_ids]).left_out) if any(shards.values()) else {}
+    return [_undrained_error(snapshot.node(node_id), owned, causes) for node_id, owned in shards.items() if owned]
+
+
+def _undrained_error(node: Node, owned: tuple[int, ...], causes: Mapping[int, str]) -> NodeOwnsShards:
+    """``causes``: why shards cannot be moved, by id."""
+    by_cause: dict[str, list[int]] = defaultdict(list)
+    for shard_id in owned:
+        by_cause[causes.get(shard_id, "not moved yet")].append(shard_id)
+    listed = ", ".join(f"{list_some(ids)} ({cause})" for cause, ids in by_cause.items())
+    steps = []
+    if any(cause.startswith(NO_TARGET) for cause in by_cause):
+        steps.append(MAKE_ROOM)
+    if others := [shard_id for shard_id in owned if not causes.get(shard_id, NO_TARGET).startswith(NO_TARGET)]:
+        steps.append(f"see `etcdmeta shard explain {others[0]}`")
+    steps.append(f"{'then ' * bool(steps)}drain it again")
+    if node.state == NodeState.DRAINING:
+        steps.append(f"it stays draining, and takes no new shards, until `etcdmeta node undrain {node.id}`")
+    message = f"node {node.id} still owns {pluralize(len(owned), 'shard')}: {listed}"
+    return NodeOwnsShards(message, value=owned, remedy="; ".join(steps))
 
 
 def require_drained(snapshot: Snapshot, node_ids: Collection[int]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from etcdmeta.admin.hints import names_cluster
 from etcdmeta.admin.operator import Operator
 from etcdmeta.commands.base import Command
 from etcdmeta.store import MetaStore, Outcome
@@ -23,6 +24,7 @@ class PreparedChange:
         """Return a sentence about what is given up, "" if nothing is, and warnings."""
         return self.question, list(self.warnings)
 
+    @names_cluster
     def run(self, *, timeout: float | None = None) -> list[Outcome]:
         """Execute the commands, one after the other."""
         left = Operator(self.store, timeout).seconds_left

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from etcdmeta.admin.hints import names_cluster
 from etcdmeta.admin.operator import ASK_SECONDS, AgentTls, Operator
 from etcdmeta.backup.create import READ_TIMEOUT, require_etcd_access, write_backup
 from etcdmeta.backup.expired import find_expired
@@ -64,6 +65,7 @@ class Recovery:
         what += f"; {plan.id_margin} ids of each kind are skipped"
         return what, _list_warnings(plan)
 
+    @names_cluster
     def run(
         self, save_to: str | Path, *, on_progress: Callable[[int, int], None] = lambda _done, _total: None
     ) -> RecoveryResult:
@@ -136,6 +138,7 @@ class Restore:
         )
         return source, list(self.warnings)
 
+    @names_cluster
     def run(self, *, on_progress: Callable[[int, int], None] = lambda _done, _total: None) -> RestoreResult:
         """Write the backup to etcd. The cluster is held afterwards. ``on_progress``: as in `Recovery.run`."""
         store = self.store

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import Node
+from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Liveness, Node
 from etcdmeta.model.health import (
     CATCHING_UP,
     Health,
@@ -30,7 +30,7 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import OwnerStatus
+from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.times import format_time
 from etcdmeta.quoting import quote_arguments
 
@@ -48,6 +48,7 @@ class Advice(NamedTuple):
     remark: str = ""
 
 
+MAKE_ROOM = "add or start a node, or lower the policy's replicas"
 CHECK_ETCD = Advice("etcdmeta health", "the data is not current")
 WATCH_COPIES = Advice("etcdmeta shard status --copying --watch")
 AFTER_RESTORE = (
@@ -177,6 +178,8 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     if copies and not blocked:
         goal = "ok" if status.ready + len(copies) == status.wanted else "active"
         advice.append(Advice(f"etcdmeta shard wait {shard} --for {goal}"))
+    if status.ready and not active:
+        advice += _advise_on_draining_owners(snapshot, status, targets)
     if advice or status.health is Health.OK:
         return advice
     if not status.owners:
@@ -189,6 +192,18 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     return advise_on_down_nodes(
         snapshot, [n.id for n in snapshot.nodes() if n.takes_shards and n.id not in targets], now
     )
+
+
+def _advise_on_draining_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int]) -> Iterator[Advice]:
+    """For a shard that no plan moves."""
+    owners = {owner.node_id for owner in status.owners}
+    for node in snapshot.nodes():
+        if node.id in owners and node.state == NodeState.DRAINING:
+            is_stuck = targets <= owners and len(targets) < status.wanted
+            cause = f"no other node can take over: {MAKE_ROOM}" if is_stuck else "no plan moves this shard"
+            yield Advice(remark=f"n{node.id} is draining, but {cause}.")
+            yield Advice(f"etcdmeta node drain {node.id}", "afterwards" if is_stuck else "")
+            yield Advice(f"etcdmeta node undrain {node.id}", "only if it should keep its shards")
 
 
 def _advise_on_catching_up(
@@ -343,6 +358,12 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
             yield Advice(f"etcdmeta node remove {node.id}", "only if it is gone for good; copies its shards")
         else:
             yield Advice(remark="If it is gone for good, start an agent on a new machine, and look here again.")
+    if node.uses_gate:
+        result = f"gives up the only copy of {pluralize(last_copies, 'shard')}" if last_copies else "copies them again"
+        yield Advice(
+            remark="If its shard files and its gate's file are lost, but not its agent's directory, start its database "
+            f'once with shard_files="lost" (reference node: --shard-files lost). That {result}.'
+        )
     yield Advice(remark="If its data is lost, for example because it was rebuilt with an empty disk:")
     for shard in shards:
         if not shard.ready and (forced := _force_best_copy(shard, "another node may have a part of it")):
@@ -355,6 +376,19 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     else:
         yield Advice(remove)
     yield Advice("etcdmeta shard repair", "after its agent has started as a new node")
+
+
+def advise_on_flapping(reports: Sequence[Liveness]) -> list[Advice]:
+    """``reports``: those of the nodes that are flapping, at least one."""
+    end = max(sorted(report.interruptions)[-FLAPPING_COUNT] for report in reports) + FLAPPING_WINDOW
+    return [
+        Advice(
+            remark=f"A flapping node restarted or lost its lease {FLAPPING_COUNT} times in "
+            f"{format_seconds(FLAPPING_WINDOW / SECOND)}: its agent's log says why. Without another interruption, "
+            f"this clears at {format_time(-(-end // SECOND) * SECOND)}."
+        ),
+        Advice(f"etcdmeta node show {' '.join(str(report.node_id) for report in reports)}"),
+    ]
 
 
 def part_to_start(snapshot: Snapshot, node_id: int) -> str:

@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
+from etcdmeta.model.entities import Node, Shard, ShardGroup, ShardOwner
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.states import NodeState, OwnerStatus
 
@@ -152,9 +152,15 @@ def needs_new_target(snapshot: Snapshot, move: Move) -> bool:
     return not move.from_node or found[1].owner(move.from_node) is not None
 
 
+def may_copy(snapshot: Snapshot, node: Node) -> bool:
+    """Whether a database seems to run on the node: it is live, or it has a gate and never had an agent."""
+    live = snapshot.is_live(node.id)
+    return node.uses_gate if live is None else live
+
+
 def find_silent_targets(snapshot: Snapshot, moves: Sequence[Move]) -> set[int]:
-    """The nodes that must still copy for these moves, but are down, or have no agent and have copied nothing."""
-    silent = {node.id for node in snapshot.nodes() if node.takes_shards and not snapshot.is_live(node.id)}
+    """The nodes that must still copy for these moves, but are down, or have shown no sign of life."""
+    silent = {node.id for node in snapshot.nodes() if node.takes_shards and not may_copy(snapshot, node)}
     waiting, working = set(), set()
     for move in (move for move in moves if move.to_node in silent):
         state, progress = move_state(snapshot, move), snapshot.progress(move.shard_id, move.to_node)

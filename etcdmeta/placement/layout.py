@@ -24,6 +24,7 @@ from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, REPLICA_STATUSES, SERVING_STATUSES, OwnerStatus, StoredOwnerStatus
 
+NO_TARGET: Final = "no other node can take over"
 NO_SOURCE: Final = "no live node has a complete copy"
 """Why a shard is left out: there is nothing to copy from."""
 

@@ -135,7 +135,10 @@ def _describe(snapshot: Snapshot, kind: ObstacleKind, node_id: int, shard_ids: t
             cause, way_out = f"{node} has failed at {shards}, so no other owner may leave", "`etcdmeta shard repair`"
         case ObstacleKind.SHARDS_LEFT:
             cause = f"{node} still owns {shards} that the plan could not move"
-            way_out = f"`etcdmeta shard explain {first}` shows why"
+            if snapshot.shard(first).serving_owners(snapshot):  # the shard itself may be healthy
+                way_out = f"`etcdmeta plan decommission {node_id} --dry-run` shows what can be moved"
+            else:
+                way_out = f"`etcdmeta shard explain {first}` shows why"
         case _:
             assert_never(kind)
     return Obstacle(kind, node_id, shard_ids, cause, way_out)

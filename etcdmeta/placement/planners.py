@@ -16,7 +16,7 @@ from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, SERVING_STATUSES, NodeState, OwnerStatus, StoredOwnerStatus
-from etcdmeta.placement.layout import NO_SOURCE, ClusterLayout, OwnerChange, PlanDraft, ShardPlacement
+from etcdmeta.placement.layout import NO_SOURCE, NO_TARGET, ClusterLayout, OwnerChange, PlanDraft, ShardPlacement
 
 # --- Drain or replace nodes
 
@@ -64,7 +64,7 @@ def _move_everything_off(layout: ClusterLayout, subjects: tuple[int, ...], repla
                 if target := layout.choose_working_target(placement, node):
                     layout.add_move(placement, node, target)
                 else:
-                    layout.leave_out(placement, f"no other node can take over from node {node}")
+                    layout.leave_out(placement, f"{NO_TARGET} from node {node}")
         elif nodes and layout.can_plan_moves(placement):
             stuck = [node for node in nodes if not _move_off(layout, placement, node, subjects, replacement)]
             _handle_stuck_owners(layout, placement, stuck, subjects)
@@ -120,7 +120,7 @@ def _handle_stuck_owners(
             remaining = others
     if stuck:
         nodes = f"node{'s' * (len(stuck) > 1)} {', '.join(map(str, stuck))}"
-        layout.leave_out(placement, f"no other node can take over from {nodes}")
+        layout.leave_out(placement, f"{NO_TARGET} from {nodes}")
 
 
 def _active_owners(layout: ClusterLayout, placement: ShardPlacement) -> list[int]:
@@ -263,7 +263,7 @@ def _restore_owner(
         layout.add_move(placement, node, target)
         return {target}
     else:
-        layout.leave_out(placement, f"no other node can take over from node {node}")
+        layout.leave_out(placement, f"{NO_TARGET} from node {node}")
     return set()
 
 

@@ -7,7 +7,7 @@ import time
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
-from etcdmeta.model.advice import AFTER_RESTORE, Advice, advise_on_down_nodes
+from etcdmeta.model.advice import AFTER_RESTORE, Advice, advise_on_down_nodes, advise_on_flapping
 from etcdmeta.model.health import Health
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.cluster_health import ClusterHealth
@@ -55,6 +55,9 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
         return advice or [Advice(remark=f"The data is not current: {found.cache.problem}.")]
     if down := found.nodes.unplanned(found.nodes.down):
         advice += advise_on_down_nodes(store.snapshot(), down, time.time_ns())
+    reports = (store.snapshot().liveness(node_id) for node_id in found.nodes.unplanned(found.nodes.flapping))
+    if flapping := [report for report in reports if report and report.is_flapping(time.time_ns())]:
+        advice += advise_on_flapping(flapping)
     if found.hold["held"]:
         advice += advise_on_hold(store.snapshot())
     if found.unavailable_shards:

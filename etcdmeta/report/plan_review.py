@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Sequence
 from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
-from etcdmeta.model.moves import MoveState, find_silent_targets, move_state
+from etcdmeta.model.moves import MoveState, find_silent_targets, may_copy, move_state
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -134,7 +134,7 @@ def describe_missing_agents(snapshot: Snapshot, targets: Collection[int]) -> lis
     }
     named: dict[str, list[str]] = {}
     for node in snapshot.nodes():
-        if node.id in targets and not snapshot.is_live(node.id):
+        if node.id in targets and not may_copy(snapshot, node):
             named.setdefault(part_to_start(snapshot, node.id), []).append(f"n{node.id} ({node.host})")
     return [sentences[part].format(list_some(nodes)) for part, nodes in named.items()]
 

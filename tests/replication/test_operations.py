@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from etcdmeta import errors
+from etcdmeta import admin, errors
 from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
 from etcdmeta.placement import plan_decommission, plan_rebalance
 from etcdmeta.services.copying import Copying
@@ -166,3 +166,47 @@ def test_copying_cannot_forget_the_gate(db):
     Copying(db.store, 1, one)
     one.start()
     assert db.store.wait_for(lambda now: now.node(1).uses_gate)
+
+
+def test_drain_without_agents_says_only_what_is_in_its_way(db, caplog):
+    db.create(nodes=2, replicas=2)
+    for drain in (lambda: admin.drain(db.store, 2), admin.prepare_drain(db.store, 2).run):
+        with pytest.raises(errors.NodeOwnsShards, match=r"no other node can take over.*add.*stays draining") as raised:
+            drain()
+        assert f"`etcdmeta --cluster {db.cluster} node undrain 2`" in str(raised.value)
+        assert "shard explain" not in str(raised.value)
+    with pytest.raises(errors.NodeOwnsShards, match="lower the policy's replicas") as raised:
+        admin.prepare_remove(store=db.store, node=2)
+    assert "node drain" not in str(raised.value)
+    assert "n2 is draining" in str(admin.explain_shard(db.store, 1).advice)
+    db.add_node().start()
+    admin.drain(db.store, 2, timeout=TIMEOUT)
+    assert "no agent runs" not in caplog.text
+    db.check()
+
+
+def test_lagging_router_writes_to_an_owner_that_was_forced_active(db):
+    db.create(nodes=2, replicas=2)
+    knows_both = db.lagging_router()
+    db.store.fail_owner(1, 2, "damaged")
+    knows_only_the_other = db.lagging_router()
+    db.store.fail_owner(1, 1, "burnt", force=True)
+    admin.prepare_owner_status(db.store, 1, 2, "active", force=True, reason="checked").run()
+    db.nodes[1].store.read_consistent()  # no export tells this gate of the change
+    db.write(knows_only_the_other)
+    db.nodes[1].crash()
+    db.write(knows_both)
+    assert db.statuses() == {1: "failed", 2: "active"}
+    db.check()
+
+
+def test_emptied_etcd_stops_consistent_reads_but_not_writes(db, single_etcd):
+    db.create(nodes=1, replicas=1)
+    single_etcd.etcdctl("del", "--prefix", db.store.keyspace.prefix.decode())
+    with pytest.raises(errors.ClusterDestroyed, match="consistent reads and changes of the metadata are refused"):
+        db.router.shards_between("metrics", "", NOW, NOW + 1)
+    wait_until(lambda: db.nodes[1].store.freshness().problem, "the owner notices, too")
+    db.write()
+    (shard,) = db.router.shards_between("metrics", "", NOW, NOW + 1, consistent=False)
+    with db.nodes[1].gate.read(shard.owners[0].ticket) as shard_id:
+        assert db.nodes[1].points[shard_id] == set(db.acknowledged)

@@ -187,3 +187,11 @@ def test_only_a_copy_that_moves_has_time_left(updated, down, left):
     assert (
         evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW).summary.copies.seconds_left == left
     )
+
+
+@pytest.mark.parametrize(("other", "result"), [("active", "copies them again"), ("failed", "gives up the only copy")])
+def test_a_gated_node_can_start_without_its_files(other: str, result: str) -> None:
+    snapshot = build_cluster(owner(1, other), owner(2), down=2).snapshot()
+    for uses_gate in (False, True):
+        advice = advise_on_lost_node(snapshot, snapshot.node(2).model_copy(update={"uses_gate": uses_gate}), NOW)
+        assert any(f"--shard-files lost). That {result}" in step.remark for step in advice) is uses_gate

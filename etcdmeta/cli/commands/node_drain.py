@@ -22,6 +22,7 @@ from etcdmeta.admin.nodes import (
     prepare_rest,
     remove_without_moves,
 )
+from etcdmeta.admin.plans import find_undrained
 from etcdmeta.cli.commands.node import app
 from etcdmeta.cli.commands.plan_run import (
     ImmediatePlanOptions,
@@ -256,14 +257,16 @@ def _run_change(session: CliSession, change: NodeChange, options: PlanOptions) -
         return process_draft(session, change.draft, options, question=change.question)
     commands = [DrainNode(node_id=node_id, reason=change.reason) for node_id in change.node_ids]
     execute(session, *commands, show=list_nodes(*change.node_ids), question=change.question)
-    if change.draft.left_out:
-        session.note(describe_left_out(change.draft.left_out), level="warning")
     if session.dry_run:
+        if change.draft.left_out:
+            session.note(describe_left_out(change.draft.left_out), level="warning")
         return 0
     if rest := prepare_rest(change, session.remaining_seconds()):
         if session.output.is_table:  # other formats are one document, which is printed already
             return _run_change(session, rest, options)
         session.note("shards were created meanwhile; run the command again to move them", level="warning")
+    for error in find_undrained(session.store().latest(), change.node_ids) if change.draft.left_out else ():
+        session.note(str(error), level="warning")
     return exit_codes.PARTLY_DONE if rest or change.draft.left_out else 0
 
 

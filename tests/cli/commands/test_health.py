@@ -16,6 +16,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.cli.runtime.parse import parse_size
 from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, NotInitialised, Unavailable
 from etcdmeta.model.entities import Liveness, Node
+from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
 from etcdmeta.report.cluster_health import (
     ClusterHealth,
@@ -25,6 +26,7 @@ from etcdmeta.report.cluster_health import (
     find_member_warnings,
     judge_health,
 )
+from etcdmeta.report.health_listing import advise_on_health
 from etcdmeta.store import Freshness, MemberStatus
 from etcdmeta.testing.plugin import ClusterFactory
 from tests.cli.conftest import Cli
@@ -292,3 +294,14 @@ def test_used_up_timeout_does_not_wait(cli: Cli, command: tuple[str, ...], monke
     with socket.create_server(("127.0.0.1", 0)) as silent:
         result = cli(*command, "--timeout", "1ns", "--endpoints", f"127.0.0.1:{silent.getsockname()[1]}")
     assert result.code == (2 if command == ("check",) else 11)
+
+
+def test_flapping_has_a_next_step_and_an_end(meta_store) -> None:
+    now, builder = int(time.time()) * 10**9, ClusterBuilder()
+    builder.node(2)
+    interruptions = tuple(now - seconds * 10**9 for seconds in (90, 60, 30, 0))
+    builder.put(keys.liveness(2), Liveness(node_id=2, instance=1, since=now, interruptions=interruptions))
+    found = ClusterHealth(meta_store.members(), meta_store.freshness(), count_nodes(builder.snapshot()))
+    why, step = advise_on_health(builder, found)
+    assert f"clears at {format_time(now + 540 * 10**9)}" in why.remark
+    assert step.command == "etcdmeta node show 2"

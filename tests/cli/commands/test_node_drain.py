@@ -118,6 +118,7 @@ def test_draining_the_last_node_that_takes_shards_needs_confirmation(cluster: Sm
     result = cluster.cli("node", "drain", "1", "--yes")
     assert result.code == 8, "no other node can take the shards"
     assert "no other node can take over from node 1" in result.err
+    assert all(way_out in result.err for way_out in ("add or start a node", "replicas", "node undrain 1"))
     assert (cluster.state(1), cluster.plans()) == ("draining", [])
     cluster.check_owners()
 
@@ -130,7 +131,8 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
         result = cluster.cli("node", "drain", "--yes", "1")
     assert result.code == 8
     assert f"shard {lost}: no live node has a complete copy" in result.out
-    assert f"node 1 still owns 1 shard: {lost}; to see why: `etcdmeta shard explain {lost}`" in result.err
+    assert f"node 1 still owns 1 shard: {lost} (no live node has a complete copy)" in result.err
+    assert f"see `etcdmeta shard explain {lost}`" in result.err
     assert (cluster.owned(1), cluster.plans()[0].state) == ({lost}, "done")
 
 

@@ -79,7 +79,8 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
     with simulated_copies(cluster):
         result = cluster.cli("plan", "decommission", "1", "--apply", "--yes")
     assert result.code == 0, result.err
-    assert f"node 1 still owns 1 shard: {lost}; to see why: `etcdmeta shard explain {lost}`" in result.err
+    assert f"node 1 still owns 1 shard: {lost} (no live node has a complete copy)" in result.err
+    assert f"see `etcdmeta shard explain {lost}`" in result.err
     with simulated_copies(cluster), timing_out(after="cannot end"):
         result = cluster.cli("plan", "decommission", "1", "--remove", "--apply", "--yes", "--timeout", "1m")
     assert result.code == 124

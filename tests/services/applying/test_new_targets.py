@@ -2,6 +2,7 @@
 
 import pytest
 
+from etcdmeta import admin
 from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.shard import BeginCopy
@@ -268,3 +269,44 @@ def test_more_moves_change_their_target_than_fit_a_transaction(scene):
     scene.seconds += 900
     scene.apply()
     assert {move.to_node for move in store.latest().plan_moves(1)} == {4}
+
+
+def obstacle_kinds(scene):
+    return [o[:3] for found in find_blocked_plans(scene.store.latest(), scene.now()).values() for o in found]
+
+
+def test_needed_owner_leaves_when_a_node_joins(scene):
+    store = scene.create(free=0, replicas=3)
+    store.alter_policy("d", "autogen", replicas=2)
+    start_plan(store, plan_decommission(store.latest(), [1]))
+    store.execute(mark(store.latest(), 3))
+    scene.kill(3)
+    scene.run(seconds=3600)
+    assert obstacle_kinds(scene) == [("owner-needed", 1, (1,))]
+    add_nodes(store, 1)
+    scene.run(2)
+    assert scene.result() == active_on(2, 4) | {3: "failed"}
+
+
+def test_move_waits_for_a_complete_copy(scene):
+    store = scene.create(free=1, replicas=1)
+    start_plan(store, make_draft(Move(1, 1, 2)))
+    store.fail_owner(1, 1, "damaged", force=True)
+    scene.run()
+    assert obstacle_kinds(scene) == [("no-source", 0, (1,))]
+    admin.prepare_owner_status(store, 1, 1, "active", force=True, reason="checked").run()
+    scene.run(2)
+    assert scene.result() == active_on(2)
+
+
+def test_removal_waits_for_the_shards_that_it_left_out(scene):
+    store = scene.create(free=0)
+    start_plan(store, plan_decommission(store.latest(), [1], remove=True))
+    scene.run()
+    assert obstacle_kinds(scene) == [("shards-left", 1, (1,))]
+    assert "`etcdmeta plan decommission 1 --dry-run`" in scene.obstacles()[0]
+    assert plan_decommission(store.latest(), [1]).left_out == ((1, "no other node can take over from node 1"),)
+    add_nodes(store, 1)
+    start_plan(store, plan_decommission(store.latest(), [1]))
+    scene.run(2)
+    assert scene.result() == active_on(2, 3)
