@@ -41,6 +41,26 @@ def read_file(path: str | os.PathLike[str], limit: Limit) -> bytes:
         return read_stream(file, limit)
 
 
+_PACKINGS: Final = (
+    (0, b"\x1f\x8b", "compressed with gzip"),
+    (0, b"\x28\xb5\x2f\xfd", "compressed with zstd"),
+    (0, b"\xfd7zXZ\0", "compressed with xz"),
+    (0, b"BZh", "compressed with bzip2"),
+    (0, b"PK\x03\x04", "a zip archive"),
+    (257, b"ustar", "a tar archive"),
+)
+
+
+def describe_packing(head: bytes) -> str:
+    """What a file with this beginning is, such as "a tar archive". Empty if it is not packed."""
+    return next((name for offset, magic, name in _PACKINGS if head.startswith(magic, offset)), "")
+
+
+def is_bolt_database(head: bytes) -> bool:
+    """Whether a file has the format of etcd's snapshots and of InfluxDB's raft log."""
+    return head.startswith((0xED0CDAED).to_bytes(4, "little"), 16)
+
+
 def expand_home(path: str | Path) -> Path:
     """Expand ``~`` and ``~user``. As in a shell, the name of an unknown user stays as it is."""
     return Path(os.path.expanduser(path))
@@ -94,7 +114,7 @@ def read_password(stream: IO[bytes]) -> str:
 
 def read_pem(path: str | os.PathLike[str]) -> bytes:
     """Return certificates or a key as plain ASCII, which is all that gRPC reads. Raises `OSError`."""
-    text = decode_text(read_file(path, MAX_TEXT_BYTES), "replace")
+    text = decode_text(read_file(path, MAX_TEXT_BYTES), "replace").replace("\ufeff", "")  # of joined files
     return re.sub(r"\r\n?", "\n", text).encode("ascii", "replace")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from etcdmeta.model.certificates import read_validities
+from etcdmeta.reading import read_pem
 
 
 def find_expiries(chain: bytes, authorities: bytes) -> tuple[float | None, float | None]:
@@ -21,6 +22,6 @@ def find_expiries(chain: bytes, authorities: bytes) -> tuple[float | None, float
 def read_file(path: str | Path | None) -> bytes:
     """Empty if it cannot be read. The connection that uses the file reports that."""
     try:
-        return Path(path).read_bytes() if path else b""
+        return read_pem(path) if path else b""
     except OSError:
         return b""

@@ -8,9 +8,13 @@ change. Existing connections are not affected.
 from __future__ import annotations
 
 import logging
+import os
 import ssl
 import stat
+import tempfile
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
@@ -134,17 +138,19 @@ def _load_certificates(tls: ServerTls) -> tuple[Any, ssl.SSLContext]:
     try:
         mode = tls.key.stat().st_mode
         pair = read_pem(tls.key), read_pem(tls.cert)
-        context.load_cert_chain(tls.cert, tls.key, password=_refuse_encrypted_key)
+        with _plain_file(tls.key, pair[0]) as key, _plain_file(tls.cert, pair[1]) as cert:
+            context.load_cert_chain(cert, key, password=_refuse_encrypted_key)
         if tls.client_ca is not None:
             what = f"the client authority {tls.client_ca}"
             authority = read_pem(tls.client_ca)
-            context.load_verify_locations(cafile=tls.client_ca)
+            with _plain_file(tls.client_ca, authority) as client_ca:
+                context.load_verify_locations(cafile=client_ca)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
         raise ConfigurationInvalid(
             f"cannot use {what}: {reason}",
             value=what,
-            rule="--tls-cert, --tls-key and --tls-client-ca are readable PEM files in ASCII or UTF-8, and the key "
+            rule="--tls-cert, --tls-key and --tls-client-ca are readable PEM files, and the key "
             "belongs to the certificate",
         ) from error
     if mode & (stat.S_IROTH | stat.S_IWOTH):
@@ -155,6 +161,24 @@ def _load_certificates(tls: ServerTls) -> tuple[Any, ssl.SSLContext]:
             remedy=f"chmod 600 {quote_path(tls.key)}; {KUBERNETES_REMEDY}",
         )
     return grpc.ssl_server_certificate_configuration([pair], authority), context
+
+
+@contextmanager
+def _plain_file(path: Path, pem: bytes) -> Iterator[Path]:
+    """A file with ``pem``, the decoded content of ``path``: `ssl` loads keys only from files, and decodes nothing.
+
+    A copy has no name in any directory, and on Linux it is only in memory.
+    """
+    with path.open("rb") as original:
+        is_plain = original.read(len(pem) + 1) == pem
+    if is_plain:
+        yield path
+        return
+    with open(os.memfd_create("pem"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as copy:
+        copy.write(pem)
+        copy.flush()
+        copy.seek(0)
+        yield Path(f"/dev/fd/{copy.fileno()}")
 
 
 def _refuse_encrypted_key() -> NoReturn:

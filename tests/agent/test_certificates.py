@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from dataclasses import replace as replace_field
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 
 from etcdmeta.agent.tls import ServerCertificates, ServerTls
+from etcdmeta.consensus.channels import ClientTls
 from etcdmeta.errors import ConfigurationInvalid
 from tests.agent.certs import Authority, replace, write
 
@@ -45,6 +47,25 @@ def test_unusable_files_are_refused_at_the_start(tls: ServerTls, attribute: str,
     with pytest.raises(ConfigurationInvalid) as caught:
         ServerCertificates(tls)
     assert str(path) in str(caught.value)
+
+
+@pytest.mark.parametrize(("encoding", "newline"), [("utf-8-sig", "\r"), ("utf-16", "\r\n"), ("utf-32", "\n")])
+def test_files_as_editors_save_them(tls: ServerTls, encoding: str, newline: str) -> None:
+    expiries, certificate = ServerCertificates(tls).expiries(), tls.cert.read_bytes()
+    for path in (tls.cert, tls.key, tls.client_ca):
+        path.write_text("# ä\n\ufeff" + path.read_text(), encoding, newline=newline)
+    certificates = ServerCertificates(tls)
+    assert certificates.is_own(certificate)
+    assert certificates.expiries() == expiries
+
+
+@pytest.mark.parametrize("attribute", ["cert", "key", "client_ca"])
+def test_files_above_the_limit_are_refused(tls: ServerTls, attribute: str) -> None:
+    os.truncate(getattr(tls, attribute), (16 << 20) + 1)
+    with pytest.raises(ConfigurationInvalid, match="16 MiB"):
+        ServerCertificates(tls)
+    with pytest.raises(ConfigurationInvalid, match="16 MiB"):
+        ClientTls(str(tls.client_ca), str(tls.cert), str(tls.key)).credentials()
 
 
 def test_the_key_of_another_certificate_is_refused(tls: ServerTls, authority: Authority) -> None:

@@ -2,7 +2,27 @@ from datetime import UTC, datetime
 
 import trustme
 
+from etcdmeta.consensus.channels import ClientTls
 from etcdmeta.model.certificates import read_validities
+
+
+def test_a_client_names_the_certificate_that_is_not_valid_now(tmp_path):
+    def issue(*years):
+        start, end = (datetime(year, 1, 1, tzinfo=UTC) for year in years)
+        return trustme.CA().issue_cert("a.example", not_before=start, not_after=end).cert_chain_pems[0].bytes()
+
+    past, valid, future = issue(2000, 2001), issue(2000, 2200), issue(2199, 2200)
+    ca, cert = tmp_path / "ca", tmp_path / "cert"
+    for authorities, chain, message in [
+        (past, valid, f"the CA certificate {ca} expired at 2001-01-01T00:00:00Z"),
+        (future, valid, f"the CA certificate {ca} is not valid before 2199-01-01T00:00:00Z"),
+        (valid, future + valid, f"the client certificate {cert} is not valid before 2199-01-01T00:00:00Z"),
+        (past + valid, valid, None),
+    ]:
+        ca.write_bytes(authorities)
+        cert.write_bytes(chain)
+        error = ClientTls(str(ca), str(cert), "key").find_invalid_certificate("a:1")
+        assert (error and error.message) == message
 
 
 def test_both_forms_of_times_in_a_file_with_a_key_and_a_damaged_certificate():
