@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import RetentionPolicy
-from etcdmeta.reading import MAX_BACKUP_BYTES, read_file
+from etcdmeta.reading import MAX_BACKUP_BYTES, describe_packing, is_bolt_database, read_file
 from etcdmeta.records import keys
 from etcdmeta.records.codec import check_value, encode_record, parse_message
 from etcdmeta.records.pb import backup_pb2 as pb
@@ -131,8 +131,20 @@ def read_backup_file(path: Path) -> Backup:
         raise InvalidInput(f"cannot read {path}: {error.strerror}", value=str(path)) from None
 
 
+def refuse_known_format(head: bytes, name: str = "the file") -> None:
+    """Raises `ArchiveDamaged` for the kinds of files that people take for a backup."""
+    if is_bolt_database(head):
+        raise ArchiveDamaged(
+            f"{name} is a bolt database, such as a snapshot of etcd or its snap/db, not a backup of etcdmeta",
+            remedy="etcd's own `etcdutl snapshot restore` reads those; first see `etcdmeta help recovery`",
+        )
+    if packing := describe_packing(head):
+        raise ArchiveDamaged(f"{name} is {packing}", remedy="unpack it first")
+
+
 def _require_backup(head: bytes) -> None:
     if not is_backup(head):
+        refuse_known_format(head)
         raise ArchiveDamaged(
             "the file is not a backup of etcdmeta",
             rule="a backup begins with the line 'etcdmeta backup'",

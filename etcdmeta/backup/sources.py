@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
-from etcdmeta.backup.file import find_id_counters, is_backup, parse_backup
+from etcdmeta.backup.file import find_id_counters, is_backup, parse_backup, refuse_known_format
 from etcdmeta.backup.target import list_running_nodes, read_running_nodes
 from etcdmeta.cache.continuity import ledger_key
 from etcdmeta.cache.diff import list_records
@@ -163,6 +163,7 @@ def read_source(path: Path, cluster: str) -> RecoverySource:
 
     def find_limit(head: bytes) -> int:
         if not is_backup(head) and not is_cache_file(head):
+            refuse_known_format(head, str(path))
             raise unusable
         return MAX_BACKUP_BYTES
 

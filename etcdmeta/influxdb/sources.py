@@ -28,7 +28,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.influxdb.wire import split_fields
-from etcdmeta.reading import MAX_INFLUXDB_BYTES, decode_text, parse_json, read_file
+from etcdmeta.reading import MAX_INFLUXDB_BYTES, decode_text, describe_packing, is_bolt_database, parse_json, read_file
 
 
 class SourceUnreadable(InvalidInput):
@@ -53,8 +53,6 @@ class InfluxSource(NamedTuple):
 
 
 LEGACY_MAGIC: Final = (0x59590101).to_bytes(8, "big")
-_BOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")
-"""At byte 16 of the first page of a bolt database."""
 _FETCH_RESPONSE_TYPE: Final = 2
 _RAFT_SNAPSHOT_NAME: Final = re.compile(r"([0-9]+)-([0-9]+)-([0-9]+)")
 """Term, index, and a time. Unfinished snapshots end with ``.tmp``."""
@@ -71,15 +69,13 @@ def detect_source(content: bytes) -> InfluxSource:
         return _read_legacy_backup(content)
     if len(content) >= 16 and int.from_bytes(content[:8], "big") == len(content) - 8:
         return _read_framed_response(content)
-    if content[16:20] == _BOLT_MAGIC:
+    if is_bolt_database(content):
         raise _unreadable_error(
-            "the input is a bolt database, such as raft.db of 0.9: it has the raft log, not the metadata",
-            "use the folder of a raft snapshot, or a fetch response",
+            "the input is a bolt database, such as a snapshot of etcd, or raft.db of 0.9, which has only the raft log",
+            "for etcd see `etcdmeta help recovery`; for 0.9 use the folder of a raft snapshot, or a fetch response",
         )
-    if content.startswith(b"\x1f\x8b"):
-        raise _unreadable_error("the input is compressed with gzip", "unpack it first")
-    if content[257:262] == b"ustar":
-        raise _unreadable_error("the input is a tar archive", "unpack it first")
+    if packing := describe_packing(content):
+        raise _unreadable_error(f"the input is {packing}", "unpack it first")
     match _read_fields(content):
         case {1: bytes(data), 2: int(), **others} if not others:
             return InfluxSource(SourceKind.PORTABLE_BACKUP, data)

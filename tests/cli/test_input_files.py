@@ -1,16 +1,22 @@
 """Files as editors and other programs write them, and files that are too large or too deep."""
 
+import bz2
+import gzip
 import io
 import json
+import lzma
 import subprocess
 import sys
 
 import pytest
 
+from etcdmeta.agent.datadir import NodeIdentity, load_identity, save_identity
+from etcdmeta.agent.sources import load_sources
 from etcdmeta.backup.document import write_document
 from etcdmeta.backup.file import MAGIC
 from etcdmeta.backup.import_source import read_source
-from etcdmeta.errors import MessageTooLarge
+from etcdmeta.errors import ConfigurationInvalid, MessageTooLarge
+from etcdmeta.influxdb import rules
 from etcdmeta.influxdb.importing import decode
 from etcdmeta.influxdb.pb.meta_pb2 import Data
 from etcdmeta.influxdb.sources import SourceUnreadable
@@ -104,6 +110,45 @@ def test_documents_get_the_rules_of_every_source(etcd_cli, tmp_path):
     assert run("{}", '{"shard": "2"}', "--yes").code == 0
     (group,) = etcd_cli("group", "create", "m", "--at", "now", "-o", "json").items
     assert int(group["shards"][0]["id"]) > 6
+
+
+def test_files_that_are_taken_for_backups_are_named(etcd_cli, tmp_path):
+    for content, kind in [
+        (gzip.compress(MAGIC), "with gzip"),
+        (bz2.compress(MAGIC), "with bzip2"),
+        (lzma.compress(MAGIC, preset=0), "with xz"),
+        (bytes(16) + bytes.fromhex("edda0ced"), "snapshot of etcd"),
+    ]:
+        (tmp_path / "f").write_bytes(content)
+        for command in ("restore", "cluster recover", "import"):
+            result = etcd_cli(*command.split(), str(tmp_path / "f"))
+            assert (result.code, kind in " ".join(result.err.split())) == (2, True), result
+
+
+def test_the_limit_of_an_agents_small_files(tmp_path, caplog):
+    identity, sources = tmp_path / "identity", tmp_path / "sources"
+    save_identity(identity, NodeIdentity(bytes(32), 1, 2, "c"))
+    sources.write_text('{"participates": false, "agents": ["a:1"]}')
+
+    def pad(size):
+        for path in identity, sources:
+            path.write_bytes(path.read_bytes().ljust(size))
+
+    pad(2**20)
+    assert (load_identity(identity).node_id, load_sources(sources).agents) == (1, ("a:1",))
+    pad(2**20 + 1)
+    with pytest.raises(ConfigurationInvalid, match="1 MiB"):
+        load_identity(identity)
+    assert load_sources(sources) is None
+    assert "1 MiB" in caplog.text
+
+
+def test_the_limit_of_problems_spares_those_that_every_shard_can_have(monkeypatch):
+    monkeypatch.setattr(rules, "MAX_PROBLEMS", 1)
+    text = DOCUMENT.replace(*GROUP_DURATION).replace('{"nodeId": "1", "status": "active"}', "")
+    assert imported(text.encode())
+    with pytest.raises(SourceUnreadable, match=r"too many problems, such as counters\.shard"):
+        imported(text.replace("{}", '{"shard": "2"}').encode())
 
 
 def test_statements_behind_the_limit_are_not_parsed():
