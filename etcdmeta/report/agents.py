@@ -71,7 +71,8 @@ class ServiceItem(Item):
     """A service of the cluster, as one of the agents that may run it sees it. One agent, the leader, runs it.
 
     - ``leads``: whether this agent is the leader.
-    - ``leader``, ``since``: the leader that this agent saw last, and since when; null if there was none.
+    - ``leader``, ``since``: the leader that this agent saw last, and since when; null if there was none. If this
+      agent has lost the leadership and knows no successor, ``since`` is the time of the loss.
     - ``everySeconds``: interval between two runs; null if the service runs all the time.
 
     The other fields are about the runs on this agent since it was started:
@@ -269,7 +270,10 @@ def _make_service_row(cluster: str, name: str, agents: Sequence[AgentItem]) -> S
                 return ServiceRow(cluster, name, leader, service.since, service)
             last_seen = max(last_seen, (service.since or 0, service.leader or ""))
     since, leader = last_seen
-    return ServiceRow(cluster, name, _leader_name(leader, agents), since or None, None)
+    shown = _leader_name(leader, agents)
+    if leader and not shown:  # the time is that of its election, not of the loss
+        since = 0
+    return ServiceRow(cluster, name, shown, since or None, None)
 
 
 def _leader_name(leader: str, agents: Sequence[AgentItem]) -> str:

@@ -63,6 +63,8 @@ class LeaderLock:
         self.name = name
         self.last_seen_leader: LeaderRecord | None = None
         """The leader at the last call of `try_acquire`, possibly this process. None if its record is unreadable."""
+        self.lost_at = 0
+        """When this process stopped being the leader (nanoseconds). 0 if it has seen a leader since, or never led."""
         self._strategy = store.strategy
         self._key = LeasedKey(
             store.strategy, store.keyspace, keys.leader(name), f"the leader lock of {name}", math.ceil(ttl)
@@ -98,13 +100,13 @@ class LeaderLock:
             while (
                 found := self._key.acquire(pb.Leader(who=leader.name, since=leader.since).SerializeToString())
             ) is not None:
-                self.last_seen_leader = decode_leader(found.kvs[0].value)
+                self.last_seen_leader, self.lost_at = decode_leader(found.kvs[0].value), 0
                 left = deadline - time.monotonic()
                 if left <= 0:
                     return False
                 # Polling is sufficient: the usual wait is for a lease to expire, which takes seconds anyway.
                 time.sleep(min(left, _POLL_INTERVAL_SECONDS))
-            self.last_seen_leader = leader
+            self.last_seen_leader, self.lost_at = leader, 0
             self._released.clear()
             self._renewal_thread = threading.Thread(
                 target=self._renew_until_lost, name=f"etcdmeta-leader-{self.name}", daemon=True
@@ -131,6 +133,7 @@ class LeaderLock:
         reason = "its lease has expired"
         while self.fence() is not None:
             if self._released.wait(max(_MIN_RENEWAL_PAUSE_SECONDS, self._key.next_renewal - time.monotonic())):
+                self.lost_at = time.time_ns()
                 return
             try:
                 self._key.renew()
@@ -139,4 +142,5 @@ class LeaderLock:
                 break
             except EtcdMetaError as error:
                 reason = f"its lease could not be renewed: {error.message}"
+        self.lost_at = time.time_ns()
         log.warning("this process is no longer the leader of the service %s: %s", self.name, reason)

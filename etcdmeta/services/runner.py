@@ -32,7 +32,7 @@ class ServiceStatus:
 
     - ``interval``: seconds between two passes. 0 if one pass lasts as long as the leadership.
     - ``leads``: whether this process is the leader. ``leader``: the name of the leader when it was last checked, empty
-      for none. ``since``: when it became the leader.
+      for none. ``since``: when it became the leader; without a leader, when this process lost the leadership.
 
     The rest is about the passes of this process since its start:
 
@@ -202,6 +202,8 @@ def _current_status(worker: _Worker) -> ServiceStatus:
     """A copy of the status. If the leadership has become uncertain, it does not wait for the thread to notice it."""
     status = replace(worker.status)
     status.leads = status.leads and worker.lock.fence() is not None
+    if not status.leads and (lost_at := worker.lock.lost_at):
+        status.leader, status.since = "", lost_at
     progress = worker.service.describe_progress() if status.leads else ""
     if progress:
         status.did, status.did_at = progress, 0

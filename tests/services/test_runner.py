@@ -151,6 +151,25 @@ def test_other_processes_know_the_leader(local: World) -> None:
     assert (other.passes, other.notes, other.pass_began) == (0, (), 0)
 
 
+def test_without_a_leader_the_time_is_that_of_the_loss(local: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise Unavailable("etcd is away")
+
+    store = local.open()
+    store.init_cluster()
+    runner = ServiceRunner(store, [CountingService("a", threading.Semaphore(0), 3600)], holder="a", ttl=1)
+    runner.start()
+    try:
+        wait_until(lambda: runner.status()[0].passes, "it leads")
+        elected = runner.status()[0].since
+        monkeypatch.setattr(store.strategy, "grant_lease", fail)
+        monkeypatch.setattr(store.strategy, "keep_alive", lambda *_, **__: 0)
+        wait_until(lambda: not runner.status()[0].leader, "the lease has expired")
+        assert runner.status()[0].since > elected
+    finally:
+        runner.stop(TIMEOUT)
+
+
 def known_statuses(runners: list[ServiceRunner]) -> list[ServiceStatus]:
     """The status in each process. Empty until all of them know the leader and its notes."""
     found = [status for runner in runners for status in runner.status()]
