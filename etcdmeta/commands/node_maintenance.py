@@ -39,11 +39,12 @@ class StartMaintenance(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         if not SECOND <= self.duration <= MAX_MAINTENANCE:
+            longer = f"start it again before it ends, or move the shards away: `etcdmeta node drain {self.node_id}`"
             raise InvalidDuration(
                 f"invalid maintenance period: {self.duration}",
                 value=str(self.duration),
                 rule="a maintenance period lasts from 1s to 7d",
-                remedy=f"start it again before it ends, or move the shards away: `etcdmeta node drain {self.node_id}`",
+                remedy="write it as 30m or 2h" if self.duration < SECOND else longer,
             )
         node = get_unremoved_node(context.snapshot, self.node_id)
         reason = check_reason(self.reason) or (node.maintenance_reason if node.is_in_maintenance(context.now) else "")

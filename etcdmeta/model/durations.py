@@ -186,7 +186,10 @@ def parse_typed_duration(text: str, *, allow_forever: bool = True) -> Duration:
         )
     if text.upper() == "INF" and not allow_forever:
         raise InvalidDuration(
-            "this duration cannot be INF", value=text, rule="only a policy lasts forever", remedy="write it as 30d"
+            "this duration cannot be INF",
+            value=text,
+            rule="only a policy lasts forever",
+            remedy="write it as 30m or 2d",
         )
     return duration
 

@@ -15,7 +15,7 @@ from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.exit_codes import REFUSED
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
-from etcdmeta.model.durations import Duration
+from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.nodes import list_nodes
 from etcdmeta.report.stop_check import StopCheck
@@ -54,7 +54,8 @@ def start_maintenance(
     reason: Annotated[str, typer.Option(metavar="TEXT", help="Why; shown with the node and in the history.")] = "",
 ) -> None:
     """Let nodes be down without a repair or an alert."""
-    duration, ids = Duration.parse(period), maintenance.find_node_ids(session.read_snapshot()[0], nodes)
+    duration = parse_typed_duration(period, allow_forever=False)
+    ids = maintenance.find_node_ids(session.read_snapshot()[0], nodes)
     commands = (StartMaintenance(node_id=node_id, duration=duration, reason=reason) for node_id in ids)
     execute(session, *commands, show=list_nodes(*ids))
 
