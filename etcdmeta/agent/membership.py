@@ -28,6 +28,7 @@ from etcdmeta.errors import (
     WrongCluster,
 )
 from etcdmeta.model.entities import Node
+from etcdmeta.model.labels import find_label_warnings
 from etcdmeta.model.names import is_same_address
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -123,6 +124,8 @@ class NodeMembership:
         Raises the errors of `join_node`, and `Unavailable` if no agent answers.
         """
         config = self._config
+        for warning in find_label_warnings(config.labels):
+            log.warning("%s", warning)
         request = pb.JoinRequest(
             cluster=config.cluster,
             host=config.host,

@@ -27,7 +27,7 @@ from etcdmeta.errors import InvalidInput, NodeExists, NodeNotFound, NodeOwnsShar
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import NodeCondition, condition_of
-from etcdmeta.model.labels import format_label_change
+from etcdmeta.model.labels import format_label_change, show_label
 from etcdmeta.model.names import canonical_address, check_node_address, is_same_address
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -96,7 +96,7 @@ class AddNode(Command):
                 remedy="join under another address, or start with the data directory of the registered node",
             )
         if self.labels and dict(self.labels) != dict(node.labels):
-            changes = list(starmap(format_label_change, self.labels.items()))
+            changes = list(starmap(show_label, self.labels.items()))
             changes += [format_label_change(key, None) for key in node.labels if key not in self.labels]
             raise NodeExists(
                 f"{self.host} is already registered as node {node.id}, with other labels",
@@ -257,7 +257,7 @@ class LabelNode(Command):
             return unchanged(f"node {node.id} already has these labels", result)
         check_labels(after)  # together with the existing ones there may be too many
         builder = TransactionBuilder().update(keys.node(node.id), node, labels=after)
-        changes = [f"{key}={value}" for key, value in self.labels.items() if before.get(key) != value]
+        changes = [show_label(key, value) for key, value in self.labels.items() if before.get(key) != value]
         changes += [format_label_change(key, None) for key in dict.fromkeys(self.without) if key in before]
         listed = " ".join(changes[:MAX_LABELS_LISTED])
         more = f" and {len(changes) - MAX_LABELS_LISTED} more" if len(changes) > MAX_LABELS_LISTED else ""

@@ -6,13 +6,13 @@ A comma separates two labels if a label follows it, so ``disks=a,b`` is one. ``\
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import ZONE_LABEL
 
 _SEPARATOR = re.compile(r"(?<!\\),(?=[^,=]*=|[^,=]+-\s*(?:,|$)|\s*(?:,|$))")
-_HIDDEN_LABEL = re.compile(r"[;\s][^=;\s]+=")
+_HIDDEN_LABEL = re.compile(r"[;\s][^=;\s]+\s*=")
 
 
 def parse_labels(labels: Iterable[str]) -> dict[str, str]:
@@ -55,6 +55,20 @@ def parse_label_changes(changes: Iterable[str]) -> tuple[dict[str, str], tuple[s
 def format_label_change(key: str, value: str | None) -> str:
     """The text that sets the label, or removes it if ``value`` is None."""
     return (f"{key}-" if value is None else f"{key}={value}").replace(",", r"\,")
+
+
+def show_label(key: str, value: str) -> str:
+    """For screens and summaries. A value that could be taken for several labels is in quotes."""
+    return f"{key}={value!r}" if re.search(r"[=;\s]", value) else f"{key}={value}"
+
+
+def find_label_warnings(labels: Mapping[str, str]) -> list[str]:
+    """One for each value that seems to contain another label. Such values are valid, except as a zone."""
+    return [
+        f"{show_label(key, value)} is one label; only commas separate labels, as in zone=a,rack=1"
+        for key, value in labels.items()
+        if _HIDDEN_LABEL.search(value)
+    ]
 
 
 def _split(text: str) -> list[tuple[str, str | None]]:

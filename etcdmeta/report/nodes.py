@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
+from itertools import starmap
 from typing import TYPE_CHECKING
 
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.epochs import generations_behind
 from etcdmeta.model.health import NodeCondition, condition_of
+from etcdmeta.model.labels import show_label
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.report.items import Id, Item, Time
@@ -38,7 +40,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
     - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.
 
-    What only the node itself can report is null while its agent does not run.
+    What only the node itself can report is null while its agent does not run. Without etcd, ``lag`` and
+    ``cacheAgeSeconds`` are null.
     """
 
     id: Id
@@ -71,18 +74,19 @@ def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
     return lambda snapshot: make_node_listing(snapshot, map(snapshot.node, nodes))
 
 
-def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node]) -> Listing[NodeItem]:
-    """Return a listing of nodes, for all formats."""
+def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: bool = True) -> Listing[NodeItem]:
+    """Return a listing of nodes, for all formats. ``is_current``: False if the snapshot no longer follows etcd."""
     now, owners = time.time_ns(), snapshot.shard_index().count_owners()
+    items = [make_node_item(snapshot, node, now, owners[node.id]) for node in nodes]
     return Listing(
         NodeItem,
-        [make_node_item(snapshot, node, now, owners[node.id]) for node in nodes],
+        items if is_current else [NodeItem.of(item, lag=None, cache_age_seconds=None) for item in items],
         columns=(
             Column("NODE", lambda item: f"n{item.id}", right=True),
             Column("STATE", format_node_state, style=_state_colour),
             Column("SINCE", format_since, drop_priority=1),
             Column("HOST", lambda item: item.host),
-            Column("LABELS", lambda item: ",".join(f"{key}={value}" for key, value in item.labels.items()) or "-"),
+            Column("LABELS", lambda item: ",".join(starmap(show_label, item.labels.items())) or "-"),
             Column("SHARDS", lambda item: item.owners, right=True),
             Column("GENERATION", lambda item: or_unknown(item.generation), right=True, drop_priority=2),
             Column("LAG", lambda item: or_unknown(item.lag), right=True),

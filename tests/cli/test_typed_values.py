@@ -43,6 +43,14 @@ def test_commas_separate_labels(etcd_cli):
     assert etcd_cli("node", "label", "1", "zone=b,rack-", "-o", "json").items[0]["labels"] == {"zone": "b"}
 
 
+def test_a_label_that_looks_like_two_is_pointed_out(etcd_cli):
+    for *command, value in ("join", "a:1", "--label", "a row=1"), ("label", "1", "a;row=2"):
+        result = etcd_cli("node", *command, f"dc={value}")
+        assert f"dc='{value}' is one label" in result.err
+    assert "dc='a;row=2'" in result.lines[0]
+    assert "dc='a;row=2'" in etcd_cli("node", "list").out
+
+
 def test_unclear_and_impossible_values_change_nothing(etcd_cli, store):
     store.create_database("m")
     assert etcd_cli("group", "create", "m", "--at", "1798243200000000000").code == 0
@@ -63,6 +71,9 @@ def test_unclear_and_impossible_values_change_nothing(etcd_cli, store):
         ("rp alter m.autogen --shard-duration 7", "has no unit"),
         ("group precreate --ahead 3600", "3600s"),
         ("group precreate --ahead INF", "cannot be INF"),
+        ("node start-maintenance 1 --for 30", "has no unit"),
+        ("node start-maintenance 1 --for INF", "cannot be INF"),
+        ("node start-maintenance 1 --for 30ms", "30m or 2h"),
         ("shard status --max-age 30", "30s"),
     ]:
         result = etcd_cli(*command.split())

@@ -114,6 +114,11 @@ def format_performance_data(found: ClusterHealth, *, quota: int) -> list[str]:
     """Return the measured values. Units: ``B`` bytes, ``s`` seconds, ``c`` counter. ``U`` is an unknown value."""
     cache, nodes = found.cache, found.nodes
     age = f"{cache.age:.3f}s" if math.isfinite(cache.age) else "U"
+    has_data, is_current = math.isfinite(cache.age), cache.state == "live" and cache.problem is None
+
+    def count(number: int) -> int | str:
+        return number if is_current else "U"
+
     members = len(found.members)
     values = [f"members={len(found.answering)};{members}:;;0;{members}"]
     if found.reporting and not found.are_agents:
@@ -125,13 +130,13 @@ def format_performance_data(found: ClusterHealth, *, quota: int) -> list[str]:
     return [
         *values,
         f"age={age};;{MAX_CACHE_AGE_SECONDS:g};0",
-        f"generation={cache.generation}c",
-        f"revision={cache.revision}c",
-        f"quarantined={found.quarantined};0;;0",
-        f"nodes={nodes.total};;;0",
-        f"nodes_live={nodes.live};;;0",
-        f"nodes_down={len(nodes.unplanned(nodes.down))};0;;0",
-        f"nodes_flapping={len(nodes.unplanned(nodes.flapping))};0;;0",
+        f"generation={cache.generation}c" if has_data else "generation=U",
+        f"revision={cache.revision}c" if has_data else "revision=U",
+        f"quarantined={count(found.quarantined)};0;;0",
+        f"nodes={count(nodes.total)};;;0",
+        f"nodes_live={count(nodes.live)};;;0",
+        f"nodes_down={count(len(nodes.unplanned(nodes.down)))};0;;0",
+        f"nodes_flapping={count(len(nodes.unplanned(nodes.flapping)))};0;;0",
     ]
 
 

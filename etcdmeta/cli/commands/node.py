@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from itertools import starmap
 from typing import Annotated, NamedTuple
 
 import typer
@@ -24,7 +25,7 @@ from etcdmeta.commands.node import AddNode, LabelNode
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.advice import advise_on_lost_node
 from etcdmeta.model.health import NodeCondition
-from etcdmeta.model.labels import parse_label_changes, parse_labels
+from etcdmeta.model.labels import find_label_warnings, parse_label_changes, parse_labels, show_label
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
@@ -48,9 +49,9 @@ def list_(
     node last reported; LAG is how far that is behind. Exit code with --exit-code: 10 if a node is down, 11 if all nodes
     are down. "(database)" means that the agent runs, but its check of the database fails.
     """
-    session.store(or_agents=True)
+    is_current = session.store(or_agents=True).freshness().state == "live"
     snapshot, info = session.read_snapshot()
-    listing = make_node_listing(snapshot, snapshot.nodes(include_removed=removed))
+    listing = make_node_listing(snapshot, snapshot.nodes(include_removed=removed), is_current=is_current)
     session.output.print_listing(listing, info)
     down = [item.condition == NodeCondition.DOWN for item in listing.items if item.state != NodeState.REMOVED]
     if exit_code and any(down):
@@ -67,9 +68,9 @@ def show(
     If the terminal cannot show all shards, they are counted, and only those with problems are listed; -o wide lists
     all.
     """
-    session.store(or_agents=True)
+    is_current = session.store(or_agents=True).freshness().state == "live"
     snapshot, info = session.read_snapshot()
-    listing = make_node_listing(snapshot, map(snapshot.node, nodes))
+    listing = make_node_listing(snapshot, map(snapshot.node, nodes), is_current=is_current)
     options = session.output.render_options()
 
     def draw(item: NodeItem) -> list[str]:
@@ -77,7 +78,7 @@ def show(
         if item.live is False and item.state != NodeState.REMOVED and session.at_generation is None:
             below = ["", *next_lines(advise_on_lost_node(snapshot, snapshot.node(item.id), time.time_ns()), options)]
         height = None if options.wide or options.height is None else options.height - options.count_rows(below)
-        return [*format_node_details(snapshot, item, height), *below]
+        return [*format_node_details(snapshot, item, height, is_current=is_current), *below]
 
     print_screens(session, map(draw, listing.items), listing, info)
 
@@ -106,6 +107,8 @@ def join(
         )
     host = hosts.pop()
     command = AddNode(host=host, labels=parse_labels(label or []), cluster_id=new_random_id(), epoch=new_random_id())
+    for warning in find_label_warnings(command.labels):
+        session.note(warning, level="warning")
     execute(session, command, show=list_nodes(host))
 
 
@@ -123,6 +126,8 @@ def label(
 ) -> None:
     """Set or remove labels of a node."""
     values, removed = parse_label_changes(labels)
+    for warning in find_label_warnings(values):
+        session.note(warning, level="warning")
     node_id = session.read_snapshot()[0].node(node).id
     execute(session, LabelNode(node_id=node_id, labels=values, without=removed), show=list_nodes(node_id))
 
@@ -130,19 +135,22 @@ def label(
 # --- One node in full, for `node show`
 
 
-def format_node_details(snapshot: Snapshot, item: NodeItem, height: int | None = None) -> list[str]:
+def format_node_details(
+    snapshot: Snapshot, item: NodeItem, height: int | None = None, *, is_current: bool = True
+) -> list[str]:
     """Format all facts about a node, one per line, and its shards.
 
-    ``height``: number of lines of the terminal; None: no limit.
+    ``height``: number of lines of the terminal; None: no limit. ``is_current``: see `make_node_listing`.
     """
+    remark = "" if is_current else " (last known)"
     fields: list[tuple[str, str | int]] = [
         ("Node", f"n{item.id}"),
         ("Host", item.host),
-        ("State", format_node_state(item)),
+        ("State", format_node_state(item) + remark),
         ("Since", format_since(item)),
-        ("Live", {True: "live", False: "down", None: "not reported"}[item.live]),
+        ("Live", {True: "live", False: "down", None: "not reported"}[item.live] + remark),
         ("Record", item.state),
-        ("Labels", ", ".join(f"{key}={value}" for key, value in item.labels.items()) or "none"),
+        ("Labels", ", ".join(starmap(show_label, item.labels.items())) or "none"),
         ("Gate", "used" if item.uses_gate else "not used"),
     ]
     if item.maintenance_until:
@@ -154,8 +162,8 @@ def format_node_details(snapshot: Snapshot, item: NodeItem, height: int | None =
         fields += [
             ("Version", item.version or "?"),
             ("Agent", item.agent_address or "none"),
-            ("Generation", f"{or_unknown(item.generation)} ({or_unknown(item.lag)} behind)"),
-            ("Cache", _format_cache_age(item)),
+            ("Generation", or_unknown(item.generation) + (remark or f" ({or_unknown(item.lag)} behind)")),
+            ("Cache", _format_cache_age(item) if is_current else "unknown without etcd"),
             ("Restarts", f"{item.interruptions or 0} in the last 10 minutes, including lost leases"),
         ]
     for plan in snapshot.plans():

@@ -76,6 +76,17 @@ def test_sizes_are_those_of_the_member_nearest_to_its_quota() -> None:
     assert values[1:3] == ["db_size=900B;800;;0;1000", "db_size_in_use=300B;;;0;1000"]
 
 
+def test_without_etcd_nothing_is_counted() -> None:
+    def unknown(cache: Freshness) -> set[str]:
+        values = check.format_performance_data(replace(FOUND, cache=cache), quota=1)
+        assert all(re.fullmatch(VALUE, value) for value in values)
+        return {value.partition("=")[0] for value in values if "=U" in value}
+
+    counts = {"quarantined", "nodes", "nodes_live", "nodes_down", "nodes_flapping"}
+    assert unknown(replace(FOUND.cache, state=FollowerState.STALE)) == counts
+    assert unknown(EMPTY_CACHE) == counts | {"age", "generation", "revision"}
+
+
 def test_unknown_cache_age() -> None:
     assert "age=U;;30;0" in check.format_performance_data(replace(FOUND, cache=EMPTY_CACHE), quota=1)
 

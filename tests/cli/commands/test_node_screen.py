@@ -100,6 +100,14 @@ def test_the_json() -> None:
     assert items["8"]["liveSince"] is None, "the reports of a removed node are ignored"
 
 
+def test_old_data_does_not_tell_how_current_a_node_is() -> None:
+    snapshot = nodes_in_all_states()
+    item = make_node_listing(snapshot, snapshot.nodes(), is_current=False).items[0]
+    assert (item.lag, item.cache_age_seconds) == (None, None)
+    screen = format_node_details(snapshot, item, is_current=False)
+    assert {"Generation:  1284 (last known)", "Cache:       unknown without etcd"} <= set(screen)
+
+
 def test_the_details() -> None:
     snapshot = nodes_in_all_states()
     screens = [format_node_details(snapshot, item) for item in make_node_listing(snapshot, snapshot.nodes()).items]
