@@ -41,18 +41,20 @@ _TOKEN: Final = re.compile(
     re.VERBOSE,
 )
 _REGEX: Final = re.compile(r"/(?:\\/|[^/\n])*+/")
+_TYPED_EXAMPLES: Final = {"duration": '"1d"', "identifier": '"name"', "integer": "1", "string": '"text"'}
 
 
 class Token(NamedTuple):
     """A token. ``offset`` is the position that InfluxDB reports for it, which is not always its first character.
 
     ``kind`` is a keyword in upper case, a symbol, ``identifier``, ``string``, ``integer``, ``number``, ``duration``,
-    ``regex`` (only of a parameter), ``EOF`` or ``ILLEGAL``.
+    ``regex`` (only of a parameter), ``EOF`` or ``ILLEGAL``. ``parameter``: the name of the one that it stands for.
     """
 
     kind: str
     value: str
     offset: int
+    parameter: str = ""
 
 
 class Scanner:
@@ -125,14 +127,19 @@ class Scanner:
         """The error for a token, by default the next one, that is none of the expected ones."""
         found = found or self.next
         shown = REDACTED if self.hides_tokens and found.kind != "EOF" else mask_destination(found.value)[:255]
-        return self.error(f"found {shown}, expected {', '.join(expected)}", found)
+        hint = ""
+        wanted = next((kind for kind in expected if kind in _TYPED_EXAMPLES), None)
+        if found.parameter and wanted and not self.hides_tokens:
+            name = found.parameter[:255]
+            hint = f'; ${name} has another type: pass it like {{"{name}": {{"{wanted}": {_TYPED_EXAMPLES[wanted]}}}}}'
+        return self.error(f"found {shown}, expected {', '.join(expected)}", found, hint)
 
-    def error(self, problem: str, token: Token | None = None) -> InvalidQuery:
+    def error(self, problem: str, token: Token | None = None, hint: str = "") -> InvalidQuery:
         if token is not None:
             line = self._text.count("\n", 0, token.offset) + 1
             column = token.offset - self._text.rfind("\n", 0, token.offset)
             problem += f" at line {line}, char {column}"
-        return InvalidQuery(f"error parsing query: {problem}")
+        return InvalidQuery(f"error parsing query: {problem}{hint}")
 
     def _scan(self) -> Token:
         space = _SPACE.match(self._text, self._end)
@@ -149,7 +156,7 @@ class Scanner:
             case "quoted":
                 return _unquote(match)
             case "parameter":
-                return self._bind(text[1:], start)
+                return self._bind(text[1:], start)._replace(parameter=text[1:])
             case "EOF":  # InfluxDB has read one character too many after a word
                 return Token(kind, kind, start + bool(re.fullmatch(_WORD, last) and self._text.endswith(last)))
             case "ILLEGAL":

@@ -14,6 +14,16 @@ from etcdmeta.influxql.parser import parse_query
 from tests.influxdb_server.test_query import QUERIES
 
 
+def test_a_parameter_of_another_type_gets_an_example() -> None:
+    query = "CREATE DATABASE $d WITH DURATION $t"
+    typed = {"d": {"identifier": "name"}, "t": {"duration": "1d"}}
+    assert parse_query(query, "", typed)
+    for name, example in ("t", '{"t": {"duration": "1d"}}'), ("d", '{"d": {"identifier": "name"}}'):
+        with pytest.raises(InvalidQuery) as caught:
+            parse_query(query, "", typed | {name: "1d"})
+        assert caught.value.message.endswith(example)
+
+
 @pytest.mark.parametrize(
     "text",
     [
