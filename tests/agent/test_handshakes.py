@@ -113,9 +113,11 @@ def test_other_clients_are_refused_and_get_a_helpful_error(
     with pytest.raises(grpc.RpcError) as caught:
         ask(mutual, authority.pem, certificate)
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-    with pytest.raises(Unavailable, match=r"--cert") as caught:
+    with pytest.raises(
+        Unavailable, match=r"expired at .* renew .*shown.pem" if kind == "expired" else "--cert"
+    ) as caught:
         strategy_status(mutual, tmp_path, authority.pem, certificate)
-    assert mutual.address in str(caught.value)
+    assert (str(tmp_path) if kind == "expired" else mutual.address) in str(caught.value)
     assert ask(mutual, authority.pem, authority.client("dashboard.example")) == "default"
 
 
@@ -125,7 +127,8 @@ def test_a_client_refuses_an_untrusted_agent_and_reports_why(
 ) -> None:
     tls = write(tmp_path / "agent", authority.server(expired=kind == "expired"), authority.pem)
     trusted = authority.pem if kind == "expired" else Authority().pem
-    with agent(store, tls) as (serving, _), pytest.raises(Unavailable, match="--cacert") as caught:
+    remedy = "renew the certificate of that agent" if kind == "expired" else "--cacert"
+    with agent(store, tls) as (serving, _), pytest.raises(Unavailable, match=remedy) as caught:
         strategy_status(serving, tmp_path, trusted, authority.client("a.example"))
     assert message in str(caught.value)
 

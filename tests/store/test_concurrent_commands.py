@@ -29,7 +29,7 @@ from etcdmeta.commands.cluster import ID_KINDS
 from etcdmeta.commands.group_maintenance import TruncateShardGroups
 from etcdmeta.commands.imports import AbortImport
 from etcdmeta.consensus.local import LocalCluster
-from etcdmeta.errors import ConflictPersists, EtcdMetaError, OutcomeUnknown
+from etcdmeta.errors import ClusterRestored, ConflictPersists, EtcdMetaError, OutcomeUnknown
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Compare, KeyValue
 from etcdmeta.store.ledger import decode_entry
@@ -315,8 +315,12 @@ def check_results(cluster: LocalCluster, after: Snapshot, submissions: Iterable[
     base = after.cluster.generation_base if after.cluster else 0
     assert after.generation == base + before.generation + len({entry.revision for entry in done})
     times = Counter(entry.operation_id for entry in done)
+    is_restored = after.position.epoch != before.position.epoch or after.has_unaccepted_restore
     for submission in submissions:
-        assert not isinstance(submission.result, OutcomeUnknown | ConflictPersists), submission.result
+        assert not isinstance(submission.result, ConflictPersists), submission.result
+        if isinstance(submission.result, OutcomeUnknown):  # a restored ledger cannot rule out a lost transaction
+            assert is_restored, submission.result
+            assert isinstance(submission.result.__cause__, ClusterRestored), submission.result
         for operation_id, is_done in submission.in_ledger.items():
             assert times[operation_id] == is_done, f"the result of {submission} does not match the ledger"
 

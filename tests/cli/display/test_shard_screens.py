@@ -291,4 +291,4 @@ def test_explain_describes_the_move_of_a_plan(state: MoveState, blocked: str, ex
     planned = PlannedMove(plan, Move(18, 1, 2), state, blocked)
     explanation = explain_shard(status, example_history(), view.snapshot, [planned], NOW)
     assert expected in explanation.plans[0]
-    assert ("etcdmeta plan show 3" in explanation.next) is not planned.is_settled
+    assert any(step.startswith("etcdmeta plan apply 3") for step in explanation.next) is not planned.is_settled
