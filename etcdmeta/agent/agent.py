@@ -16,7 +16,7 @@ import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Self
@@ -32,6 +32,7 @@ from etcdmeta.agent.datadir import DataDirectory
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.http.auth import Authenticator
+from etcdmeta.agent.http.body import with_decompression
 from etcdmeta.agent.http.query import InfluxApi
 from etcdmeta.agent.http.server import HttpServer, monitoring_routes
 from etcdmeta.agent.incidents import IncidentFiles
@@ -301,11 +302,12 @@ class Agent:
         if self._failure is not None:
             raise self._failure
 
-    def _http_routes(self) -> list[web.RouteDef]:
+    def _http_routes(self) -> list[web.AbstractRouteDef]:
         """Everything that the HTTP port serves. Routes other than those for monitoring must use the authenticator."""
+        more: Sequence[web.AbstractRouteDef] = self._routes(self, self._authenticator) if self._routes else ()
         return [
             *monitoring_routes(self._metrics.registry, self.health),
-            *(self._routes(self, self._authenticator) if self._routes else ()),
+            *(with_decompression(route) if isinstance(route, web.RouteDef) else route for route in more),
             *self._influx_api.routes(),
         ]
 

@@ -29,6 +29,7 @@ from etcdmeta.replication.tickets import Destination, make_destination, require_
 from etcdmeta.store import MetaStore
 
 DEFAULT_WRITE_TIMEOUT_SECONDS = 10.0
+_MAX_CALL_SECONDS = 30.0
 
 _FINAL = (errors.InvalidInput, errors.ClusterRestored, errors.AccessRefused, errors.StoreClosed)
 """Another round would end with the same error."""
@@ -208,7 +209,7 @@ class Write(Generic[P]):
         left = self.deadline - time.monotonic()
         if left <= 0:
             raise _timed_out()
-        return max(left / 2, min(left, 1.0))
+        return min(left, max(left / 2, 1.0), _MAX_CALL_SECONDS)
 
     @contextmanager
     def _noting_errors(self, parts: Iterable[_Part[P]]) -> Iterator[None]:

@@ -6,6 +6,7 @@ import os
 import re
 import secrets
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -168,6 +169,8 @@ def check_output(run: Demo) -> None:
 
 def check_own_points(run: Demo) -> None:
     """The printed commands, as they are and with another file, whose point is years old."""
+    if shutil.which("curl") is None and os.environ.get("CI") != "true":
+        pytest.skip("the printed commands need curl")
     choose, *commands = re.findall(r"^  ((?:FILE=|curl ).*)", run.text, re.MULTILINE)
     point, file = "mine,room=a\\ b t=1.5 1000000000000000000\n", run.temporary.parent / "my points"
     file.write_text(point)

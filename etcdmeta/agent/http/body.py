@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import AsyncIterator
+from io import BytesIO
 from typing import IO
 
 from aiohttp import web
@@ -15,6 +16,24 @@ from etcdmeta.errors import MessageTooLarge, Unavailable, UnreadableRequest
 
 CHUNK_BYTES = 2**16
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
+
+
+def with_decompression(route: web.RouteDef) -> web.RouteDef:
+    """The same route, whose handler gets a decompressed body from ``read``, ``text``, ``json`` and ``post``."""
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        await decompress_request(request)
+        return await route.handler(request)
+
+    return web.route(route.method, route.path, handle, **route.kwargs)
+
+
+async def decompress_request(request: web.Request) -> None:
+    """Reads a small body if it is compressed. Raises the errors of `read_body`."""
+    if request.headers.get("Content-Encoding", "identity") != "identity":
+        body = BytesIO()
+        await read_body(request, body, request.client_max_size)
+        request._read_bytes = body.getvalue()  # noqa: SLF001 - aiohttp has no public way to replace a body
 
 
 async def read_body(request: web.Request, into: IO[bytes], limit: int) -> None:

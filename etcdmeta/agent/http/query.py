@@ -13,16 +13,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
-from io import BytesIO
 from tempfile import SpooledTemporaryFile
 from typing import TypeVar
-from urllib.parse import parse_qsl
 
 from aiohttp import web
 
 from etcdmeta import __version__
 from etcdmeta.agent.http.auth import Authenticator
-from etcdmeta.agent.http.body import read_body
+from etcdmeta.agent.http.body import decompress_request, read_body
 from etcdmeta.agent.http.forward import DataForwarder
 from etcdmeta.agent.http.server import IDLE_TIMEOUT_SECONDS, Handler, error_response
 from etcdmeta.agent.status import AgentInfo
@@ -202,12 +200,9 @@ class InfluxApi:
 
 async def _read_form(request: web.Request) -> dict[str, str]:
     """The parameters in URL and body. Those in the body win; they may be files, as with ``curl -F q=@file``."""
-    form, decompressed = dict(request.query), BytesIO()
-    if is_encoded := request.headers.get("Content-Encoding", "identity") != "identity":
-        await read_body(request, decompressed, request.client_max_size)
+    form = dict(request.query)
+    await decompress_request(request)
     try:
-        if is_encoded:
-            return form | dict(parse_qsl(decompressed.getvalue().decode(), errors="strict"))
         async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
             body = await request.post()
         for name, field in dict(body).items():

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import bcrypt
 import pytest
+from aiohttp import web
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.page import page_routes
@@ -61,6 +62,17 @@ def test_only_whole_bodies_reach_the_database(http_agent, database, monkeypatch)
     for encoding, body in (("gzip", whole * 2), ("deflate", zlib.compress(line * 20_000)), ("identity", line)):
         assert ask(port, "POST /write", db="d", headers={"Content-Encoding": encoding}, body=body).status == 204
     assert database.bodies == [line * 2, line * 20_000, line]
+
+
+def test_routes_of_programs_get_whole_bodies_too(single_etcd, etcd_prefix):
+    async def echo(request):
+        return web.Response(text=await request.text())
+
+    ports, body = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0"}, gzip.compress(b"text")
+    config = AgentConfig(endpoints=single_etcd.endpoints, cluster=etcd_prefix, **ports)
+    with Agent(config, routes=lambda *_: [web.post("/echo", echo)]) as agent:
+        assert ask(agent.metrics_port, "POST /echo", headers=GZIP, body=body).text == "text"
+        assert ask(agent.metrics_port, "POST /echo", headers=GZIP, body=body[:-1]).status == 400
 
 
 def test_simultaneous_writes_share_one_check(http_agent, database, monkeypatch):

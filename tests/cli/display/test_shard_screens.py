@@ -146,7 +146,7 @@ def draw(screen: str, options: RenderOptions) -> list[str]:
         case "status":
             return status_screen(view, options)
         case "map":
-            return map_lines(view.statuses, make_map(view), options)
+            return map_lines(list(view.statuses.outlines()), make_map(view), options)
         case "timeline":
             return timeline_lines(18, example_history(), NOW, options)
     status = next(status for status in view.statuses if status.shard_id == (21 if screen == "explain-lost" else 18))
@@ -248,7 +248,7 @@ def row_of(lines: Sequence[str], node: str) -> str:
 
 def test_a_map_column_shows_the_worst_of_its_shards() -> None:
     view = large()
-    lines = map_lines(view.statuses, make_map(view), RenderOptions(width=80))
+    lines = map_lines(list(view.statuses.outlines()), make_map(view), RenderOptions(width=80))
     assert set(row_of(lines, "n7")) <= set("D."), "the node is down"
     failed = [s for s in view.statuses for o in s.owners if o.status == "failed" and o.node_id not in (7, 31)]
     assert sum("F" in row_of(lines, f"n{node}") for node in range(1, 51)) == len(
@@ -258,7 +258,7 @@ def test_a_map_column_shows_the_worst_of_its_shards() -> None:
 
 def test_a_pipe_has_a_column_for_each_shard() -> None:
     view = large()
-    lines = map_lines(view.statuses, make_map(view), RenderOptions())
+    lines = map_lines(list(view.statuses.outlines()), make_map(view), RenderOptions())
     assert len(row_of(lines, "n1")) == 10_000
 
 
