@@ -80,6 +80,8 @@ def _add_names(module: ModuleType, relative: str) -> None:
 
     def lookup(name: str) -> Any:
         successor = names.get(name)
+        if name == "__all__" and relative not in MODULES and "__file__" not in vars(module):
+            return list(names)
         if successor is None and relative in MODULES and (name == "__all__" or not name.startswith("_")):
             moved = import_module(_PREFIX + MODULES[relative])
             if name == "__all__":

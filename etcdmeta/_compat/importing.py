@@ -6,11 +6,17 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from etcdmeta.cache.metadata import ClusterMetadata
+from etcdmeta._compat.incoming import Incoming
 from etcdmeta.errors import ImportConflict
-from etcdmeta.influxdb import Data, InfluxSource, ProblemList, decode, detect_source, read_metadata
+from etcdmeta.influxdb import Data, InfluxSource, SourceUnreadable, decode, detect_source
 from etcdmeta.model.entities import Import
 from etcdmeta.store import MetaStore, importer
+
+unknown_number, unknown_path = property(lambda _: None), property(lambda _: "")
+
+
+class InfluxDataTooLarge(SourceUnreadable):
+    """Not raised any more: such a file raises the base class."""
 
 
 def detect(blob: bytes) -> InfluxSource:
@@ -21,29 +27,13 @@ def decode_source(self: InfluxSource) -> Data:
     return decode(self.data)
 
 
-class Arrival(NamedTuple):
-    """``owner``: the key in `Intake.nodes` of the node for shards without owners."""
-
-    metadata: ClusterMetadata
-    oddities: ProblemList
-    owner: int | None
-
-
-def arrive(data: Data, *, now: int, owner: int | None = None) -> Arrival:
-    return Arrival(*read_metadata(data.SerializeToString(), now=now), owner)
-
-
-def hand_on(arrival: Arrival) -> Arrival:
-    return arrival
-
-
 @dataclass(frozen=True, slots=True)
 class Intake:
     """An `ImportRequest` whose source is read by ``make``, given the time in nanoseconds."""
 
     source: str
     digest: bytes
-    make: Callable[[int], Arrival] = field(repr=False)
+    make: Callable[[int], Incoming] = field(repr=False)
     nodes: Mapping[int, int] = field(default_factory=dict)
 
 
@@ -63,7 +53,7 @@ class Preview(NamedTuple):
     """An `ImportPreview`. ``resumes``: the import was interrupted. ``stands``: it is done."""
 
     record: Import
-    incoming: Arrival
+    incoming: Incoming
     findings: Findings
     resumes: bool
     stands: bool
@@ -78,6 +68,9 @@ class ImportProgress(NamedTuple):
     bytes: int
 
 
+Report = Callable[[ImportProgress], None]
+
+
 class MappedRun(NamedTuple):
     """Consecutive ids of the source, and what they became."""
 
@@ -87,16 +80,16 @@ class MappedRun(NamedTuple):
     length: int
 
 
-def _make_request(intake: Intake, arrival: Arrival) -> importer.ImportRequest:
-    nodes = {(importer.NO_OWNER if old == arrival.owner else old): new for old, new in intake.nodes.items()}
-    return importer.ImportRequest(intake.source, intake.digest, arrival.metadata, nodes)
+def _make_request(intake: Intake, incoming: Incoming) -> importer.ImportRequest:
+    nodes = {(importer.NO_OWNER if old == incoming.owner else old): new for old, new in intake.nodes.items()}
+    return importer.ImportRequest(intake.source, intake.digest, incoming.metadata, nodes)
 
 
 def preview_import(store: MetaStore, intake: Intake, *, now: int, timeout: float | None = None) -> Preview:
-    arrival = intake.make(now)
-    found = importer.preview_import(store, _make_request(intake, arrival), timeout=timeout)
+    incoming = intake.make(now)
+    found = importer.preview_import(store, _make_request(intake, incoming), timeout=timeout)
     findings = Findings(found.conflicts, found.notices)
-    return Preview(found.record, arrival, findings, found.is_begun and not found.is_done, found.is_done, found.steps)
+    return Preview(found.record, incoming, findings, found.is_begun and not found.is_done, found.is_done, found.steps)
 
 
 def run_import(
@@ -105,7 +98,7 @@ def run_import(
     *,
     now: int,
     timeout: float | None = None,
-    report: Callable[[ImportProgress], None] | None = None,
+    report: Report | None = None,
 ) -> Import:
     request = _make_request(intake, intake.make(now))
     sizes = [0]

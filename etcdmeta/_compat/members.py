@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from etcdmeta.embedded.member import START_TIMEOUT_SECONDS
 from etcdmeta.errors import Refused
+from etcdmeta.model.entities import FrozenMapping
 from etcdmeta.placement import plan_repair
 from etcdmeta.store.command_methods import proposal_command
 
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
     from etcdmeta.store import MetaStore, Outcome
     from etcdmeta.store.listeners import Publication
     from etcdmeta.store.operations import Operation
+
+
+Labels, Counts, NodeStates = FrozenMapping[str, str], FrozenMapping[int, int], FrozenMapping[int, str]
 
 
 class PolicyIsDefault(Refused):

@@ -152,17 +152,22 @@ def _require_backup(head: bytes) -> None:
         )
 
 
+def parse_header(content: bytes) -> tuple[pb.BackupHeader, int]:
+    """Returns the header of a backup of any version, and the position after it. Raises `ArchiveDamaged`."""
+    _require_backup(content)
+    block, offset = _read_block(content, len(MAGIC))
+    if block.WhichOneof("content") != "header":
+        raise _damaged_error("the backup has no header", len(MAGIC))
+    return block.header, offset
+
+
 def parse_backup(content: bytes) -> Backup:
     """Reads a backup and checks that it can be restored.
 
     Checks checksums, order and counts, decodes every record, and compares the cluster record and the generation with
     the header. Raises `ArchiveDamaged`.
     """
-    _require_backup(content)
-    block, offset = _read_block(content, len(MAGIC))
-    if block.WhichOneof("content") != "header":
-        raise _damaged_error("the backup has no header", len(MAGIC))
-    header = block.header
+    header, offset = parse_header(content)
     if header.oldest_reader > FORMAT_VERSION:
         raise ArchiveDamaged(
             f"the backup has format version {header.oldest_reader}, written by {header.made_by or 'a newer etcdmeta'}",

@@ -5,13 +5,16 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
 import shutil
 import subprocess
 import sys
+from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -20,6 +23,7 @@ from etcdmeta import MetaStore
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.influxdb import decode
+from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.versions import RELEASES, ROOT, SECONDS, Version
 from tests.docs.pages import read_blocks, read_steps
 from tests.docs.reference import NOT_RUN, parse
@@ -100,13 +104,17 @@ def read_pages(source):
     return [list(read_blocks(page)) for page in (source / "README.md", *sorted(source.glob("etcdmeta/docs/*.md")))]
 
 
-def test_python_examples(source, new, monkeypatch):
+def test_python_examples(source, etcd, new, monkeypatch):
     monkeypatch.chdir(source)
     blocks = [block for page in read_pages(source) for block in page if block.language == "python"]
     assert len(blocks) > 5
     for number, block in enumerate(blocks):
-        text = block.text.replace("localhost:2379", new.endpoints[0]).replace('"prod"', f'"{new.cluster}-{number}"')
-        exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": "__main__"})
+        name = f"{new.cluster}-{number}"
+        text = block.text.replace("localhost:2379", new.endpoints[0]).replace('"prod"', f'"{name}"')
+        with ExitStack() as stack:
+            if block.page.name == "admin.md":  # it is about a cluster that runs
+                stack.enter_context(simulated_copies(stack.enter_context(small_cluster(None, etcd, name))))
+            exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": "__main__"})
 
 
 def read_sessions(source):
@@ -207,6 +215,19 @@ def test_stored_data(old, new):
         with new.agent("db-1", "--services", "none"):
             store.wait_for(lambda snapshot: snapshot.is_live(1), SECONDS)
     closed.release()
+
+
+@pytest.mark.parametrize("release", [pytest.param("7e1ce21", marks=pytest.mark.xdist_group("7e1ce21"))], indirect=True)
+def test_file_formats_of_the_first_release(old, new):
+    """Its functions for backups, documents and InfluxDB's files give the same results today."""
+    with old.agent("db-1", "--services", "none"):
+        old.run(*FILL)
+    old.run("backup old.backup")
+    files = [*FIXTURES.glob("v*/rich.bin"), FIXTURES / "v0.9-owners" / "mixed.bin", FIXTURES / "v1.6" / "meta.db"]
+    arguments = "-P", Path(__file__).with_name("file_formats.py"), old.endpoints[0], old.cluster, "old.backup"
+    then, now = (json.loads(version.python(*arguments, *files)) for version in (old, new))
+    assert len(then) > 200
+    assert flatten(now) == flatten(then)
 
 
 def test_interrupted_and_finished_imports(old, new):

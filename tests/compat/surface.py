@@ -14,6 +14,7 @@ import re
 import sys
 import tempfile
 import tomllib
+import warnings
 from contextlib import closing
 from functools import cache
 from importlib import import_module
@@ -64,6 +65,7 @@ def describe_commands():
         for name, command in commands.items():
             arguments = [parameter for parameter in command.params if parameter.param_type_name == "argument"]
             words = [f"${number}" + "..." * (p.nargs < 0) for number, p in enumerate(arguments, 1)]
+            words += [f"${number}={value}" for number, p in enumerate(arguments, 1) for value in _choices(p)]
             flags = set(_flags(command, context))
             yield f"command {name}", [*words, *sorted(flags if command is root else flags - shared)]
             required = [p for p in command.params if p.required]
@@ -71,11 +73,16 @@ def describe_commands():
 
 
 def _flags(command, context):
-    """``--flag``, ``--option=``, and ``--repeatable=...``."""
+    """``--flag``, ``--option=``, ``--repeatable=...``, and ``--option=value`` for each value that it lists."""
     for option in command.get_params(context):
         if option.param_type_name == "option":
             suffix = "" if option.is_flag or option.count else "=" + "..." * option.multiple
             yield from (name + suffix for name in (*option.opts, *option.secondary_opts))
+            yield from (f"{option.opts[0]}={value}" for value in _choices(option))
+
+
+def _choices(parameter):
+    return [getattr(choice, "value", choice) for choice in parameter.type_descriptor.choices or ()]
 
 
 def describe_settings():
@@ -158,7 +165,7 @@ def _describe_messages(scope, messages, enums):
 
 
 def describe_http(endpoints, cluster, paths):
-    """The metrics of a running agent, and which of these paths it serves."""
+    """The metrics of a running agent, which of these paths it serves, and the keys of its JSON that no schema has."""
     with tempfile.TemporaryDirectory() as directory:
         version = Version(SOURCE, Path(directory), endpoints, cluster)
         with (
@@ -168,8 +175,10 @@ def describe_http(endpoints, cluster, paths):
             store.create_database("metrics")
             store.create_shard_group("metrics", "autogen", 0)
             for path in paths:
-                methods = [method for method in ("GET", "POST") if _is_served(agent.http_address, method, path)]
+                answers = {method: _request(agent.http_address, method, path) for method in ("GET", "POST")}
+                methods = [method for method, keys in answers.items() if keys is not None]
                 yield from [(f"route {path}", methods)] * bool(methods)
+                yield from [(f"json {path}", answers["GET"])] * bool(answers["GET"])
             agent.wait_until(lambda: "pass_ended_timestamp_seconds{" in agent.get("/metrics"))
             text = agent.get("/metrics")
     for name, kind in re.findall(r"^# TYPE (etcdmeta_\w+) (\w+)", text, re.MULTILINE):
@@ -177,14 +186,18 @@ def describe_http(endpoints, cluster, paths):
         yield f"metric {name}", [kind, *sorted(set(re.findall(r'(\w+=)"', samples)))]
 
 
-def _is_served(address, method, path):
+def _request(address, method, path):
+    """None if it is not served. Otherwise the keys of a JSON answer; of an envelope, those of its summary."""
     with closing(http.client.HTTPConnection(address, timeout=60)) as connection:
         connection.request(method, path)
         response = connection.getresponse()
         # Without --data-url, /write answers as InfluxDB that it cannot.
-        return response.status not in {404, 405, 501} or (
-            response.status == 501 and "X-Influxdb-Version" in response.headers
-        )
+        if response.status in {404, 405} or (response.status == 501 and "X-Influxdb-Version" not in response.headers):
+            return None
+        if response.headers.get_content_type() != "application/json" or response.status == 204:
+            return []
+        document = json.load(response)
+    return sorted(f"summary.{key}" for key in document["summary"]) if "items" in document else sorted(document)
 
 
 def describe_interfaces(endpoints, cluster, paths):
@@ -223,11 +236,13 @@ def find_breaks(recorded, today):
 
 
 def _exists(path):
+    """Not as an old name: the module behind that has private names, too."""
     try:
-        pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+        with warnings.catch_warnings(action="error", category=DeprecationWarning):
+            value = pkgutil.resolve_name(path)
+    except (ImportError, AttributeError, DeprecationWarning):
         return False
-    return True
+    return not inspect.ismodule(value) or hasattr(value, "__file__")
 
 
 def record(release):

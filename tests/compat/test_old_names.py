@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import io
 import os
 import pkgutil
 import signal
@@ -12,12 +13,14 @@ from importlib import import_module
 
 import pytest
 
-from etcdmeta import HistoryEntry, MetaStore, embedded
+from etcdmeta import HistoryEntry, MetaStore, admin, embedded
 from etcdmeta._compat.tables import FIELDS, MEMBERS, MODULES, NAMES
 from etcdmeta.api.offered import find_members
+from etcdmeta.backup.file import encode_backup
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.model.durations import HOUR
+from etcdmeta.records.pb.backup_pb2 import BackupHeader
 from etcdmeta.testing.stores import make_certificates
 from tests.influxdb.fixture_files import FIXTURES
 
@@ -123,6 +126,53 @@ def test_old_import_with_an_owner(store):
     assert (snapshot.find_import(record.id), snapshot.find_import(99)) == (record, None)
     assert [record.holds_database(snapshot.databases()[-1].id + more) for more in (0, 1)] == [True, False]
     assert any(snapshot.shards_of(1))
+
+
+def test_old_functions_copy_a_cluster_through_a_backup_and_a_document(store, tmp_path):
+    from etcdmeta import archive
+    from etcdmeta.store.importing import Intake, run_import
+
+    store.create_database("metrics")
+    admin.backup(store, tmp_path / "backup")
+    document = b"".join(archive.write_document(store.read_consistent(), hashes={}, counters={}))
+    for incoming in (archive.read_backup((tmp_path / "backup").read_bytes()), archive.read_document(document)):
+        assert [node.host for node in incoming.nodes] == ["db-1:8088"]
+        with MetaStore.open("local://") as other:
+            run_import(other, Intake("file", bytes(32), lambda _, incoming=incoming: incoming), now=1)
+            assert [database.name for database in other.snapshot().databases()] == ["metrics"]
+    with pytest.raises(archive.DocumentInvalid) as refused:
+        archive.read_document(document.replace(b'"nodes"', b'"later": 1, "nodes"'))
+    assert refused.value.path == "later"
+
+
+def test_old_errors_tell_a_newer_backup_from_a_damaged_one():
+    from etcdmeta import archive
+
+    newer = encode_backup(BackupHeader(oldest_reader=2), [])
+    for read in (archive.read_backup, lambda content: archive.BackupReader(io.BytesIO(content).read)):
+        with pytest.raises(archive.ArchiveTooNew):
+            read(newer)
+        with pytest.raises(archive.ArchiveDamaged) as damaged:
+            read(newer[:20])
+        assert (type(damaged.value), damaged.value.offset) == (archive.ArchiveDamaged, 16)
+
+
+def test_old_results_and_errors_of_files_keep_their_form():
+    from etcdmeta import influxdb
+
+    content = (FIXTURES / "v0.9.6" / "small.bin").read_bytes()
+    source = influxdb.detect(content)
+    assert (source.index, source.max_node_id) == (None, None)
+    what, number, first = influxdb.what_is_lost(source.decode(), influxdb.Dialect.V1)[0]
+    assert (what, number, first) == ("node", len(source.decode().nodes), "Nodes[0]")
+    with pytest.raises(influxdb.InfluxDataInvalid) as damaged:
+        influxdb.decode(content[:100])
+    assert not isinstance(damaged.value, influxdb.InfluxDataTooLarge)
+
+    exec("from etcdmeta.archive import *", names := {})
+    with pytest.raises(names["DocumentInvalid"]) as invalid:
+        names["read_document"](b'{"apiVersion": "etcdmeta/v1", "kind": 1}')
+    assert invalid.value.path == "kind"
 
 
 def test_old_ways_to_run_etcd(tmp_path, etcd_binaries):

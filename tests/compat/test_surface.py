@@ -41,9 +41,11 @@ def test_a_removed_method_is_found(today, monkeypatch):
     ("key", "old", "new", "expected"),
     [
         ("command db create", "--replicas=", "", "command db create lost --replicas="),
+        ("command export", "--format=json", "", "command export lost --format=json"),
         ("required db create", "$1", "$1 --replicas", "command db create needs --replicas"),
         ("json NodeList.items", "host", "", "json NodeList.items lost host"),
         ("json NodeList.items", "host", "host?", "json NodeList.items lost host"),
+        ("json /api/v1/summary", "summary.cause", "", "json /api/v1/summary lost summary.cause"),
         ("csv NodeList", "host", "rack host", "csv NodeList has other positions"),
         ("error DATABASE_EXISTS", "exit=4", "exit=2", "error DATABASE_EXISTS lost exit=4"),
         ("route /query", "POST", "", "route /query lost POST"),

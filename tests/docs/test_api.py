@@ -9,7 +9,7 @@ import pytest
 
 import etcdmeta
 from etcdmeta import MetaStore
-from etcdmeta._compat.tables import MEMBERS
+from etcdmeta._compat.tables import MEMBERS, NAMES
 from etcdmeta.api.offered import find_offered
 from etcdmeta.api.reference import format_reference
 from tests.docs.pages import CommandLine
@@ -45,7 +45,7 @@ def test_one_name(terminal):
     assert terminal.exit_code == 3
 
 
-def test_every_name_in_the_manual_or_in_a_signature_has_an_entry():
+def test_every_name_in_the_manual_a_signature_or_a_warning_has_an_entry():
     package = Path(etcdmeta.__file__).parent
     manual = "\n".join(page.read_text() for page in package.glob("docs/*.md"))
     text = "\n".join(format_reference(find_offered(manual), width=9999))
@@ -58,5 +58,6 @@ def test_every_name_in_the_manual_or_in_a_signature_has_an_entry():
     definition = re.compile(r"^(?:class |def |async def |(?=\w+(?:: \w+)? = ))(\w+)", re.MULTILINE)
     defined = {name for path in sources for name in definition.findall(path.read_text())}
     assert {"AgentFence", "restore_backup", "AnyTime", "OnProgress"} <= used & defined
+    used |= {re.split("[.:]", new if isinstance(new, str) else new[1])[-1] for new in NAMES.values()}
     assert (used & defined) - {part for path, _ in entries for part in path.split(".")} == set()
     assert "AnyTime = datetime | int\n    A datetime with a time zone" in text
