@@ -100,7 +100,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 
 class EtcdMetaError(Exception):
@@ -510,6 +510,15 @@ class NotAcknowledged(EtcdMetaError):
     """
 
     failures: Sequence[tuple[Sequence[Any], EtcdMetaError]] = ()
+
+    @classmethod
+    def from_failures(cls, failures: Sequence[tuple[Sequence[Any], EtcdMetaError]], total: int) -> Self:
+        """The error for a write of ``total`` points. Its text names the first cause."""
+        count, cause = sum(len(points) for points, _ in failures), failures[0][1]
+        message = f"{count} of {total} points are not acknowledged: {cause.message}"
+        error = cls(message, value=count, rule=cause.rule, remedy=cause.remedy)
+        error.failures = failures
+        return error
 
     @property
     def points(self) -> list[Any]:

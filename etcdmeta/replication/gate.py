@@ -42,7 +42,8 @@ class Gate:
     node's shards as they are. If the file is missing or damaged later, and the node owns shards, the constructor raises
     `GateFileLost`. Then an operator must say what became of the ``shard_files``:
 
-    - ``"lost"``: the node copies its shards again. Those that no other owner serves become unavailable.
+    - ``"lost"``: the node copies its shards again. Those that no other owner serves become unavailable. This is refused
+      while the gate's file is intact, so that a forgotten option does not give up the shards at each start.
     - ``"intact"``: only the gate's file was lost.
 
     ``timeout``: how many seconds a request may wait at the gate; by default the store's timeout.
@@ -76,11 +77,17 @@ class Gate:
         self._is_closed = False
 
     def close(self) -> None:
-        """Refuse all further requests, and release the file."""
+        """Refuse all further requests. The file is released when the running ones have ended."""
         with self._floor_lock:
             self._is_closed = True
-            self._file.close()
+        with self._left:
+            self._release_file_if_done()
         self._threads.shutdown(wait=False)
+
+    def _release_file_if_done(self) -> None:
+        """No other gate may start earlier: its exports would not wait for the writes that this one has admitted."""
+        if self._is_closed and not self._inside:
+            self._file.close()
 
     def __enter__(self) -> Self:
         return self
@@ -144,6 +151,7 @@ class Gate:
             inside.remove((use, ticket))
             if not inside:
                 del self._inside[ticket.shard_id]
+            self._release_file_if_done()
             self._left.notify_all()
 
     # --- The metadata by which the gate decides

@@ -9,6 +9,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.base import require_readable_groups
 from etcdmeta.commands.replication import Mark, SetGateUse
 from etcdmeta.errors import (
+    ConfigurationInvalid,
     EtcdMetaError,
     GateFileLost,
     InvalidInput,
@@ -36,6 +37,13 @@ def load_floor(store: MetaStore, node_id: int, file: GateFile, shard_files: Shar
     floor = file.read()
     if floor is not None:
         check_identity(floor, store.latest(), node_id, str(file.path))
+        if shard_files == "lost":
+            raise ConfigurationInvalid(
+                f'shard_files="lost" was given, but {file.path} is intact',
+                value=str(file.path),
+                rule="a node gives up its shards only at a start without the file of its gate",
+                remedy="if shards are lost or outdated, delete that file and start again; otherwise omit the option",
+            )
         return floor
     floor = create_floor(store, node_id, str(file.path), shard_files, is_damaged=file.path.exists())
     file.write(floor)

@@ -83,7 +83,9 @@ class Router(Generic[P]):
     ) -> None:
         """Store points. When this returns, every owner that serves their shards has them, now and later.
 
-        A point is any object with ``time``, ``measurement`` and ``tags``. ``policy``: empty for the default policy.
+        A point is any object with ``time`` (integer nanoseconds), ``measurement`` and ``tags`` (strings).
+        ``policy``: empty for the default policy.
+
         Missing shard groups are created. An owner that does not store the points is taken out of service until it has
         caught up, as long as ``min_copies`` serving owners have stored them.
 
@@ -91,8 +93,7 @@ class Router(Generic[P]):
         """
         write = Write(self._store, self._monitor, database, policy, points, min_copies, timeout)
         self._send_all(write.begin_round(), write.deadline)
-        while write.end_round():
-            write.update_metadata()
+        while write.end_round() and _update_metadata(write):
             self._send_all(write.begin_round(), write.deadline)
         write.finish()
 
@@ -143,3 +144,14 @@ class Router(Generic[P]):
             self._monitor.on_return(send, self._send(send.to, send.points))
         except Exception as error:  # noqa: BLE001 - the database's code may raise anything
             send.error = error
+
+
+def _update_metadata(write: Write[P]) -> bool:
+    """False if the write's time ends first. In a thread, because a store awaits a lost answer beyond its timeout."""
+    thread = ThreadPoolExecutor(1, "etcdmeta-router")
+    update = thread.submit(write.update_metadata)
+    thread.shutdown(wait=False)
+    if wait([update], write.deadline - time.monotonic()).not_done:
+        return False
+    update.result()
+    return True

@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Generic
@@ -87,7 +87,7 @@ class Write(Generic[P]):
             self._snapshot = snapshot = self._store.snapshot()
             require_trusted(snapshot)
             for earlier in self._open_parts():
-                for route, points in snapshot.route_all(self._database, self._policy, earlier.points):
+                for route, points in self._route(earlier.points):
                     parts.append(part := _Part(points, route, earlier.cause, checked=earlier.checked))
                     if isinstance(route, Route):
                         sends += self._prepare_sends(part, route, earlier)
@@ -98,6 +98,13 @@ class Write(Generic[P]):
             return []
         self._parts = parts
         return sends
+
+    def _route(self, points: list[P]) -> list[tuple[Route | MissingGroup, list[P]]]:
+        try:
+            return self._snapshot.route_all(self._database, self._policy, points)
+        except (TypeError, AttributeError):
+            _check_types(points)  # only now, because it costs more than routing
+            raise
 
     def _prepare_sends(self, part: _Part[P], route: Route, earlier: _Part[P]) -> Iterator[Send[P]]:
         owners, now = route.write_set, time.monotonic()
@@ -189,8 +196,10 @@ class Write(Generic[P]):
         if others:
             with self._noting_errors(others):
                 self._read_consistent(others)
+        snapshot = self._snapshot
         with self._noting_errors(self._open_parts()):
-            self._pause_if_unchanged(self._store.latest())
+            snapshot = self._store.latest()
+        self._pause_if_unchanged(snapshot)
 
     def _read_consistent(self, parts: Sequence[_Part[P]]) -> None:
         self._store.read_consistent(self._call_timeout())
@@ -213,17 +222,16 @@ class Write(Generic[P]):
 
     @contextmanager
     def _noting_errors(self, parts: Iterable[_Part[P]]) -> Iterator[None]:
+        """The write may end while the block runs. Then its cause is that etcd has not answered."""
+        causes = {part: part.cause for part in parts}
+        _note_error(causes, errors.Unavailable("etcd did not answer in time", remedy="check it: `etcdmeta health`"))
         try:
             yield
         except EtcdMetaError as error:
-            for part in parts:
-                part.is_final |= isinstance(error, _FINAL)
-                is_about_owner = isinstance(part.cause, errors.ShardUnavailable) and isinstance(part.route, Route)
-                if part.cause is None or part.is_final or not is_about_owner:
-                    part.cause = error
-                else:
-                    message = f"{part.cause.message}, and the owners cannot be updated: {error.message}"
-                    part.cause = errors.ShardUnavailable(message, value=part.cause.value, remedy=error.remedy)
+            _note_error(causes, error)
+        else:
+            for part, cause in causes.items():
+                part.cause = cause
 
     # --- The result
 
@@ -231,15 +239,7 @@ class Write(Generic[P]):
         """Raises `NotAcknowledged` if points remain."""
         failures = [(part.points, part.cause or _timed_out()) for part in self._parts]
         if failures:
-            count, cause = sum(len(points) for points, _ in failures), failures[0][1]
-            error = errors.NotAcknowledged(
-                f"{count} of {self._total} points are not acknowledged: {cause.message}",
-                value=count,
-                rule=cause.rule,
-                remedy=cause.remedy,
-            )
-            error.failures = failures
-            raise error from cause
+            raise errors.NotAcknowledged.from_failures(failures, self._total) from failures[0][1]
 
     def _open_parts(self) -> list[_Part[P]]:
         return [part for part in self._parts if not part.is_final]
@@ -267,9 +267,34 @@ def create_group(store: MetaStore, snapshot: Snapshot, missing: MissingGroup, ti
     store.create_shard_group(missing.database, missing.policy, missing.at, timeout=timeout())
 
 
+def _check_types(points: Sequence[P]) -> None:
+    """Raises `PointsRefused` for the first point that is not a `Point`."""
+    for number, point in enumerate(points, 1):
+        at, measurement, tags = (getattr(point, name, None) for name in ("time", "measurement", "tags"))
+        texts = (measurement, *tags, *tags.values()) if isinstance(tags, Mapping) else (None,)
+        if not (isinstance(at, int) and all(isinstance(text, str) for text in texts)):
+            raise errors.PointsRefused(
+                f"point {number} cannot be routed: time {at!r}, measurement {measurement!r}, tags {tags!r}",
+                value=point,
+                rule="time is an integer of nanoseconds since 1970; the measurement and all tags are strings",
+                remedy="convert them before the write",
+            )
+
+
 def _is_expired(snapshot: Snapshot, missing: MissingGroup) -> bool:
     policy = snapshot.policy(missing.database, missing.policy)
     return is_expired(group_window(missing.at, policy.group_duration)[1], policy.duration, time.time_ns())
+
+
+def _note_error(causes: Mapping[_Part[P], EtcdMetaError | None], error: EtcdMetaError) -> None:
+    """Adds an error of the store to the cause that each part had before."""
+    for part, cause in causes.items():
+        part.is_final |= isinstance(error, _FINAL)
+        if isinstance(cause, errors.ShardUnavailable) and isinstance(part.route, Route) and not part.is_final:
+            message = f"{cause.message}, and the owners cannot be updated: {error.message}"
+            part.cause = errors.ShardUnavailable(message, value=cause.value, remedy=error.remedy)
+        else:
+            part.cause = error
 
 
 def _find_final_refusal(sends: Iterable[Send[P]]) -> EtcdMetaError | None:

@@ -71,7 +71,7 @@ def return_without_copy():
 
 
 def never_return():
-    wrap(CatchingUp, "_find_next", lambda *_: None)
+    wrap(CatchingUp, "find_next", lambda *_: None)
 
 
 REMOVALS = {

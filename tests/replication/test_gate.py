@@ -101,6 +101,10 @@ def test_lost_file_needs_a_decision(db):
         with pytest.raises(errors.GateFileLost, match="owns 1 shard"):
             two.open_gate()
     two.points.clear()
+    two.path.write_bytes(intact)
+    with pytest.raises(errors.ConfigurationInvalid, match="delete"):
+        two.open_gate(shard_files="lost")
+    two.path.unlink()
     two.open_gate(shard_files="lost")
     assert db.statuses() == {1: "active", 2: "catching up"}
     two.start()
@@ -131,7 +135,10 @@ def test_file_belongs_to_one_gate(db, meta_store, tmp_path):
     one, _ = db.create(nodes=2, replicas=2)
     with pytest.raises(errors.NodeAlreadyRunning):
         Gate(db.store, 1, one.path)
-    one.gate.close()
+    with one.gate.admit(db.ticket(1)):
+        one.gate.close()
+        with pytest.raises(errors.NodeAlreadyRunning):  # its exports would not wait for this write
+            Gate(db.store, 1, one.path)
     for error, arguments in [
         (errors.NodeIdentityRefused, (db.store, 2, one.path)),
         (errors.WrongCluster, (meta_store, 1, one.path)),

@@ -3,6 +3,9 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -69,6 +72,17 @@ def test_many_routers_mark_each_shard_once_and_store_no_text_of_errors(db):
     assert len([entry for entry in db.store.history() if "must catch up" in entry.summary]) == 1
 
 
+def test_points_of_wrong_types_are_refused_before_anything_is_sent(db):
+    db.create(nodes=1, replicas=1)
+    good = {"time": NOW, "measurement": "cpu", "tags": {"host": "a"}}
+    for wrong in ({"time": datetime.now(UTC)}, {"measurement": None}, {"tags": {"core": 1}}, {"tags": None}):
+        points = [SimpleNamespace(**good), SimpleNamespace(**good | wrong)]
+        with pytest.raises(errors.NotAcknowledged, match="point 2 cannot be routed") as raised:
+            db.router.write("metrics", "", points, timeout=TIMEOUT)
+        assert (raised.value.points, raised.value.is_retryable) == (points, False)
+    assert db.nodes[1].points == {1: set(db.acknowledged)}
+
+
 def test_bad_points_are_named_and_mark_nobody(db):
     db.create(nodes=2, replicas=2)
     good, bad = db.new_points(NOW - WEEK), db.new_points()
@@ -107,6 +121,17 @@ def test_without_commits_writes_need_all_owners(db, etcd, single_etcd, proxy_fac
     two.crash()
     assert refused(db, router, timeout=0.2).is_retryable
     db.check()
+
+
+def test_write_does_not_wait_for_a_commit_beyond_its_timeout(db, monkeypatch):
+    """A store waits longer than it was told for the outcome of a commit that it has sent."""
+    _, two = db.create(nodes=2, replicas=2)
+    two.crash()
+    end, ended = threading.Event(), []
+    monkeypatch.setattr(db.store, "execute", lambda *_, **__: ended.append(end.wait(TIMEOUT)) or Mock())
+    db.resources.callback(end.set)
+    error = refused(db, timeout=0.3)
+    assert (error.is_retryable, ended) == (True, [])
 
 
 def test_another_node_at_the_address_does_not_count(db):
