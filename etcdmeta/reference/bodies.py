@@ -15,6 +15,8 @@ from etcdmeta.reference.storage import Row
 
 MAX_WRITE_BYTES = 25_000_000
 MAX_ROWS_BYTES = 500_000_000
+BATCH_BYTES = 1_000_000
+"""Of rows. An owner must store a batch within the router's ``send_timeout``, or it counts as silent."""
 
 _Int64 = Annotated[int, Field(ge=-(2**63), lt=2**63)]
 _ROWS = TypeAdapter[list[Row]](Annotated[list[tuple[_Int64, str, str, _Int64, str]], FailFast()])
@@ -32,12 +34,18 @@ def decompress(body: bytes, encoding: str) -> bytes:
     return body
 
 
-def collect_points(lines: Iterable[Point]) -> list[Point]:
+def collect_batches(lines: Iterable[Point]) -> list[list[Point]]:
     """Each row repeats its series, so a small body can have more rows than an owner takes."""
-    points = list(lines)
-    if sum((len(json.dumps(point.series)) + 60) * len(point.fields) for point in points) > MAX_ROWS_BYTES // 2:
+    batches, total, limit = [list[Point]()], 0, BATCH_BYTES
+    for point in lines:
+        if total >= limit:
+            batches.append([])
+            limit = total + BATCH_BYTES
+        batches[-1].append(point)
+        total += (len(json.dumps(point.series)) + 60) * len(point.fields)
+    if total > MAX_ROWS_BYTES // 2:
         raise PointsRefused("the write has too many fields for the length of its series", remedy="split it")
-    return points
+    return batches
 
 
 def parse_rows(body: bytes) -> list[Row]:

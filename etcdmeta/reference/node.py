@@ -8,14 +8,14 @@ For other nodes:  POST /shard/write, GET /shard/read, GET /shard/export, each wi
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 
 from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, web
 from aiohttp.typedefs import Handler
 
 from etcdmeta import AsyncMetaStore, errors
-from etcdmeta.reference.bodies import MAX_ROWS_BYTES, MAX_WRITE_BYTES, collect_points, decompress, parse_rows
+from etcdmeta.reference.bodies import MAX_ROWS_BYTES, MAX_WRITE_BYTES, collect_batches, decompress, parse_rows
 from etcdmeta.reference.line_protocol import MAX_TIME, MIN_TIME, Point, format_line, parse
 from etcdmeta.reference.storage import Row, Storage
 from etcdmeta.replication import Admission, AsyncRouter, Destination, Gate, ShardRead, remote_error
@@ -50,8 +50,18 @@ class Node:
     async def write(self, request: web.Request) -> web.Response:
         body = decompress(await request.read(), request.headers.get("Content-Encoding", ""))
         lines = parse(body, request.query.get("precision") or "ns", time.time_ns())
-        points = await asyncio.to_thread(collect_points, lines)
-        await self.router.write(*get_policy(request), points, min_copies=get_number(request, "min_copies", 1))
+        batches = await asyncio.to_thread(collect_batches, lines)
+        failures: list[tuple[Sequence[Point], errors.EtcdMetaError]] = []
+        for done, batch in enumerate(batches, 1):
+            try:
+                await self.router.write(*get_policy(request), batch, min_copies=get_number(request, "min_copies", 1))
+            except errors.NotAcknowledged as error:
+                failures += error.failures
+                if error.is_retryable:  # the client repeats the whole request
+                    failures += [(rest, error) for rest in batches[done:]]
+                    break
+        if failures:
+            raise errors.NotAcknowledged.from_failures(failures, sum(map(len, batches)))
         return web.Response(status=204)
 
     async def send(self, to: Destination, points: list[Point]) -> None:

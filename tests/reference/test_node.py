@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import subprocess
+import time
 import urllib.request
 from contextlib import nullcontext
 from gzip import compress
@@ -15,6 +16,8 @@ from influxdb import InfluxDBClient
 
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded.ports import PortLease
+from etcdmeta.reference.bodies import collect_batches
+from etcdmeta.reference.line_protocol import parse
 from etcdmeta.reference.node import Node
 from etcdmeta.reference.storage import Storage
 from tests.influxdb_server.conftest import influxd  # noqa: F401
@@ -91,6 +94,19 @@ def test_refusals_store_nothing(cluster):
     for body in (compress(b"m v=123456", 0)[:-11], compress(b"\n" * 25_000_001)):
         assert request(f"{two}/write?db=strict", body, {"Content-Encoding": "gzip"})[0] == 400
     assert request(f"{one}/read?db=strict&end={10**30}") == (200, "")
+
+
+def test_large_writes_are_sent_in_batches(cluster):
+    one, _, port = cluster
+    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE large WITH DURATION 1d")
+    now = time.time_ns()
+    lines = "".join(f"m,long={'x' * 10_000} v={n}i {now + n}\n" for n in range(250))
+    assert [len(batch) for batch in collect_batches(parse(lines.encode(), "ns", now))] == [100, 100, 50]
+    status, text = request(f"{one}/write?db=large&min_copies=2", lines.encode())
+    assert (status, text[:10]) == (503, "250 of 250")
+    status, text = request(f"{one}/write?db=large", f"expired v=1 1\n{lines}expired v=1 2".encode())
+    assert (status, text[:8]) == (400, "2 of 252")
+    assert request(f"{one}/read?db=large") == (200, lines)
 
 
 def test_a_receiver_may_disconnect(tmp_path):
