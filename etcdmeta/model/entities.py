@@ -318,7 +318,8 @@ class CopyProgress(Record):
 class EpochStart(FrozenModel):
     """How a restore began an epoch: it branched off ``parent`` at ``parent_generation``. Each is 0 if unknown.
 
-    ``supersedes``: the epochs on other branches that were given up.
+    ``supersedes``: the epochs on other branches that were given up. ``highest_shard``: the counter of shard ids with
+    which the epoch began. Unlike `ClusterRecord.ids_before_restore`, it stays if more ids are skipped later.
     """
 
     epoch: Id
@@ -326,6 +327,7 @@ class EpochStart(FrozenModel):
     parent_generation: int = 0
     began_at: int = 0
     supersedes: tuple[int, ...] = ()
+    highest_shard: int = 0
 
 
 class RestoreNotice(FrozenModel):

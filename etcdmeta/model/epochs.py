@@ -103,19 +103,21 @@ def begin_epoch(
     if not 0 < epoch < 2**64 or epoch in known.epochs:
         raise InvalidInput(f"invalid epoch: {epoch}", value=epoch, rule="a new random 64-bit number")
     recorded = KnownHistory.of_record(cluster.model_copy(update={"restore_notice": None})).epochs
+    counters = known.ids_with_margin(id_margin)
     start = EpochStart(
         epoch=epoch,
         parent=cluster.epoch,
         parent_generation=ClusterState(cluster, generation).data_generation,
         began_at=now,
         supersedes=tuple(sorted(known.epochs - recorded)),
+        highest_shard=counters["shard"],
     )
     return cluster.model_copy(
         update={
             "epoch": epoch,
             "epochs": (*cluster.epochs, start),
             "generation_base": known.generation - commits,
-            "ids_before_restore": known.ids_with_margin(id_margin),
+            "ids_before_restore": counters,
             "held": True,
             "read_only": cluster.is_read_only_by_operator,
             "restore_notice": None,

@@ -6,6 +6,7 @@ an owner says nothing about its files from before the restore. Each node lists t
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -64,8 +65,10 @@ def next_report(
     old = tuple(sorted(i for i in shard_ids if boundary is None or not boundary < i <= highest_id))
     # A copy that the restored metadata calls unfinished or failed may have become the only good one. That does not
     # apply to copies that began later, so it counts only directly after a restore.
+    # Neither does the id prove then that a file is new: the restore may have skipped too few.
     is_first = previous is None and boundary is not None
-    kept = still_kept(snapshot, report, (i for i in old if is_first or find_owner(snapshot, node_id, i) is None))
+    unowned = [i for i in (shard_ids if is_first else old) if find_owner(snapshot, node_id, i) is None]
+    kept = still_kept(snapshot, report, (*old, *unowned) if is_first else unowned)
     return report.model_copy(update={"shards": old, "kept": kept, "is_final": not cluster.held})
 
 
@@ -83,14 +86,17 @@ class MergeStep(NamedTuple):
 def merge_steps(snapshot: Snapshot) -> Iterator[MergeStep]:
     """All steps of a merge, done or not: from each node that has reported files of a shard, to each other owner.
 
-    Failed owners are no targets: they copy from a serving owner before they serve again.
+    Failed owners are no targets: they copy from a serving owner before they serve again. Shards that were created
+    since the restore are left out: a file from before it with the same id has the points of another shard.
     """
+    start = snapshot.cluster.epoch_start if snapshot.cluster else None
+    highest = start.highest_shard if start and start.highest_shard else math.inf
     sources = defaultdict(list)
     for node in snapshot.nodes():
         if report := snapshot.file_report(node.id):
             kept = set(report.kept)
             for shard_id in kept.union(report.shards):
-                if shard_id in kept or find_owner(snapshot, node.id, shard_id):
+                if shard_id <= highest and (shard_id in kept or find_owner(snapshot, node.id, shard_id)):
                     sources[shard_id].append(node.id)
     for shard_id, node_ids in sorted(sources.items(), reverse=True):  # the newest data first
         group = snapshot.find_group_of_shard(shard_id)

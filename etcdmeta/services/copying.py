@@ -338,7 +338,7 @@ class Copying:
         failure: BaseException | None = None
         try:
             if not copy.progress_revision:
-                # The record was deleted manually. It is needed, because the limits of plans count these records.
+                # The record was deleted manually, or lost in a restore. The limits of plans count these records.
                 await asyncio.to_thread(reporter.write, None, None)
             if self._gate is None:
                 await self._deletion.inventory.require_replaceable(shard_id)

@@ -14,6 +14,7 @@ from etcdmeta.commands.cluster import AcceptRestore
 from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.commands.replication import SetGateUse
 from etcdmeta.errors import EtcdMetaError, Fenced, Refused, StoreClosed, TooStale
+from etcdmeta.model.epochs import MAX_ID_MARGIN
 from etcdmeta.model.file_report import FileReport
 from etcdmeta.model.kept_files import find_owner, next_report, was_restored
 from etcdmeta.model.snapshot import Snapshot
@@ -131,7 +132,12 @@ class FileInventory:
         previous = stored or (self._unstored if self._unstored and self._unstored.epoch == epoch else None)
         store = files.store
         next_ids = read_next_ids(store.strategy, store.keyspace, {"shard": 1}, deadline=store.internal.deadline(None))
-        report = next_report(snapshot, files.node_id, previous, shard_ids, next_ids["shard"][0] - 1)
+        counter = next_ids["shard"][0] - 1
+        report = next_report(snapshot, files.node_id, previous, shard_ids, counter)
+        # A number far above the counter is not a shard's id, and skipping it could use up all ids.
+        unskipped = [i for i in report.kept if counter < i <= counter + MAX_ID_MARGIN]
+        if unskipped and snapshot.cluster.epoch_start:
+            self._skip_ids(max(unskipped))
         is_reported = report == stored or self._store_report(report)
         self._unstored = None if is_reported else report
         return Findings(epoch, unowned.difference(report.kept), report.kept, is_reported)
@@ -145,6 +151,17 @@ class FileInventory:
             found = self._files.store.history(limit=1, commands=[AcceptRestore.NAME], timeout=_LEDGER_TIMEOUT_SECONDS)
             self._restores_in_ledger[cluster.epoch] = bool(found)
         return self._restores_in_ledger[cluster.epoch]
+
+    def _skip_ids(self, shard_id: int) -> None:
+        """The restore has skipped too few ids. A new shard must not get the id and the files of a lost one."""
+        store = self._files.store
+        try:
+            if (command := store.internal.restore_report(shard_id)) is not None:
+                log.warning("%s", store.execute(command, fence=self._files.fence()).summary)
+        except StoreClosed:
+            raise
+        except EtcdMetaError as error:
+            log.warning("cannot skip the id of the kept shard %d yet: %s", shard_id, error.message)
 
     def _store_report(self, report: FileReport) -> bool:
         command = ReportFiles(**{name: getattr(report, name) for name in ReportFiles.model_fields})

@@ -296,7 +296,8 @@ class CommitThread:
                 return prepare_request(request, snapshot, now)
             except IdsNotReserved as error:
                 missing = {kind: count - len(request.ids.get(kind, ())) for kind, count in error.needed.items()}
-                for kind, ids in self._ids.reserve(missing, deadline=request.deadline).items():
+                last_commit = find_last_commit(snapshot, self._keyspace)
+                for kind, ids in self._ids.reserve(missing, deadline=request.deadline, last_commit=last_commit).items():
                     request.ids.setdefault(kind, []).extend(ids)
 
     def _prove_current(self, requests: Sequence[CommitRequest]) -> None:

@@ -50,8 +50,13 @@ class IdReserver:
         self._block_size = 1
         self._last_conflict = float("-inf")
 
-    def reserve(self, needed: Mapping[str, int], *, deadline: float) -> dict[str, list[int]]:
+    def reserve(
+        self, needed: Mapping[str, int], *, deadline: float, last_commit: Compare | None = None
+    ) -> dict[str, list[int]]:
         """Reserve ids. ``needed``: how many, by kind.
+
+        ``last_commit``: proves that etcd still has the history in which the counters were last seen. A restored etcd
+        uses revisions again, so a mod revision alone could match, and the counter would go back to lost ids.
 
         Raises `ConflictPersists`, `Unavailable` and the other errors of the strategy.
         """
@@ -66,22 +71,24 @@ class IdReserver:
                     value=dict(needed),
                     remedy="try again, or with a longer timeout; nothing was changed",
                 )
-            self._reserve_block(missing, deadline)
+            if self._reserve_block(missing, deadline, last_commit):
+                last_commit = None  # the counters were just read
         taken = {}
         for kind, count in needed.items():
             reserved = self._counter(kind).reserved
             taken[kind], reserved[:count] = reserved[:count], []
         return taken
 
-    def _reserve_block(self, missing: Mapping[str, int], deadline: float) -> None:
-        """Try once to raise the counters. If that fails, read them for the next attempt."""
+    def _reserve_block(self, missing: Mapping[str, int], deadline: float, last_commit: Compare | None) -> bool:
+        """Try once to raise the counters. If that fails, read them for the next attempt. False without an answer."""
         if time.monotonic() - self._last_conflict > BLOCK_RESET_SECONDS:
             self._block_size = 1
         sizes = {kind: max(count, self._block_size) for kind, count in missing.items()}
         counters = {kind: self._counter(kind) for kind in missing}
         key = {kind: self._keyspace.absolute(keys.id_counter(kind)) for kind in missing}
+        compares = tuple(Compare.mod_revision(key[kind], counter.mod_revision) for kind, counter in counters.items())
         txn = Transaction(
-            tuple(Compare.mod_revision(key[kind], counter.mod_revision) for kind, counter in counters.items()),
+            compares if last_commit is None else (*compares, last_commit),
             tuple(
                 Put(key[kind], pb.IdCounter(highest=counter.highest + sizes[kind]).SerializeToString())
                 for kind, counter in counters.items()
@@ -95,14 +102,14 @@ class IdReserver:
                 raise lost.refusal from lost
             # Whether the ids were reserved or not, no other process gets them. The next attempt continues behind them.
             time.sleep(min(random.uniform(0, 0.05), max(0.0, deadline - time.monotonic())))
-            return
+            return False
         if result.succeeded:
             for kind, counter in counters.items():
                 first = counter.highest + 1
                 counter.reserved.extend(range(first, first + sizes[kind]))
                 counter.highest += sizes[kind]
                 counter.mod_revision = result.header.revision
-            return
+            return True
         # A process does not know the counters before its first attempt, which fails unless they do not exist yet. That
         # is not a conflict.
         is_conflict = any(counter.mod_revision for counter in counters.values())
@@ -112,6 +119,7 @@ class IdReserver:
         if is_conflict:
             self._block_size = min(MAX_BLOCK_SIZE, self._block_size * 2)
             self._last_conflict = time.monotonic()
+        return True
 
     def _counter(self, kind: str) -> _Counter:
         return self._counters.setdefault(kind, _Counter())

@@ -49,6 +49,10 @@ class StoreInternals:
         self._cache.check_open()
         return self._cache.listeners.tap(callback)
 
+    def read_with_liveness(self, timeout: float | None = None) -> Snapshot:
+        """Like `MetaStore.read_consistent`, but it also shows each node that has started or stopped before the call."""
+        return self._cache.read_with_liveness(self.deadline(timeout))
+
     def submit(self, operations: Sequence[Operation], *, timeout: float | None = None) -> tuple[Outcome, ...]:
         """Commit operations in one transaction. An agent uses this for its callers' operations.
 
@@ -98,9 +102,13 @@ class StoreInternals:
             counters=revisions,
         )
 
-    def restore_report(self) -> Command | None:
-        """The command that records what this store knows about a restore. None if there is nothing to record."""
+    def restore_report(self, highest_shard: int = 0) -> Command | None:
+        """The command that records what this store knows about a restore. None if there is nothing to record.
+
+        ``highest_shard``: an id that was in use before the restore, as a file shows.
+        """
         snapshot, lost, is_noticed = self._cache.restore_evidence()
+        lost |= KnownHistory(highest_ids={"shard": highest_shard})
         cluster = snapshot.cluster
         if cluster is None:
             return None

@@ -25,6 +25,7 @@ from pathlib import Path
 
 from etcdmeta.cache import messages
 from etcdmeta.cache.config import FollowerConfig
+from etcdmeta.cache.connection import find_divergence
 from etcdmeta.cache.continuity import cluster_destroyed, find_probe_anomaly, generation_record_of
 from etcdmeta.cache.follower import Follower
 from etcdmeta.cache.restores import RestoreEvidence
@@ -47,7 +48,7 @@ from etcdmeta.errors import (
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import GenerationRecord
 from etcdmeta.records import keys
-from etcdmeta.records.keys import Keyspace
+from etcdmeta.records.keys import Keyspace, RecordKind
 from etcdmeta.store.cache_file import load_snapshot, save_snapshot
 from etcdmeta.store.listeners import ChangeListeners, ChangeStream, RevisionWaiters, Signal, seconds_until
 
@@ -192,6 +193,8 @@ class LocalCache:
         `ClusterDestroyed`, `Unavailable`, and the other errors of the strategy.
         """
         before = self.snapshot()
+        if time.monotonic() >= deadline and isinstance(outage := self._follower.problem, Unavailable):
+            raise outage  # the strategy could only report that it had no time
         key = self._keyspace.absolute(keys.GENERATION)
         current = generation_record_of(self._strategy.read(key, deadline=deadline).kvs)
         if current is None:
@@ -210,8 +213,33 @@ class LocalCache:
             )
         snapshot = self.snapshot()
         if is_other_history(before, snapshot):
-            raise self._follower.problem or ClusterRestored("etcd was restored during the read", remedy="read again")
+            if (problem := self._follower.problem) is not None:
+                raise problem
+            return self.read_consistent(deadline)  # the restore is accepted; the revision may be of the old epoch
         self._check_same_history(current, snapshot.generation_record)
+        return snapshot
+
+    def read_with_liveness(self, deadline: float) -> Snapshot:
+        """Like `read_consistent`, and with every change of liveness before this call. Takes two reads from etcd.
+
+        A deleted key leaves no revision to wait for, so the cache is compared with a list of the keys.
+        """
+        snapshot = self.read_consistent(deadline)
+        start, end = map(self._keyspace.absolute, keys.LIVENESS_RANGE)
+        pages = list(self._strategy.list(start, end, deadline=deadline))
+        kvs, revision = [kv for page in pages for kv in page.kvs], pages[0].header.revision
+        prefix_length = len(self._keyspace.prefix)
+        while snapshot.revision < revision and find_divergence(snapshot, RecordKind.LIVENESS, kvs, prefix_length):
+            if not self.wait_for_newer(snapshot, deadline):
+                self.check_open()
+                raise WaitTimedOut(
+                    "the local cache did not learn in time which nodes are live",
+                    rule="this answer needs the current liveness of the nodes",
+                    remedy="try again, or look at `etcdmeta health`",
+                )
+            before, snapshot = snapshot, self.snapshot()
+            if is_other_history(before, snapshot):
+                return self.read_with_liveness(deadline)
         return snapshot
 
     def _check_same_history(self, earlier: GenerationRecord | None, later: GenerationRecord | None) -> None:

@@ -24,7 +24,7 @@ from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.pb import records_pb2 as pb
 from tests.campaign.history import Revision, Row, World, read_history
 from tests.campaign.intruder import OTHER_APPLICATION_KEY
-from tests.campaign.invariants import Records, find_unserved_shards, find_violations, used_ids
+from tests.campaign.invariants import Copy, Records, find_copies, find_unserved_shards, find_violations, used_ids
 from tests.campaign.journal import read_journal
 
 if TYPE_CHECKING:
@@ -92,6 +92,7 @@ class Checker:
         self._commits: defaultdict[str, list[Commit]] = defaultdict(list)
         self._born: dict[tuple[str, int], tuple[int, int]] = {}
         """The world and revision in which each id was first used."""
+        self._recovered_copies: set[Copy] = set()
         self._submitted: dict[str, float] = {}
         """When each operation was submitted for the last time."""
 
@@ -140,7 +141,9 @@ class Checker:
         for revision in self._worlds[number].revisions:
             apply(revision, recovered)
             if CLUSTER in recovered:
-                for kind, ids in used_ids(Records(record_values(recovered))).items():
+                records = Records(record_values(recovered))
+                self._recovered_copies |= find_copies(records)
+                for kind, ids in used_ids(records).items():
                     self._born.update({(kind, each): (number, revision.number) for each in ids})
                 break
         old, expected = self._worlds[number - 1], record_values(recovered)
@@ -153,7 +156,8 @@ class Checker:
             self._find(f"world {number} was not recovered with the records of revision {seen_by_all} or a later one")
 
     def _replay(self, number: int, world: World, replay: Replay) -> None:
-        rows, records = replay.rows, Records({key: row.value for key, row in replay.rows.items()})
+        rows = replay.rows
+        records = Records({key: row.value for key, row in rows.items()}, self._recovered_copies)
         digest = sum(digest_stored(key, row) for key, row in rows.items() if key.startswith("state/"))
         replay.revisions.append(world.cut)
         replay.digests.append(digest)

@@ -15,7 +15,7 @@ from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.pb import records_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Collection, Iterator, Mapping
 
 SERVING = {"", "leaving"}
 """How the statuses active and leaving are stored."""
@@ -34,10 +34,18 @@ _MESSAGES: dict[RecordKind, Any] = {
 }
 
 
-class Records:
-    """The decoded records at one revision."""
+Copy = tuple[int, int, int, int, int]
+"""Database, policy, shard and node, as in the key of the progress; and the attempt."""
 
-    def __init__(self, values: Mapping[str, bytes]) -> None:
+
+class Records:
+    """The decoded records at one revision.
+
+    ``recovered_copies``: those that ran when etcd was emptied. A recovery leaves their progress to their nodes.
+    """
+
+    def __init__(self, values: Mapping[str, bytes], recovered_copies: Collection[Copy] = ()) -> None:
+        self.recovered_copies = recovered_copies
         self._kinds: defaultdict[RecordKind, dict[tuple[Any, ...], Any]] = defaultdict(dict)
         self.counters: dict[str, int] = {}
         for key, value in values.items():
@@ -129,9 +137,19 @@ def _groups(records: Records) -> Iterator[str]:
                 yield f"shard groups {one} and {other} are live and cover the same time"
 
 
+def find_copies(records: Records) -> set[Copy]:
+    return {
+        (d, p, shard.id, owner.node_id, owner.attempt)
+        for (d, p, _, _), group in records[RecordKind.GROUP].items()
+        if not group.HasField("deleted_at")
+        for shard in group.shards
+        for owner in shard.owners
+        if owner.status == "copying"
+    }
+
+
 def _owners(records: Records) -> Iterator[str]:
-    copying = set()
-    for (d, p, _, _), group in records[RecordKind.GROUP].items():
+    for group in records[RecordKind.GROUP].values():
         if group.HasField("deleted_at"):
             continue
         for shard in group.shards:
@@ -142,9 +160,9 @@ def _owners(records: Records) -> Iterator[str]:
                 node = records[RecordKind.NODE].get((owner.node_id,))
                 if node is None or node.state == "removed":
                     yield f"shard {shard.id} is live, but its owner, node {owner.node_id}, is removed"
-                if owner.status == "copying":
-                    copying.add((d, p, shard.id, owner.node_id))
-    if copying != records[RecordKind.PROGRESS].keys():
+    copies = find_copies(records)
+    required = {copy[:4] for copy in copies.difference(records.recovered_copies)}
+    if not required <= records[RecordKind.PROGRESS].keys() <= {copy[:4] for copy in copies}:
         yield "the copies in progress do not match the owners that are copying"
 
 

@@ -8,6 +8,7 @@ from etcdmeta.commands.hold import ReleaseCluster, ReleaseFiles, ReportFiles
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.errors import NotFound, Refused, UnknownCommand
 from etcdmeta.model.entities import Liveness
+from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.kept_files import kept_files
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -116,6 +117,34 @@ def test_files_stay_kept_while_their_disk_is_away(site):
         disk.settled()
         disk.points = points
         assert disk.settled() == {1, created, 10**9}
+
+
+@pytest.mark.parametrize("through_agent", [False, True])
+def test_the_ids_of_files_are_skipped_after_a_second_restore_of_one_backup(site, through_agent):
+    site.backup()
+    site.restore()
+    lost = site.write(2)
+    site.restore()
+    site.disks[3].points[2**63] = set()
+    with ExitStack() as stack:
+        store = site.store
+        if through_agent:
+            store = site.world.open(AgentStrategy([stack.enter_context(serve_agent(store)).address]))
+        stack.enter_context(site.node(3, store))
+        site.wait_kept(3, lost[3], 2**63)
+    assert min(site.write(3).values()) == lost[3] + ID_MARGIN + 1
+
+
+def test_a_late_node_keeps_files_whose_ids_were_used_again(site):
+    site.backup()
+    site.restore()
+    lost = site.write(2)[2]
+    site.restore()
+    site.store.create_database("new", group_duration="1h")
+    assert lost in site.write(0, "new").values()
+    site.store.drop_database("new")
+    with site.node(2) as disk:
+        assert lost in disk.settled()
 
 
 def test_a_release_applies_to_one_restore(site):

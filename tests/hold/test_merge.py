@@ -56,6 +56,17 @@ def test_merge_through_an_agent(site):
     assert set(three.points) == {1, 2}
 
 
+def test_files_of_a_lost_shard_are_not_merged_into_a_new_one_with_its_id(site):
+    site.backup()
+    site.restore()
+    reused = site.write(2)[1]
+    site.disks[2].points = {reused: {"of a lost shard"}, reused + 50: set()}
+    with gated(site, 1, 2, 3):
+        site.wait_kept(2, reused, reused + 50)
+        assert merge_copies(site.store, timeout=TIMEOUT).is_complete
+    assert site.disks[1].points[reused] == {"first"}
+
+
 def test_a_silent_node_is_named_and_merged_after_the_release(site):
     one, two, _ = diverge(site)
     with gated(site, 1, 2):

@@ -34,3 +34,18 @@ def test_list_may_take_longer_than_the_timeout_of_a_page(local: World) -> None:
     assert isinstance(shared, LocalCluster)
     slow = local.open(SlowStrategy(shared), follower=FollowerConfig(page_timeout=0.5))
     assert len(slow.snapshot().databases()) == 5
+
+
+def test_consistent_read_during_which_the_epoch_changes(local: World, monkeypatch) -> None:
+    reader = local.open()
+    reader.init_cluster()
+    operator = local.open()
+    old, read = reader.snapshot().cluster.epoch, reader.strategy.read
+
+    def accept_then_read(*arguments, **options):
+        monkeypatch.undo()
+        operator.accept_restore()
+        return read(*arguments, **options)
+
+    monkeypatch.setattr(reader.strategy, "read", accept_then_read)
+    assert reader.read_consistent().cluster.epoch == operator.snapshot().cluster.epoch != old

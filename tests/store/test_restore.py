@@ -11,10 +11,12 @@ import pytest
 from etcdmeta import MetaStore, errors
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.cache.diff import list_records
+from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.consensus.local.client import LocalWatchStream
+from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.store.listeners import Publication
 from etcdmeta.testing.stores import serve_agent
 from tests.store.worlds import DAY, NOW
@@ -91,6 +93,22 @@ def test_nothing_is_committed_on_lost_data(
         with pytest.raises(errors.ClusterRestored):
             late.execute(CreateShardGroup(database="lost", at=NOW + 90 * DAY))
         assert list_records(other.read_consistent()) == before
+
+
+@pytest.mark.parametrize("commits_since", [0, 1, 2, 3])
+def test_a_late_store_does_not_take_the_id_counters_back(
+    cluster: LocalCluster, store: MetaStore, late: MetaStore, commits_since: int
+) -> None:
+    """In one of the cases, the acceptance writes the counters at the revision at which ``late`` last wrote them."""
+    with MetaStore(LocalStrategy(cluster), cluster="prod") as other:
+        other.wait_live(10)
+        for number in range(commits_since):
+            other.execute(SetReadOnly(read_only=number % 2 == 0))
+        other.accept_restore()
+        other.execute(SetReadOnly(read_only=False))
+        with pytest.raises(errors.ClusterRestored):
+            late.execute(CreateShardGroup(database="lost", at=NOW + 90 * DAY))
+        assert other.create_shard_group("kept", "autogen", NOW).shards[0].id > ID_MARGIN
 
 
 @pytest.mark.parametrize("commits_since", [0, 1, 2, 3])

@@ -42,18 +42,20 @@ class Cluster(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: bool = ..., epochs: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., restore_notice: _Optional[_Union[RestoreNotice, _Mapping]] = ..., held: bool = ..., ids_before_restore: _Optional[_Mapping[str, int]] = ..., ledger_lost_at: _Optional[int] = ...) -> None: ...
 
 class EpochStart(_message.Message):
-    __slots__ = ("epoch", "parent", "parent_generation", "began_at", "supersedes")
+    __slots__ = ("epoch", "parent", "parent_generation", "began_at", "supersedes", "highest_shard")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
     PARENT_GENERATION_FIELD_NUMBER: _ClassVar[int]
     BEGAN_AT_FIELD_NUMBER: _ClassVar[int]
     SUPERSEDES_FIELD_NUMBER: _ClassVar[int]
+    HIGHEST_SHARD_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     parent: int
     parent_generation: int
     began_at: int
     supersedes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, epoch: _Optional[int] = ..., parent: _Optional[int] = ..., parent_generation: _Optional[int] = ..., began_at: _Optional[int] = ..., supersedes: _Optional[_Iterable[int]] = ...) -> None: ...
+    highest_shard: int
+    def __init__(self, epoch: _Optional[int] = ..., parent: _Optional[int] = ..., parent_generation: _Optional[int] = ..., began_at: _Optional[int] = ..., supersedes: _Optional[_Iterable[int]] = ..., highest_shard: _Optional[int] = ...) -> None: ...
 
 class RestoreNotice(_message.Message):
     __slots__ = ("epoch", "restored_generation", "lost_generation", "lost_epochs", "noticed_at", "was_read_only")
