@@ -107,7 +107,7 @@ def find_node_ids(snapshot: Snapshot, nodes: Sequence[int | str]) -> list[int]:
 
 
 def _read(store: MetaStore, timeout: float | None) -> Snapshot:
-    return require_cluster(store, store.read_consistent(timeout))
+    return require_cluster(store, store.internal.read_with_liveness(timeout))
 
 
 def _left(deadline: float) -> float:

@@ -139,6 +139,7 @@ class Heartbeat:
         # Start of the wait for another holder, and etcd's raft term at that time.
         self._waiting_since: tuple[float, int] | None = None
         self._key_was_present = False  # in the last snapshot, under whichever process
+        self._key_disappeared = False  # from a snapshot, since the key was last written
         self._failures_in_a_row = 0
         self._last_error: EtcdMetaError | None = None
 
@@ -198,6 +199,7 @@ class Heartbeat:
         was_present = self._key_was_present
         self._key_was_present = self._node_id in publication.snapshot.tables.liveness
         if was_present and not self._key_was_present:
+            self._key_disappeared = True
             self.wake()
 
     # --- the heartbeat's thread
@@ -261,6 +263,7 @@ class Heartbeat:
         asked_at = self._monotonic()
         since = self._clock.now()
         record = self._build_record(since, self._interruptions.interruptions(becoming_live_at=since))
+        self._key_disappeared = False
         found = self.key.acquire(encode_record(record))
         if found is not None:
             return self._wait_for_holder(found, asked_at)
@@ -304,8 +307,10 @@ class Heartbeat:
         update_due = self._stored_at + self._ttl / 2
         if self._stored_record is None or self._stored_record.database_problem != record.database_problem:
             update_due = self._stored_at  # routing depends on it
-        if (needs_update and self._monotonic() >= update_due) or self._snapshot_shows_other_holder():
-            self._stored_record = None
+        # In an etcd that was emptied, revisions start again: no snapshot is newer than the key that is lost.
+        is_in_doubt = self._key_disappeared or self._snapshot_shows_other_holder()
+        if (needs_update and self._monotonic() >= update_due) or is_in_doubt:
+            self._stored_record, self._key_disappeared = None, False
             if not self.key.write(encode_record(record)):
                 return self._mark_lost("its key was deleted from etcd, or another process holds it")
             self._stored_record, self._stored_at = record, self._monotonic()
@@ -325,7 +330,7 @@ class Heartbeat:
             return False
         timeout = self._ttl / 6  # both calls end before the lease needs renewing
         try:
-            self._store.read_consistent(timeout)
+            self._store.internal.read_with_liveness(timeout)
             self._store.execute(RecordDowntime(node_id=self._node_id), timeout=timeout)
         except EtcdMetaError as error:
             log.debug("node %d: cannot record yet that it is back: %s", self._node_id, error.message)

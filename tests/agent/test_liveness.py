@@ -36,6 +36,7 @@ from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.ledger import encode_generation
 from etcdmeta.testing.stores import serve_agent
 from tests.agent.client import wait_until
+from tests.late import late_watch
 
 DAY = 86_400 * 10**9
 NOW = 1_700_000_000 * 10**9
@@ -702,6 +703,7 @@ def shard_status(scenario: Scenario) -> tuple[str, Any]:
 def test_a_short_return_ends_the_outage(scenario: Scenario) -> None:
     scenario.join(NODE, down_since=NOW)
     assert scenario.current_snapshot().down_since(NODE) == NOW
-    scenario.live_heartbeat().key.release()
+    with late_watch(scenario.store):
+        scenario.live_heartbeat().key.release()
     snapshot = scenario.current_snapshot()
     assert (snapshot.is_live(NODE), snapshot.down_since(NODE)) == (False, None)

@@ -23,7 +23,7 @@ from etcdmeta.report.stop_check import StopCheck
 Nodes = Annotated[list[str], typer.Argument(metavar="NODE", help="Nodes, by id or host.")]
 
 
-@subcommand(app, "ok-to-stop", epilog="Exit code: 0 yes, 4 no, 124 no yes within --timeout.")
+@subcommand(app, "ok-to-stop", epilog="Exit code: 0 yes, 4 no, 5 unknown, 124 no yes within --timeout.")
 def ok_to_stop(
     session: CliSession,
     nodes: Nodes,

@@ -15,9 +15,11 @@ from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.services.repair import RepairService
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.services.stuck import find_stuck_copies
+from etcdmeta.testing.stores import serve_agent
 from tests.alerts.promtool import assert_alerts
 from tests.cli.test_troubles import TIMEOUT, _nodes_are_not_new, miss_writes, site  # noqa: F401
 from tests.docs.test_pages import page
+from tests.late import late_watch
 from tests.store.worlds import wait_until
 
 # ruff: noqa: F811
@@ -51,6 +53,20 @@ def test_only_complete_serving_copies_count(site, etcd_cli):
     site.follow(site.run("etcdmeta node ok-to-stop 1"), "shard explain")
 
 
+@pytest.mark.parametrize("through_agent", [False, True])
+def test_the_answer_waits_for_a_cache_that_has_not_seen_the_partner_stop_or_start(site, through_agent):
+    site.create(nodes=2)
+    target = f"agent://{site.store.snapshot().liveness(1).agent_address}" if through_agent else site.etcd.endpoints
+    with MetaStore.open(target, cluster=site.store.cluster_name, timeout=TIMEOUT) as store:
+        assert admin.ok_to_stop(store, 1)
+        with late_watch(store):
+            site.stop(2)
+            assert "n2 is down" in str(admin.ok_to_stop(store, 1))
+        with late_watch(store):
+            site.start(2)
+            assert admin.ok_to_stop(store, 1)
+
+
 def test_waits_end_when_the_node_has_caught_up(site, etcd_cli, notes):
     site.create(nodes=2)
     admin.start_maintenance(site.store, 2)
@@ -81,6 +97,17 @@ def test_no_yes_after_a_restore_or_without_etcd(etcd_cluster_factory, cli, tmp_p
         for wait in (False, True):
             with pytest.raises((errors.Unavailable, errors.WaitTimedOut)):
                 admin.ok_to_stop(store, 1, wait=wait, timeout=0.2)
+
+
+def test_an_agent_without_etcd_is_named_as_the_cause_when_the_time_is_up(etcd_cluster_factory):
+    etcd = etcd_cluster_factory(1)
+    with MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store, serve_agent(store) as agent:
+        store.add_node("db-1:8088")
+        with MetaStore.open(f"agent://{agent.address}", timeout=TIMEOUT) as client:
+            etcd.kill(0)
+            wait_until(lambda: "no connection to etcd" in str(client.freshness().problem), "the client knows")
+            with pytest.raises(errors.Unavailable, match="has no connection to etcd"):
+                admin.ok_to_stop(client, 1, timeout=0)
 
 
 def test_bad_input_changes_nothing(etcd_store, etcd_cli):
