@@ -32,6 +32,7 @@ def backup(store: MetaStore, file: str | Path, *, overwrite: bool = False, timeo
 class AskedAgents:
     """What the agents of the cluster have answered before a restore."""
 
+    store: MetaStore = field(repr=False)
     answers: Sequence[RecoverySource]
     tls: AgentTls
 
@@ -42,7 +43,10 @@ class AskedAgents:
     def wait(self, generation: int, *, timeout: float = FOLLOW_TIMEOUT) -> list[str]:
         """Wait until those that have answered follow the restored cluster. Returns the addresses of the late ones."""
         addresses = [answer.name for answer in self.answers if answer.generation]
-        return wait_for_agents(addresses, generation, timeout=timeout, **self.tls._asdict())
+        store = self.store
+        return wait_for_agents(
+            store.strategy, store.keyspace, addresses, generation, timeout=timeout, **self.tls._asdict()
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,13 +199,16 @@ def _ask_agents(
         addresses = [addresses]
     store, timeout = operator.store, operator.at_most(ASK_SECONDS * 4) / 4  # leaves time for the rest
     answers = ask_agents(store.strategy, store.keyspace, addresses, timeout=timeout, files=files, **tls._asdict())
-    return AskedAgents(answers, tls)
+    return AskedAgents(store, answers, tls)
 
 
 def _list_warnings(plan: RecoveryPlan) -> list[str]:
     warnings = list(plan.warnings)
     if silent := [source.name for source, _ in plan.sources if source.generation is None]:
-        warnings.append(f"no metadata from {pluralize(len(silent), 'source')}, which may be newer: {', '.join(silent)}")
+        warnings.append(
+            f"no metadata from {pluralize(len(silent), 'source')}, which may be newer: {', '.join(silent)}; "
+            "for an agent that is stopped, add the file picture.cache from its data directory to this command"
+        )
     if plan.need_password:
         names = ", ".join(map(repr, plan.need_password))
         warnings.append(f"these users need a new password (`etcdmeta user passwd --help`): {names}")

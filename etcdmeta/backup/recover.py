@@ -127,7 +127,14 @@ def plan_recovery(
     ancestors = [other for other in backups if state.contains(other)]
     lost = stored.cluster.announced_restore.lost_generation if stored and stored.cluster.announced_restore else 0
     reached = max(unsent, lost, target.marker.recovered_generation if target.marker else 0)
-    current = [b for b in backups if b.generation >= reached and all(map(b.contains, states))]
+    caches = [other for other in states if not other.is_complete]  # only these show that nothing has changed since
+    current = [
+        backup
+        for backup in backups
+        if backup.generation >= reached
+        and all(map(backup.contains, states))
+        and any(cache.contains(backup) for cache in caches)
+    ]
     all_hashes = _find_password_hashes(state, [*current, *ancestors, *backups])
     hashes = all_hashes if old_passwords else _find_password_hashes(state, current)
     need_password = [user.name for user in state.snapshot.users() if user.name not in hashes]

@@ -19,7 +19,7 @@ from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.restore import AnnounceRestore
 from etcdmeta.consensus.base import Strategy
-from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput
+from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, Unavailable
 from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.model.epochs import Ancestry, ClusterState, KnownHistory, compare_states
 from etcdmeta.model.snapshot import Snapshot
@@ -259,6 +259,8 @@ def ask_agents(
 
 
 def wait_for_agents(
+    strategy: Strategy,
+    keyspace: Keyspace,
     addresses: Iterable[str],
     generation: int,
     *,
@@ -269,18 +271,23 @@ def wait_for_agents(
 ) -> list[str]:
     """Waits until agents have the generation that a restore has begun with, and their nodes are live.
 
-    Returns the addresses of those for which this is not true after ``timeout`` seconds.
+    Returns the addresses of those for which this is not true after ``timeout`` seconds. etcd says which nodes are
+    live, because an agent may still count on a lease that was lost.
     """
     deadline, pending = time.monotonic() + timeout, list(addresses)
     while pending and (left := deadline - time.monotonic()) > 0:
         statuses = read_agent_statuses(pending, timeout=min(left, 5.0), ca=ca, cert=cert, key=key)
+        try:
+            live = {node.node_id for node in read_running_nodes(strategy, keyspace, deadline)}
+        except Unavailable:  # the restore is done nevertheless; the agents are reported as late
+            live = set()
         pending = [
             address
             for address, status in statuses.items()
             if isinstance(status, EtcdMetaError)
             or status.problem
             or status.generation < generation
-            or (status.node_id and not status.live_revision)
+            or (status.node_id and not (status.live_revision and status.node_id in live))
         ]
         time.sleep(0.2 if pending else 0)
     return pending

@@ -162,6 +162,10 @@ def find_cluster_problem(snapshot: Snapshot, *, initialised: bool) -> EtcdMetaEr
     return None
 
 
+IF_CLUSTER_WAS_LOST = "if it existed before, follow `etcdmeta help recovery`"
+"""While no agent runs, an etcd that has lost a cluster looks like one that never had it."""
+
+
 def find_emptied_cluster(snapshot: Snapshot) -> ClusterDestroyed | None:
     """The error for a new process that finds running agents, but not their cluster."""
     if snapshot.cluster is not None or not snapshot.tables.liveness:
@@ -179,7 +183,7 @@ def cluster_destroyed() -> ClusterDestroyed:
         "the cluster record or the generation was deleted from etcd; consistent reads and changes of the metadata "
         "are refused, and caches keep their last snapshot",
         rule="etcdmeta never deletes these records",
-        remedy="find out what deleted them, then run `etcdmeta cluster recover`",
+        remedy="find out what deleted them, then follow `etcdmeta help recovery`",
     )
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from etcdmeta.cache.continuity import find_emptied_cluster
+from etcdmeta.cache.continuity import IF_CLUSTER_WAS_LOST, find_emptied_cluster
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, SchemaTooNew, Unavailable
 from etcdmeta.model.health import Health, NodeCondition, ShardStatusBuilder, condition_of
@@ -101,6 +101,11 @@ class ClusterHealth:
         return [member for member in self.answering if member.version]
 
     @property
+    def without_leader(self) -> list[str]:
+        """The endpoints of etcd's members that answer, and know no leader."""
+        return [member.endpoint for member in self.reporting if not (member.leader or self.are_agents)]
+
+    @property
     def unchecked(self) -> list[str]:
         """One sentence if some of etcd's state was not checked, otherwise none."""
         if len(self.reporting) == len(self.answering):
@@ -136,7 +141,7 @@ def collect_health(
         raise refusals[0]
     warnings = find_member_warnings(members, are_agents=are_agents, quota=quota, any_version=any_version)
     if cache.cluster_id is None and cache.problem is None and math.isfinite(cache.age):
-        warnings.append(f"there is no cluster named {store.cluster_name!r}")
+        warnings.append(f"there is no cluster named {store.cluster_name!r}; {IF_CLUSTER_WAS_LOST}")
         cache = replace(cache, problem=find_emptied_cluster(store.latest()))
     try:
         snapshot = store.snapshot()

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from etcdmeta.cache.builder import TablesBuilder
-from etcdmeta.cache.continuity import find_emptied_cluster, ledger_key
+from etcdmeta.cache.continuity import IF_CLUSTER_WAS_LOST, find_emptied_cluster, ledger_key
 from etcdmeta.cache.diff import list_records
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, ReservedIds, check_size
 from etcdmeta.consensus.leased_key import Fence
@@ -259,7 +259,7 @@ def check_cluster_record(request: CommitRequest, snapshot: Snapshot) -> None:
         raise find_emptied_cluster(snapshot) or NotInitialised(
             "the cluster is not initialised",
             rule="a cluster is created by its first node, by `cluster init` or by an import, never by another command",
-            remedy="run `etcdmeta cluster init`, or check --cluster and --endpoints",
+            remedy=f"check --cluster and --endpoints; {IF_CLUSTER_WAS_LOST}; otherwise run `etcdmeta cluster init`",
         )
     if cluster.read_only and not request.is_repair:
         raise ReadOnly("the cluster is read-only", remedy="allow writes again with `etcdmeta cluster read-only off`")

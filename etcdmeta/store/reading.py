@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-from etcdmeta.cache.continuity import find_emptied_cluster
+from etcdmeta.cache.continuity import IF_CLUSTER_WAS_LOST, find_emptied_cluster
 from etcdmeta.errors import NotInitialised, WaitTimedOut
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.metastore import MetaStore
@@ -21,7 +21,7 @@ def require_cluster(store: MetaStore, snapshot: Snapshot) -> Snapshot:
         raise find_emptied_cluster(snapshot) or NotInitialised(
             f"there is no cluster named {store.cluster_name!r}",
             value=store.cluster_name,
-            remedy="create it with `etcdmeta cluster init`; the first node that joins does that, too",
+            remedy=f"{IF_CLUSTER_WAS_LOST}; a new one is created by `etcdmeta cluster init`, or by its first node",
         )
     return snapshot
 

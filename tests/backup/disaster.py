@@ -29,14 +29,14 @@ class Site(ExitStack):
         self.etcd, self.directory = etcd, directory
         self.agents = {}
 
-    def start_agent(self, number, **options):
+    def start_agent(self, number, ttl=3, **options):
         config = AgentConfig(
             data_dir=self.directory / f"agent-{number}",
             host=f"db-{number}:8088",
             listen="127.0.0.1:0",
             endpoints=self.etcd.endpoints,
             labels={"zone": f"z{number}"},
-            ttl=3,
+            ttl=ttl,
             timeout=30,
             reconnect_delay=0.1,
             **options,

@@ -98,6 +98,8 @@ def test_the_newest_state_is_restored_with_the_history_of_the_backup(lost, tmp_p
     ("given", "old_passwords", "need_password", "password"),
     [
         ((2,), True, ["zoe", 'O\'Hara "q"', "ann"], None),
+        ((0,), False, ["zoe", "ann", 'O\'Hara "q"'], None),
+        ((0,), True, [], "password of zoe"),
         ((0, 2), False, ["zoe", 'O\'Hara "q"', "ann"], None),
         ((0, 2), True, ["ann"], "password of zoe"),
         ((0, 2, 3), False, [], "changed"),
@@ -166,7 +168,7 @@ def test_an_interrupted_recovery_is_repeated(lost, tmp_path, crash_point, monkey
     options = {"choose": newest.name, "old_passwords": True, "id_margin": 10}
     for at in itertools.count():
         etcd = LocalCluster()
-        recover(LocalStrategy(etcd), [backup], tmp_path, id_margin=1000)
+        recover(LocalStrategy(etcd), [backup], tmp_path, id_margin=1000, old_passwords=True)
         block_writes(etcd)
         crashing = CrashingStrategy(etcd, at, crash_point)
         try:

@@ -82,6 +82,15 @@ def test_a_running_node_joins_again_after_a_restore_by_the_library(site, tmp_pat
     assert (node.identity_hash, node.labels["zone"]) == (identity_hash, "z2")
 
 
+def test_nodes_are_live_when_a_recovery_ends_although_no_renewal_was_due(site):
+    site.start_agent(2, ttl=3600)
+    site.agents[1].store.read_consistent()
+    site.etcd.wipe()
+    assert "not following" not in site.cli("cluster", "recover", "--agent", site.agents[1].address, "--yes").messages
+    with site.open_store() as store:
+        assert [store.snapshot().is_live(number) for number in (1, 2)] == [True, True]
+
+
 def test_the_agents_bring_back_what_a_snapshot_of_etcd_lacks(site, tmp_path):
     store = site.agents[1].store
     site.start_agent(2)
@@ -105,6 +114,7 @@ def test_the_agents_bring_back_what_a_snapshot_of_etcd_lacks(site, tmp_path):
         ("3", "no answer"),
     ]
     assert planned.items[0]["generation"] == before.generation
+    assert "picture.cache" in planned.messages, "the way to the metadata of the agent that does not answer"
     assert planned.json["summary"]["needPassword"] == ["ann", "bob"]
     assert "add --yes" in site.cli("cluster", "recover", code=2).messages
     assert not list(tmp_path.glob("*.backup"))

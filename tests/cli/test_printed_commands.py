@@ -131,7 +131,7 @@ def test_printed_commands_act_on_the_same_cluster(
         commands = COMMAND.findall(re.sub("usage:.*", "", result.out + result.err))
         assert commands if suggests else result.code == 0, (line, result)
         for command in commands:
-            assert shlex.join(given) in command or "--help" in command, line
+            assert shlex.join(given) in command or "--help" in command or command.startswith("etcdmeta help "), line
             pasted = paste(cli, command)
             assert pasted.code in (0, 8, 10, 124, 130), (line, command, pasted.err)
 
