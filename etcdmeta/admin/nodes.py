@@ -22,6 +22,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission, plan_replacement
 from etcdmeta.placement.layout import NO_TARGET, PlanDraft
+from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.plan_review import (
     describe_left_out,
     describe_shard_data,
@@ -68,7 +69,8 @@ class NodeChange:
         """Return a sentence about what will happen, and warnings, such as which data is lost."""
         plan = self.draft or self.plan
         if plan is None:
-            return self.question, _describe_forced_removal(self.snapshot, self.node_ids[0], self.allow_last)
+            warnings = _describe_forced_removal(self.snapshot, self.node_ids[0], self.allow_last)
+            return self.question, warnings + describe_removed_files(self.snapshot, self.node_ids)
         text, warnings = review_plan(self.snapshot, plan, self.question)
         if self.draft is not None and self.draft.left_out:
             warnings.append(describe_left_out(self.draft.left_out))

@@ -20,7 +20,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission
 from etcdmeta.placement.layout import NO_TARGET
-from etcdmeta.report.plan_review import find_plan_obstacles
+from etcdmeta.report.plan_review import find_plan_obstacles, review_plan
 from etcdmeta.report.plan_view import resume_command
 from etcdmeta.report.text import list_some
 from etcdmeta.services.follow_up import find_follow_ups, start_follow_up
@@ -40,11 +40,13 @@ def run_plan(
     empty its nodes; `WaitTimedOut` after ``timeout`` seconds, which leaves the plan running.
     """
     operator = Operator(store, timeout, on_progress)
-    store.read_consistent(timeout)
+    snapshot = store.read_consistent(timeout)
+    plan = snapshot.plan(plan_id)
+    warnings = review_plan(snapshot, plan)[1] if plan.state == PlanState.PROPOSED else []
     run = PlanRun(operator, plan_id)
     run.start()
-    for notice in run.notices:
-        operator.warn(notice)
+    for warning in dict.fromkeys([*warnings, *run.notices]):
+        operator.warn(warning)
     run.wait()
     run.require_done()
     require_drained(store.latest(), run.drained_nodes)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from etcdmeta.model.advice import Advice
-from etcdmeta.model.kept_files import kept_files, merge_status, nodes_ignoring_hold
+from etcdmeta.model.kept_files import kept_files, merge_status, nodes_ignoring_hold, unmerged_files
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
@@ -43,6 +43,21 @@ def find_file_warnings(snapshot: Snapshot) -> Iterator[str]:
 def describe_kept_files(kept: Mapping[int, Collection[int]]) -> str:
     """``3 shards on n1, 1 shard on n2``."""
     return list_some([f"{pluralize(len(shard_ids), 'shard')} on n{node_id}" for node_id, shard_ids in kept.items()])
+
+
+def describe_removed_files(snapshot: Snapshot, node_ids: Collection[int]) -> list[str]:
+    """Return warnings about the files from before a restore that leave the cluster with these nodes."""
+    by_node, unmerged, warnings = kept_files(snapshot), unmerged_files(snapshot), []
+    for node_id in node_ids:
+        if shard_ids := sorted(unmerged.get(node_id, ())):
+            warnings.append(
+                f"node {node_id} keeps files from before a restore that may have the only copy of points of "
+                f"{pluralize(len(shard_ids), 'shard')}: {list_some(shard_ids)}; they are not moved, and "
+                "`etcdmeta cluster files` lists no removed nodes"
+            )
+        elif snapshot.is_held and by_node.get(node_id, ()) is None:
+            warnings.append(f"node {node_id} has not reported its files since the restore: it may have the only copies")
+    return warnings
 
 
 def describe_release(snapshot: Snapshot) -> list[str]:

@@ -17,6 +17,7 @@ from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import LeftOutShard, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
+from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.text import format_period, format_size, list_some
 
 SHORT_DOWNTIME = HOUR
@@ -28,6 +29,8 @@ def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = 
     now, moves = time.time_ns(), plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
     warnings = describe_short_downtimes(snapshot, {move.from_node for move in moves}, now)
     warnings += find_ungated_copies(snapshot, moves, now).warnings
+    if removal_question(snapshot, plan):
+        warnings += describe_removed_files(snapshot, plan.subjects)
     sentences = [question]
     if moves:
         sentences.append(f"the plan {describe_extent(moves)}; cause: {describe_cause(snapshot, plan, moves)}")

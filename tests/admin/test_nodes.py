@@ -2,6 +2,7 @@ import pytest
 
 from etcdmeta import admin
 from etcdmeta.errors import InvalidInput, NodeNotFound, NodeOwnsShards, NodeUnavailable, WaitTimedOut
+from etcdmeta.placement import plan_repair
 from tests.cli.small_cluster import simulated_copies
 
 
@@ -29,6 +30,14 @@ def test_the_same_call_continues_the_plan(cluster, caplog):
     with simulated_copies(cluster):
         (done,) = admin.drain(cluster.store, 1)
     assert (done.id, done.state, done.limits.at_once) == (started.id, "done", 1)
+
+
+def test_a_stored_plan_warns_as_on_the_command_line(cluster, caplog):
+    store = cluster.store
+    store.join_node("db-1:1", bytes(32))  # it is down until its agent reports
+    with simulated_copies(cluster):
+        admin.run_plan(store, store.propose(plan_repair(store.snapshot())).id)
+    assert caplog.text.count("its shards are back without any copy") == caplog.text.count("does not use the gate") == 1
 
 
 def test_a_shard_that_cannot_move_is_an_error_until_it_is_given_up(cluster):

@@ -51,12 +51,26 @@ def test_from_the_restore_to_the_release(site):
     assert f"only copy of points of 2 shards: 1, {created}" in site.run("cluster", "release-files", code=2).messages
     site.run("cluster", "release-files", "3", "--yes", code=3)
     site.run("cluster", "release-files", "--shard", "1", "--shard", "2", "--yes", code=3)
-    site.run("cluster", "release-files", "--dry-run")
+    assert f"2 shards: 1, {created}" in site.run("cluster", "release-files", "--dry-run").messages
     site.run("cluster", "release-files", "n2", "--shard", str(created), "--yes")
     site.wait_kept(2, 1)
     site.run("cluster", "release-files", "--yes")
     assert "restore" not in site.run("health").messages
     assert "nothing changed" in site.run("cluster", "release-files").messages
+
+
+def test_removing_a_node_names_the_files_that_it_keeps(site):
+    created = lose_changes(site)
+    with site.node(2):
+        site.wait_kept(2, 1, created)
+    warning = f"only copy of points of 2 shards: 1, {created}"
+    assert warning in site.run("node", "remove", "2", code=2).messages
+    assert "node 3 has not reported its files" in site.run("node", "remove", "3", code=2).messages
+    site.store.release_cluster()
+    site.write(3)
+    assert warning in site.run("node", "replace", "2", "3", code=2).messages
+    site.store.release_files(2, [1, created])
+    assert "restore" not in site.run("node", "remove", "2", code=2).messages
 
 
 def test_older_agents_are_named(site):

@@ -109,4 +109,6 @@ def release_files(
     change = prepare_file_release(session.store(), *(nodes or ()), shards=shard or None, timeout=timeout)
     if not change.commands:
         session.note("no node has reported such files; nothing changed")
+    elif session.dry_run:
+        session.note(change.question)
     execute(session, *change.commands, show=make_files_listing, question=change.question)

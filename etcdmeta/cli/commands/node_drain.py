@@ -43,6 +43,7 @@ from etcdmeta.model.entities import Node
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.states import NodeState
+from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.nodes import list_nodes
 from etcdmeta.report.plan_review import abort_question, describe_left_out
 
@@ -230,6 +231,8 @@ def leave(
     record = snapshot.node(node_id)
     if record.state != NodeState.REMOVED:
         check_owns_no_shards(snapshot, node_id)  # raises errors before the user is asked
+    for warning in describe_removed_files(snapshot, [node_id]):
+        session.note(warning, level="warning")
     if session.dry_run:
         _print_removal_steps(session, record)
         return

@@ -47,6 +47,14 @@ def test_leave_through_etcd_and_through_an_agent(cli: Cli, etcd_store: MetaStore
         assert cli(*leave, "--yes").code == 0, "the same command again is not an error"
 
 
+def test_after_a_restore_it_warns_of_kept_files(cli: Cli, etcd_store: MetaStore, data_dir: Path) -> None:
+    where = ("--endpoints", ",".join(etcd_store.strategy.endpoints), "--cluster", etcd_store.cluster_name)
+    leave = ("node", "leave", "--data-dir", str(data_dir), "--dry-run", *where)
+    assert "files" not in cli(*leave).messages
+    etcd_store.accept_restore()
+    assert "node 1 has not reported its files" in cli(*leave).messages
+
+
 def test_a_directory_without_an_identity(cli: Cli, tmp_path: Path) -> None:
     result = cli("node", "leave", "--data-dir", str(tmp_path), "--yes")
     assert result.code == 2
