@@ -24,6 +24,7 @@ log = logging.getLogger("etcdmeta.store")
 
 DEFAULT_GRACE_SECONDS = 3600.0
 _MAX_UNREAD_OPERATIONS = 1000
+_LEDGER_TIMEOUT_SECONDS = 60.0
 _NOT_RECORDS = (keys.RecordKind.GENERATION, keys.RecordKind.LIVENESS, keys.RecordKind.PROGRESS)
 
 
@@ -32,6 +33,14 @@ class _Login(NamedTuple):
 
     digest: bytes
     epoch: int
+    generation: int
+
+
+class _Unread(NamedTuple):
+    """An operation that may have set a password, or None for all after the revision. They led to this generation."""
+
+    operation_id: str | None
+    after_revision: int
     generation: int
 
 
@@ -51,7 +60,8 @@ class Logins:
         self._lock = threading.Lock()
         self._known: dict[int, _Login] = {}
         self._running: dict[tuple[str, _Login], Future[User | None]] = {}
-        self._unread: deque[tuple[str, int]] = deque(maxlen=_MAX_UNREAD_OPERATIONS)
+        self._unread: deque[_Unread] = deque(maxlen=_MAX_UNREAD_OPERATIONS)
+        self._published_revision = self._published_generation = 0
         self._is_reading = False
         store.internal.tap(self._on_publication)
 
@@ -111,15 +121,19 @@ class Logins:
     # --- A password that was changed must not come back during a later outage. Only the ledger shows such a change.
 
     def _on_publication(self, publication: Publication) -> None:
+        revision, generation = self._published_revision, publication.snapshot.generation
+        has_gap = publication.joined and generation > self._published_generation + 1
+        self._published_revision, self._published_generation = publication.snapshot.revision, generation
         if not self._known:
             return
         generation_key = self._store.keyspace.absolute(keys.GENERATION)
         commits = (event.kv.value for event in publication.events if event.kv.key == generation_key)
         operations = [found for value in commits for found in pb.Generation.FromString(value).operation_ids]
         changes_records = any(change.ref[0] not in _NOT_RECORDS for change in publication.changes)
-        if len(operations) > changes_records:  # a new password changes no record
+        # A new password changes no record. After a gap, the events name only the operations of the last commit.
+        if has_gap or len(operations) > changes_records:
             with self._lock:
-                self._unread.extend((operation, publication.snapshot.generation) for operation in operations)
+                self._unread.extend(_Unread(each, revision, generation) for each in ([None] if has_gap else operations))
                 if not self._is_reading:
                     self._is_reading = True
                     threading.Thread(target=self._forget_changed, name="etcdmeta-logins", daemon=True).start()
@@ -130,13 +144,15 @@ class Logins:
                 if not self._unread:
                     self._is_reading = False
                     return
-                operation, generation = self._unread.popleft()
+                operation, revision, generation = self._unread.popleft()
             try:
-                entries = self._store.history(operation_id=operation)
+                entries = self._store.history(
+                    limit=None, operation_id=operation, commands=[SetPassword.NAME], timeout=_LEDGER_TIMEOUT_SECONDS
+                )
             except EtcdMetaError as error:
-                log.info("cannot read whether operation %s has set a password: %s", operation, error.message)
+                log.info("cannot read whether a password was set after revision %d: %s", revision, error.message)
                 continue
-            for user_id in (entry.result.get("user_id", 0) for entry in entries if entry.command == SetPassword.NAME):
+            for user_id in (entry.result.get("user_id", 0) for entry in entries if entry.revision > revision):
                 if (known := self._known.get(user_id)) is not None and known.generation < generation:
                     self._known.pop(user_id, None)
 

@@ -64,3 +64,26 @@ def test_outage(single_etcd, etcd_prefix, proxy_factory):
         for checker, name, password in [(strict, "kept", "pw"), (logins, "kept", "x"), (logins, "changed", "pw")]:
             with pytest.raises(errors.Unavailable):
                 checker.check(name, password)
+
+
+def test_a_password_that_was_changed_during_one_outage_is_invalid_in_the_next(etcd_cluster_factory, proxy_factory):
+    etcd = etcd_cluster_factory(members=1)
+    proxy = proxy_factory(etcd.endpoints[0])
+    with (
+        MetaStore.open(etcd.endpoints, timeout=60) as admin,
+        MetaStore.open(proxy.address, sync=False, timeout=60) as store,
+    ):
+        store.init_cluster()
+        logins = Logins(store)
+        for name in ("kept", "changed"):
+            store.create_user(name, "first")
+            store.set_password(name, "pw")
+            assert logins.check(name, "pw")
+        proxy.cut()
+        admin.set_password("changed", "new")
+        admin.create_database("one")
+        admin.create_database("two")
+        etcd.compact(etcd.revision())
+        proxy.heal()
+        wait_until(lambda: not logins.find_earlier("changed", "pw"), "the change is noticed")
+        assert logins.find_earlier("kept", "pw")

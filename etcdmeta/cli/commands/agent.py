@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -213,7 +214,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
             services=tuple(dict.fromkeys((*services, REPAIR_SERVICE))) if options.auto_repair else services,
             http_auth=options.http_auth,
             data_url=options.data_url,
-            login_grace=parse_seconds(options.login_grace or "1h", "--login-grace"),
+            login_grace=_parse_login_grace(options.login_grace or "1h"),
             database_check=options.database_check,
             delegate=options.delegate,
             tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca),
@@ -231,6 +232,13 @@ def run(session: CliSession, options: AgentOptions) -> None:
             reconnect_delay=parse_seconds(options.reconnect_delay or "1s", "--reconnect-delay"),
         )
         run_process(Agent(config, routes=page_routes))
+
+
+def _parse_login_grace(text: str) -> float:
+    """Unlike the other periods, this one can be 0 or endless."""
+    from etcdmeta.model.durations import parse_typed_duration
+
+    return math.inf if text.strip().upper() == "INF" else parse_typed_duration(text) / 1e9
 
 
 def _refuse_flags_for_etcd(session: CliSession, options: AgentOptions) -> None:

@@ -176,7 +176,7 @@ def parse_seconds(text: str, what: str) -> float:
     seconds = Duration.parse(text) / 1e9
     if seconds <= 0:
         raise ConfigurationInvalid(
-            f"{what}: {text!r} is not greater than 0", value=text, remedy="leave it out to have no limit"
+            f"{what}: {text!r} is not greater than 0", value=text, remedy="leave it out to get the default"
         )
     return seconds
 

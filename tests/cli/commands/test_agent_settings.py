@@ -170,3 +170,9 @@ def test_option_without_effect_is_refused(
     assert run(CliSession(environ), [*JOIN, *flags.split()]) == 2
     assert message in capsys.readouterr().err
     assert not started_configs
+
+
+def test_login_grace(environ: dict[str, str], started_configs: list[AgentConfig]) -> None:
+    codes = [run(CliSession(environ), [*JOIN, "--login-grace", text]) for text in ("5m", "0", "0s", "INF", "300")]
+    assert codes == [0, 0, 0, 0, 2]
+    assert [config.login_grace for config in started_configs] == [300, 0, 0, float("inf")]
