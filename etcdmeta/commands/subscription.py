@@ -9,7 +9,7 @@ from pydantic import Field
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.errors import InvalidInput, SubscriptionExists
 from etcdmeta.model.entities import Subscription
-from etcdmeta.model.names import check_destination, check_printable_name, mask_destination
+from etcdmeta.model.names import check_destination, check_printable_name, mask_destination, mask_user
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.states import SubscriptionMode
 from etcdmeta.records import keys
@@ -40,7 +40,7 @@ class CreateSubscription(Command):
 
     @property
     def has_token(self) -> bool:
-        return any(mask_destination(url) != url for url in self.destinations)
+        return any(mask_user(url) != url for url in self.destinations)
 
     def public_fields(self) -> dict[str, Any]:
         return super().public_fields() | {"destinations": [mask_destination(url) for url in self.destinations]}

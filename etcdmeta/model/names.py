@@ -12,7 +12,7 @@ import re
 from functools import lru_cache
 from ipaddress import AddressValueError, IPv6Address
 from typing import Final
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 from etcdmeta.errors import InvalidAddress, InvalidName
 
@@ -26,6 +26,8 @@ _SCHEMES: Final = ("http", "https", "udp")
 _HOST: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_.])?")
 _UNQUOTED_NAME: Final = re.compile(r'[^."\\\s]+')
 _PORT: Final = re.compile(r"[0-9]{1,5}")
+_PARAMETER_NAME: Final = re.compile(r"[?&;]([^?&;=]+)=(?=.)")
+_URL: Final = re.compile(r"\b(?:https?|udp)://\S*[^\s'\")]")
 _PASSWORD: Final = re.compile(r"((?:^|[,\s]|//)[^/@,:\s]*):[^@,\s]*@")
 
 
@@ -135,6 +137,25 @@ def mask_passwords(text: str) -> str:
 
 
 def mask_destination(url: str) -> str:
+    """Like `mask_user`, and also for parameters that are named like secrets, such as InfluxDB's ``p``."""
+    return "".join(map(_mask_parameter, re.split("(?=&)", mask_user(url))))
+
+
+def _mask_parameter(text: str) -> str:
+    """``text`` is a part of a URL, up to the next ``&``. Servers decode the names of parameters, too."""
+    for found in _PARAMETER_NAME.finditer(text):
+        name = unquote(found[1]).lower()
+        if name == "p" or name.endswith(("password", "token", "secret", "key")):
+            return text[: found.end()] + "…"
+    return text
+
+
+def mask_urls(text: str) -> str:
+    """`mask_destination` for each URL in a text."""
+    return _URL.sub(lambda url: mask_destination(url[0]), text)
+
+
+def mask_user(url: str) -> str:
     """Replace the user and token in one URL by ``…``, whatever characters they have."""
     before, at, host = url.rpartition("@")
     if not at or re.match(r"\w+://[^/@]+:[0-9]+/", before):  # the @ is in the path

@@ -141,8 +141,12 @@ def report_usage_error(session: CliSession, message: str, ctx: Any) -> int:
 
 
 def _print_error(session: CliSession, message: str, facts: dict[str, Any], code: int) -> None:
+    from etcdmeta.model.names import mask_urls
+
     facts = {name: value for name, value in facts.items() if value is not None}
-    message = add_connection_flags(message, session.flags)
+    if isinstance(facts.get("value"), str):
+        facts["value"] = mask_urls(facts["value"])
+    message = add_connection_flags(mask_urls(message), session.flags)  # it may repeat an argument that is misplaced
     if "remedy" in facts:
         facts["remedy"] = add_connection_flags(facts["remedy"], session.flags)
     # Not from the settings, because the error may be that these are invalid.

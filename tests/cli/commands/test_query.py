@@ -34,6 +34,25 @@ def test_tokens_of_subscriptions_are_neither_arguments_nor_shown(query: Cli, etc
     assert not any("s3cret" in run.out + run.err for run in runs)
 
 
+def test_passwords_in_the_query_of_a_destination_are_not_shown(query: Cli, etcd_cli: Cli) -> None:
+    url = "http://h:9092/in?u=me&p=s3cret&rp=week&api_Token=s3cret&%70=s3cret&a%5Bb%5D.key=s3cret&a=1;p=s3;s3cret"
+    runs = [etcd_cli("sub", "create", "d.autogen", "s", url, "-o", "json", *flags) for flags in (["--dry-run"], [])]
+    runs += [query("SHOW SUBSCRIPTIONS"), etcd_cli("history", "-o", "json"), etcd_cli("sub", "list", "-o", "json")]
+    assert [run.code for run in runs] == [0] * 5
+    assert runs[-1].items[0]["destinations"] == [
+        "http://h:9092/in?u=me&p=…&rp=week&api_Token=…&%70=…&a%5Bb%5D.key=…&a=1;p=…"
+    ]
+    assert not any("s3cret" in run.out + run.err for run in runs)
+    assert url in etcd_cli("export", "-", "--format", "json").out
+
+
+@pytest.mark.parametrize("url", ["http://h:9092?p=s3cret", "http://me:s3cret@h:9092"])
+def test_errors_hide_the_secret_of_a_url_in_the_wrong_place(query: Cli, etcd_cli: Cli, url: str) -> None:
+    for arguments, code in (([url], 3), (["s", url], 2), ([url, "--log-format", "json"], 3)):
+        run = etcd_cli("sub", "drop", "d.autogen", *arguments)
+        assert (run.code, "h:9092" in run.err, "s3cret" in run.err) == (code, True, False)
+
+
 def test_deleting_needs_confirmation(query: Cli) -> None:
     for statement, extent in {
         "DROP DATABASE d": "1 shard group",
