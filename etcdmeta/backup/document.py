@@ -86,6 +86,13 @@ def _time_from_json(value: Any, info: ValidationInfo) -> Any:
     return parse_typed_time(str(value), now=0) if isinstance(value, str | int | float) else value
 
 
+def _refuse_zero(value: Any, info: ValidationInfo) -> Any:
+    """InfluxDB writes 0 for a group that is not deleted or truncated. As a time, it would say the opposite."""
+    if info.context is _FROM_FILE and re.fullmatch(r"\s*[+-]?0+\s*", str(value)):
+        raise ValueError("0 is ambiguous: write null if this has not happened, or else the time")
+    return value
+
+
 Name = Annotated[
     str,
     BeforeValidator(_name_from_json),
@@ -105,6 +112,7 @@ Name = Annotated[
     ),
 ]
 _Time = Annotated[Time, BeforeValidator(_time_from_json)]
+_EventTime = Annotated[_Time, BeforeValidator(_refuse_zero)]
 _T = TypeVar("_T")
 _List = Annotated[list[_T], FailFast()]
 """Without it, pydantic keeps an error of a kilobyte for each invalid item."""
@@ -157,8 +165,8 @@ class DocumentGroup:
     id: Id
     start: _Time
     end: _Time
-    deleted_at: _Time | None = None
-    truncated_at: _Time | None = None
+    deleted_at: _EventTime | None = None
+    truncated_at: _EventTime | None = None
     shards: _List[DocumentShard] = field(default_factory=list)
 
 

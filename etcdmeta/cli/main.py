@@ -33,6 +33,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     atexit.register(gc.freeze)  # otherwise Python looks for cycles several times while it exits: 0.1 s
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's own messages on stderr repeat our errors
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # the search reads a file of each installed package: 10 ms
+    if sys.stdin is None:  # closed, as by `<&-` or some service managers
+        sys.stdin = open(os.devnull, encoding="utf-8")  # noqa: SIM115 - until the process ends
     session = CliSession(stdout=ignore_broken_pipe(sys.stdout), stderr=ignore_broken_pipe(sys.stderr))
     code = 0
     try:

@@ -179,7 +179,7 @@ class Scanner:
                 return Token("number", repr(number), offset)
             case str(value) | {"string": str(value)}:
                 return Token("string", _check_text(value), offset)
-            case {"duration": str(value)} if value[:1].isdecimal():
+            case {"duration": str(value)} if value[:1].isdecimal() and value[-1].isalpha():
                 return Token("duration", _check_text(value), offset)
             case {"duration": int(value)} if value >= 0:
                 return Token("duration", f"{value}ns", offset)

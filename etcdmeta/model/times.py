@@ -48,11 +48,13 @@ def to_time(value: AnyTime) -> int:
         return check_time((value - _EPOCH) // timedelta(microseconds=1) * 1000)
     if isinstance(value, int) and not 10**8 <= value < 10**10:
         return check_time(value)
+    is_like_seconds = isinstance(value, int | float) and abs(value) < 10**10
+    remedy = "in Python, use time.time_ns() or datetime.now(UTC)"
     raise InvalidTime(
-        f"time {value} looks like seconds" if isinstance(value, int | float) else f"invalid time: {value!r}",
+        f"time {value} looks like seconds" if is_like_seconds else f"invalid time: {value!r}",
         value=value,
         rule="a time is integer nanoseconds since 1970, or a date and time with a time zone",
-        remedy="multiply seconds by 1000000000; in Python, use time.time_ns() or datetime.now(UTC)",
+        remedy=f"multiply seconds by 1000000000; {remedy}" if is_like_seconds else remedy,
     )
 
 

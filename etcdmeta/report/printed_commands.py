@@ -72,6 +72,6 @@ def _select_flags(words: list[str], flags: Mapping[str, Any]) -> list[str]:
     elif any(word.startswith("agents://") for word in words):
         names = (*_CLUSTER_FLAGS, *_TLS_FLAGS)
     # A value with line breaks is not a name or a path. It may be a private key that was given instead of its file.
-    missing = [name for name in names if flags.get(name) and flags[name].isprintable() and f"--{name}" not in words]
+    missing = [name for name in names if flags.get(name) and "\n" not in flags[name] and f"--{name}" not in words]
     added = [word for name in missing for word in (f"--{name}", without_password(name, flags[name]))]
     return [*added, "--no-sync"] if names and flags.get("no_sync") and "--no-sync" not in words else added

@@ -52,9 +52,10 @@ def acquire_lease(
     """See `MetaStore.acquire_lease`."""
     key = _key(keyspace, name)
     check_printable_name(holder, "lease holder")
-    if not (1 <= ttl <= MAX_NAMED_LEASE_SECONDS and ttl == int(ttl)):
+    is_number = isinstance(ttl, int | float)
+    if not (is_number and 1 <= ttl <= MAX_NAMED_LEASE_SECONDS and ttl == int(ttl)):
         raise InvalidDuration(
-            f"invalid ttl of a lease: {ttl}",
+            f"invalid ttl of a lease: {ttl!r}",
             value=ttl,
             rule=f"a lease lasts 1 to {MAX_NAMED_LEASE_SECONDS} whole seconds",
             remedy="renew it to hold it for longer",

@@ -66,6 +66,12 @@ def test_a_byte_order_mark_is_not_part_of_the_input(etcd_cli, tmp_path):
     assert etcd_cli("query", "-", "-o", "name", stdin="\ufeffSHOW USERS\r\n").lines == ["u"]
 
 
+def test_a_closed_standard_input_is_empty(environ):
+    command = ["sh", "-c", '"$0" -m etcdmeta query - <&-', sys.executable]
+    result = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+    assert (result.returncode, "no statement" in result.stderr) == (2, True), result
+
+
 def test_a_gate_file_with_other_line_ends(tmp_path):
     gate = GateFile(tmp_path / "gate")
     gate.write(Floor(1, 2, 3, 4))
@@ -100,6 +106,8 @@ def test_documents_get_the_rules_of_every_source(etcd_cli, tmp_path):
         ("{}", '{"shard": "2"}', 4, "counter-too-low"),
         ('"2026-01-01"', "20260101", 2, "groups[0].start"),
         ('"2026-01-01"', '"now"', 2, "groups[0].start"),
+        ('"start"', '"deletedAt": 0, "start"', 2, "groups[0].deletedAt"),
+        ('"start"', '"truncatedAt": "0", "start"', 2, "groups[0].truncatedAt"),
         ('"active"', '"failed", "status": "active"', 2, "'status' twice"),
         ('"active"}', '"active"}, {"nodeId": "1"}', 2, "owner twice"),
     ]:

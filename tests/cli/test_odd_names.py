@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from etcdmeta.quoting import quote_path
+from etcdmeta.report.printed_commands import add_connection_flags
 from tests.cli.test_input_files import DOCUMENT
 
 ODD = "one\nline two\x1b[2J\x9b2J\r\x07"
@@ -75,3 +76,9 @@ def test_printed_commands_work_for_any_name(etcd_cli, etcd_prefix):
 @pytest.mark.parametrize("path", ["my file", "-x", "~", "=a", "a'`b`", "a\n1\udcff"])
 def test_printed_paths(path):
     assert split_like_a_shell(quote_path(path)) == ["./-x" if path == "-x" else path]
+
+
+@pytest.mark.parametrize("path", ["no-break\xa0space", "latin-1 \udce4"])
+def test_printed_commands_keep_a_flag_with_any_path(path):
+    command = add_connection_flags("etcdmeta health", {"config": path})
+    assert split_like_a_shell(command) == ["etcdmeta", "--config", path, "health"]

@@ -105,6 +105,7 @@ def test_continuous_queries_give_no_access_to_other_databases(meta_store: MetaSt
     [
         ({"duration": "24h"}, "1d"),
         ({"duration": 10**9}, "1s"),
+        ({"duration": "86400"}, None),
         ({"ident": "verbose"}, '"verbose"'),
         ({"string": "it's"}, r"'it\'s'"),
         ({"int": 3}, "3"),

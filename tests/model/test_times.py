@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from etcdmeta.errors import InvalidTime
 from etcdmeta.model.durations import DAY, HOUR
-from etcdmeta.model.times import MAX_TIME, MIN_TIME, check_time, format_time, parse_time
+from etcdmeta.model.times import MAX_TIME, MIN_TIME, check_time, format_time, parse_time, to_time
 
 NOW = 1_795_392_000 * 10**9  # 2026-11-23T00:00:00Z
 
@@ -119,3 +119,10 @@ def test_out_of_range(time: int) -> None:
 def test_format_outside_of_the_calendar() -> None:
     with pytest.raises(InvalidTime):
         format_time(10**30)
+
+
+@pytest.mark.parametrize(("value", "is_like_seconds"), [(1.7e9, True), (1_700_000_000, True), (1.7e18, False)])
+def test_only_small_numbers_are_taken_for_seconds(value, is_like_seconds):
+    with pytest.raises(InvalidTime) as refused:
+        to_time(value)
+    assert ("like seconds" in refused.value.message, "multiply" in refused.value.remedy) == (is_like_seconds,) * 2

@@ -15,8 +15,10 @@ from functools import partial
 from http import HTTPStatus
 from tempfile import SpooledTemporaryFile
 from typing import TypeVar
+from urllib.parse import unquote
 
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 
 from etcdmeta import __version__
 from etcdmeta.agent.http.auth import Authenticator
@@ -42,6 +44,7 @@ from etcdmeta.influxql.results import StatementResult, format_csv, format_json, 
 from etcdmeta.influxql.statements import DataAccess, Statement
 from etcdmeta.model.entities import User
 from etcdmeta.model.states import Privilege
+from etcdmeta.reading import decode_text
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Operation, Outcome, new_operation_id
 from etcdmeta.store.query import StatementExecutor
@@ -205,12 +208,17 @@ async def _read_form(request: web.Request) -> dict[str, str]:
     try:
         async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
             body = await request.post()
+        # aiohttp replaces what it cannot decode, which would store another name or password.
+        unquote(request.rel_url.raw_query_string, errors="strict")
+        if body and request.content_type != "multipart/form-data":
+            unquote(await request.text(), request.charset or "utf-8", "strict")
         for name, field in dict(body).items():
             value = field.file.read() if isinstance(field, web.FileField) else field
-            form[name] = value if isinstance(value, str) else value.decode()
-    except (OSError, ValueError, LookupError, web.RequestPayloadError):  # its text may contain a password
-        raise UnreadableRequest(
-            "cannot read the request", rule=f"the body is a form in UTF-8 and arrives within {IDLE_TIMEOUT_SECONDS:g} s"
+            form[name] = value.removeprefix("\ufeff") if isinstance(value, str) else decode_text(bytes(value))
+    except (OSError, ValueError, LookupError, RuntimeError, HttpProcessingError, web.RequestPayloadError):
+        raise UnreadableRequest(  # without the error's text, which may contain a password
+            "cannot read the request",
+            rule=f"parameters are UTF-8; the body is a form and arrives within {IDLE_TIMEOUT_SECONDS:g} s",
         ) from None
     return form
 

@@ -177,7 +177,7 @@ class Output:
         names = [field.alias or name for name, field in listing.model.model_fields.items()]
 
         def make_cell(item: ItemT, values: JsonObject, name: str) -> str:
-            text = _csv_cell(listing, item, values, name)
+            text = _csv_cell(listing, item, values, name, is_raw=self._is_raw)
             if not text or isinstance(values.get(name), int | float):
                 return text
             return self.protect(text.translate(_TSV_ESCAPES) if self.format == "tsv" else text)
@@ -197,7 +197,7 @@ def _batches(values: Iterable[T]) -> Iterator[list[T]]:
         yield batch
 
 
-def _csv_cell(listing: Listing[ItemT], item: ItemT, values: JsonObject, name: str) -> str:
+def _csv_cell(listing: Listing[ItemT], item: ItemT, values: JsonObject, name: str, *, is_raw: bool) -> str:
     if name in listing.csv_cells:
         return listing.csv_cells[name](item)
     value = values[name]
@@ -207,7 +207,8 @@ def _csv_cell(listing: Listing[ItemT], item: ItemT, values: JsonObject, name: st
         case bool():
             return "true" if value else "false"
         case dict():
-            return ",".join(f"{key}={part}" for key, part in value.items())
+            pairs = (f"{key}={part}" for key, part in value.items())
+            return ",".join(pair if is_raw else pair.replace(",", "\\,") for pair in pairs)
         case list():
             return ",".join(part if isinstance(part, str) else json.dumps(part) for part in value)
         case _:

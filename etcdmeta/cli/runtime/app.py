@@ -384,7 +384,7 @@ global_options.__signature__ = inspect.Signature([  # type: ignore[attr-defined]
         "--at-generation", "Show the metadata as it was at this generation (lists, screens).", int, metavar="N", min=1
     ),
     _global_option("--ascii", "Print words instead of symbols.", bool),
-    _global_option("--raw", "With -o csv, tsv or name: keep formulas and control characters.", bool),
+    _global_option("--raw", "With -o csv, tsv or name: do not escape formulas, control characters and commas.", bool),
 ])  # fmt: skip
 
 

@@ -64,6 +64,32 @@ def test_only_whole_bodies_reach_the_database(http_agent, database, monkeypatch)
     assert database.bodies == [line * 2, line * 20_000, line]
 
 
+def test_files_with_statements_as_editors_save_them(http_agent):
+    _, port = http_agent()
+    start = b'--b\r\nContent-Disposition: form-data; name="q"; filename="q.txt"\r\n\r\n'
+    for kind, body in (
+        ("multipart/form-data; boundary=b", start + "SHOW USERS\r\n".encode("utf-8-sig") + b"\r\n--b--\r\n"),
+        ("multipart/form-data; boundary=b", start + "SHOW USERS\r\n".encode("utf-16") + b"\r\n--b--\r\n"),
+        ("application/x-www-form-urlencoded", b"q=%EF%BB%BFSHOW+USERS%0D%0A"),
+    ):
+        assert ask(port, headers={"Content-Type": kind}, body=body).results == ask(port, q="SHOW USERS").results
+
+
+def test_damaged_forms_change_nothing(http_agent):
+    store, port = http_agent()
+    part = b'--b\r\nContent-Disposition: form-data; name="q"\r\n%s\r\n\r\nCREATE DATABASE d\r\n--b--\r\n'
+    multipart, form = "multipart/form-data; boundary=b", "application/x-www-form-urlencoded"
+    answers = [
+        ask(port, q='CREATE DATABASE "café"'.encode("latin-1")),
+        ask(port, headers={"Content-Type": form}, body=b"q=CREATE+DATABASE+%22caf%E9%22"),
+        ask(port, headers={"Content-Type": multipart}, body=part % b"no header"),
+        ask(port, headers={"Content-Type": multipart}, body=part % b"Content-Transfer-Encoding: x"),
+    ]
+    assert [answer.status for answer in answers] == [400] * 4
+    ask(port, headers={"Content-Type": f"{form}; charset=latin-1"}, body=b"q=CREATE+DATABASE+%22th%E9%22")
+    assert [database.name for database in store.read_consistent().databases()] == ["thé"]
+
+
 def test_routes_of_programs_get_whole_bodies_too(single_etcd, etcd_prefix):
     async def echo(request):
         return web.Response(text=await request.text())

@@ -120,6 +120,11 @@ def test_yaml_equals_json() -> None:
     assert yaml.safe_load(render("yaml")[0]) == json.loads(render("json")[0])
 
 
+def test_a_comma_in_a_label_does_not_make_two() -> None:
+    items = [ITEMS[0] | {"labels": {"note": "x,y=z", "zone": "a"}}]
+    assert render("csv", items)[0].endswith(',"note=x\\,y=z,zone=a"\n')
+
+
 def test_csv_and_tsv() -> None:
     csv = render("csv")[0].splitlines()
     assert csv[:2] == ["id,name,live,tags,labels", '1,metrics,true,"a,b",zone=x']

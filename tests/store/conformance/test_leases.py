@@ -68,7 +68,7 @@ def test_refusals(local):
     for name, holder in [("", "a"), ("cq", ""), ("x" * 256, "a"), ("cq", "a\n")]:
         with pytest.raises(errors.InvalidName):
             store.acquire_lease(name, holder)
-    for ttl in (0, -1, 1.5, 86_401, float("nan"), float("inf")):
+    for ttl in (0, -1, 1.5, 86_401, float("nan"), float("inf"), "60s"):
         with pytest.raises(errors.InvalidDuration):
             store.acquire_lease("cq", "a", ttl=ttl)
     local.commit(Put(keys.named_lease("cq"), b""))
