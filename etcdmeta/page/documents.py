@@ -115,7 +115,7 @@ def read_members(store: MetaStore, *, are_agents: bool) -> dict[str, Document]:
     members = read_member_statuses(store.strategy, time.monotonic() + ENDPOINT_TIMEOUT_SECONDS, without=PEERS_ENDPOINT)
     found = ClusterHealth(members, store.freshness(), are_agents=are_agents)
     verdict, reasons = judge_health(found)
-    alone = [member.endpoint for member in found.reporting if not (member.leader or are_agents)]
+    alone = found.without_leader
     steps = [step.remark for step in advise_on_endpoints(found)] or reasons
     summary = {
         "verdict": verdict,

@@ -117,6 +117,8 @@ function nodeCard(node, copies) {
     ),
     node.databaseProblem && element("div", {}, element("small", {}, `database down: ${node.databaseProblem}`)),
     node.downSince && element("small", {}, `since ${formatTime(node.downSince)}`),
+    node.maintenanceUntil && element("div", {},
+      element("small", {}, joined(`in maintenance until ${formatTime(node.maintenanceUntil)}`, node.maintenanceReason))),
     copies.slice(0, MAX_COPIES_PER_NODE).map(copyProgress),
     copies.length > MAX_COPIES_PER_NODE && element("small", {}, `and ${copies.length - MAX_COPIES_PER_NODE} more`),
   );

@@ -91,7 +91,7 @@ def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str
         columns=(
             Column("ENDPOINT", lambda item: item.endpoint),
             Column("VERSION", lambda item: item.version),
-            Column("ROLE", _format_role),
+            Column("ROLE", lambda item: "no leader" if item.endpoint in found.without_leader else _format_role(item)),
             Column("REVISION", lambda item: item.revision, right=True),
             Column("SIZE", lambda item: format_size(item.db_size) or "-", right=True, drop_priority=1),
             Column("ALARMS", lambda item: ",".join(item.alarms) or "-"),

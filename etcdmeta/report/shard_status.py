@@ -106,7 +106,7 @@ def evaluate_current_shards(
     if freshness.problem is not None:
         problem = outage or freshness.problem.message
     elif freshness.state is not FollowerState.LIVE:
-        problem = f"cache {freshness.state}"
+        problem = outage or f"cache {freshness.state}"
     info = SnapshotInfo.of(snapshot, freshness.age)
     return evaluate_shards(snapshot, info, shard_filter, now=time.time_ns(), max_age=max_age, problem=problem)
 

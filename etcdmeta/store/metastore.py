@@ -294,8 +294,9 @@ class MetaStore(CommandMethods):
             endpoints = ", ".join(self._strategy.endpoints)
             if problem is not None and type(problem) is not Unavailable:
                 raise problem
+            server = "an agent" if isinstance(self._strategy, DelegatingStrategy) else "etcd"
             raise Unavailable(
-                f"cannot reach etcd at {endpoints}" + (f": {problem.message}" if problem else ""),
+                f"cannot reach {server} at {endpoints}" + (f": {problem.message}" if problem else ""),
                 value=endpoints,
                 rule=problem.rule if problem else None,
                 remedy=(problem and problem.remedy) or "check the endpoints, and that a majority of the members runs",

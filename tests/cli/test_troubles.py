@@ -60,6 +60,8 @@ class Site:
         self.transfer = Transfer()
         self.etcd = etcd
         self.folder = folder
+        self.screens: dict[str, CliResult] = {}
+        """Those of the last `check_row`, by command."""
         self._cli = cli
         self._machines: dict[int, ExitStack] = {}
 
@@ -119,6 +121,7 @@ class Site:
         """Check that the four screens say what the row quotes, and that its alert fires. Returns `shard status`."""
         commands = ("shard status", "health", f"shard explain {shard}", f"node show {node}")
         screens = [self.run(f"etcdmeta {command}", timeout=timeout) for command in commands]
+        self.screens = dict(zip(commands, screens, strict=True))
         for screen, cell in zip(screens, ROWS[trouble], strict=False):
             for quote in re.findall(r"`([^`]+)`", cell):
                 assert quote in " ".join((screen.out + screen.err).split()), screen.out + screen.err
@@ -126,7 +129,7 @@ class Site:
             alert = ROWS[trouble][-1].strip("`")
             promtool.assert_alerts(self.store, [alert], among=alert)
         if screens[0].code != 12:  # without etcd, each further screen would wait for it
-            self.check_no_circle(dict(zip(commands, screens, strict=True)), "shard status")
+            self.check_no_circle(self.screens, "shard status")
         return screens[0]
 
     def check_no_circle(self, screens, *path):
@@ -252,6 +255,7 @@ def test_etcd_without_majority(
         assert (status.code, header.split()[0]) == (12, "UNKNOWN")
         for part in (header, footer, status.err.splitlines()[-1]):
             assert "etcd has no majority" in part
+        assert "follower" not in site.screens["health"].out, "the other member follows nobody"
         env = {"ETCDMETA_ENDPOINTS": ",".join(etcd.endpoints), "ETCDMETA_CLUSTER": "prod", "ETCDCTL_USER": "ann:secret"}
         assert "metrics.autogen" in cli("shard", "status", "--timeout", "500ms", env=env).out
         elsewhere = env | {"HOME": str(tmp_path / "another machine")}

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from etcdmeta import admin
 from etcdmeta.agent import Agent
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
@@ -25,7 +26,7 @@ Serve = Callable[..., Agent]
 Nodes = dict[int, Agent]
 
 
-def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes) -> None:
+def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes, etcd_store: MetaStore) -> None:
     page.open(serve())
     page.wait_for("#verdict", "OK 12 shards on 4 nodes")
     page.wait_for("#history", "created shard group 6")
@@ -36,6 +37,9 @@ def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes) -> None:
     page.wait_for("#n3", "down")
     page.wait_for("#advice", "start its agent")
     assert page.browser.title.startswith("DEGRADED")
+    admin.start_maintenance(etcd_store, 3, reason="firmware")
+    page.wait_for("#n3", "in maintenance until")
+    page.wait_for("#n3", "firmware")
     page.check_layout("down")
 
     page.browser.set_permissions("clipboard-read", "granted")

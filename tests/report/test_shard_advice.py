@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import PlanConflict
 from etcdmeta.model.advice import advise_on_lost_node, advise_on_shard
 from etcdmeta.model.entities import ShardOwner
@@ -12,7 +15,7 @@ from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_moves
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard
-from etcdmeta.report.shard_status import ShardFilter, check_no_plan_adds_owner, evaluate_shards
+from etcdmeta.report.shard_status import ShardFilter, check_no_plan_adds_owner, evaluate_current_shards, evaluate_shards
 from tests.report.snapshots import DAY, NOW, SNAPSHOT_INFO, ClusterBuilder, owner
 
 
@@ -195,3 +198,12 @@ def test_a_gated_node_can_start_without_its_files(other: str, result: str) -> No
     for uses_gate in (False, True):
         advice = advise_on_lost_node(snapshot, snapshot.node(2).model_copy(update={"uses_gate": uses_gate}), NOW)
         assert any(f"--shard-files lost). That {result}" in step.remark for step in advice) is uses_gate
+
+
+def test_known_outage_is_named_before_the_cache_has_an_error(meta_store, monkeypatch):
+    """An agent that is cut off sends its data first. The cache gets an error only when it gives the agent up."""
+    meta_store.add_node("db-1:8088")
+    snapshot, waiting = meta_store.snapshot(), replace(meta_store.freshness(), state=FollowerState.SYNCING)
+    monkeypatch.setattr(type(meta_store), "freshness", lambda _: waiting)
+    view = evaluate_current_shards(meta_store, snapshot, ShardFilter(), outage="etcd has no majority")
+    assert (view.summary.verdict, view.problem) == ("unknown", "etcd has no majority")

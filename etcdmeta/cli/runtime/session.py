@@ -248,7 +248,8 @@ class CliSession:
                 if fallback is None:
                     if or_agents and not settings.uses_agents:
                         hint = "an agent answers without etcd: name one with --endpoints agent://HOST:8188"
-                        error.remedy = f"{error.remedy}; {hint}" if error.remedy else hint
+                        separator = " " if (error.remedy or "").endswith("?") else "; "
+                        error.remedy = separator.join(filter(None, (error.remedy, hint)))
                     raise
                 self.note(f"{error.message}; showing what the agents know", level="warning")
                 store, self.outage = fallback, NO_MAJORITY if error.rule == MAJORITY_RULE else ""

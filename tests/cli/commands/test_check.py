@@ -130,6 +130,9 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
     result = etcd_cli("check", "--any-version", "-o", "json")
     assert parse_status_line(result)[0] == "WARNING"
     assert "there is no cluster named" in result.out
+    for words in (("health",), ("shard", "status"), ("db", "create", "x")):
+        lost = etcd_cli(*words)
+        assert "help recovery" in lost.out + lost.messages, "etcd may have lost it while no agent ran"
     assert etcd_cli("cluster", "init").code == 0
     result = etcd_cli("check", "--any-version", "-o", "json")
     word, values = parse_status_line(result)

@@ -121,8 +121,16 @@ def test_first_start_without_an_etcd(cli, monkeypatch, request):
     lease = PortLease("127.0.0.1", 1)
     request.addfinalizer(lease.release)
     endpoint = f"127.0.0.1:{lease.ports[0]}"
+    assert "there? an agent answers without etcd" in cli("shard", "status", "--endpoints", endpoint).messages
     monkeypatch.setattr("etcdmeta.consensus.channels._FIRST_START_ENDPOINTS", (endpoint,))
     check_advice(cli, ("--endpoints", endpoint), "etcd run --port 2379`")
+
+
+def test_an_agent_that_is_down_is_not_called_etcd(cli, request):
+    lease = PortLease("127.0.0.1", 1)
+    request.addfinalizer(lease.release)
+    result = cli("db", "list", "--endpoints", f"agent://127.0.0.1:{lease.ports[0]}", "--timeout", "200ms")
+    assert "cannot reach an agent at" in result.err
 
 
 class _WebRequestHandler(BaseHTTPRequestHandler):
