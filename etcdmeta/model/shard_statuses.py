@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import chain, groupby, islice, repeat
+from operator import itemgetter
 from typing import NamedTuple, overload
 
 from etcdmeta.model.entities import RetentionPolicy
@@ -85,7 +86,7 @@ class ShardStatuses(CountedStatuses):
         """Each shard with the first one of its cohort. Only the first ``limit`` are valid."""
         for _, cohorts in groupby(self.cohorts[:limit], _level):
             runs = [zip(refs, repeat(cohort.first)) for cohort in cohorts for refs in cohort.members.values()]
-            yield from sorted(chain(*runs), key=lambda entry: entry[0]) if limit is None else merge(*runs)
+            yield from sorted(chain(*runs), key=itemgetter(0)) if limit is None else merge(*runs)
 
     def _build(self, entries: Iterable[tuple[ShardRef, ShardStatus]], *, complete: bool) -> Iterator[ShardStatus]:
         for group_id, of_group in groupby(entries, lambda entry: entry[0][1]):

@@ -28,6 +28,7 @@ from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import Transaction
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.pb import agent_pb2_grpc
+from etcdmeta.rpc.position import encode_position
 from etcdmeta.store import MetaStore, new_operation_id
 from etcdmeta.testing.stores import serve_agent
 from tests.benchmarks.commands import StatusToggle
@@ -358,6 +359,7 @@ def _measure_wake_up(scale: Scale, endpoint: str, keyspace: Keyspace, stub: Any)
     with store:
         StatusToggle(store, 1).run()
         recorded = strategy.transaction
+        position = encode_position(store.snapshot().position)  # the agent's own may still be before this commit
     rounds = []
     with closing(RawMember(endpoint)) as member:
         command = RawCommand(recorded, keyspace, keyspace)
@@ -365,7 +367,6 @@ def _measure_wake_up(scale: Scale, endpoint: str, keyspace: Keyspace, stub: Any)
         for _ in range(min(3, scale.rounds) + 1):
             ours, baseline = [], []
             with closing(_DirectWatch(endpoint, keyspace)) as direct:
-                position = stub.Status(pb.StatusRequest(cluster=_NAME), timeout=_TIMEOUT).position
                 for _ in range(max(4, scale.operations // 4)):
                     request = pb.FetchRequest(cluster=_NAME, position=position, wait=True)
                     answer = stub.Fetch(request, timeout=_TIMEOUT)

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
-from itertools import zip_longest
+from itertools import repeat, zip_longest
 from typing import Any, Generic, TypeVar
 
 from etcdmeta.cli.display.text import count_rows, display_width, escape_unprintable, shorten, to_ascii, wrap_words
@@ -35,7 +35,7 @@ HEALTH_COLOURS = {
 Red, magenta and green are readable on dark and on light terminals. Yellow, cyan and blue are readable on only one.
 """
 
-_remember = lru_cache(maxsize=4096, typed=True)
+_remember = lru_cache(maxsize=4096)
 """The cells of a long table repeat. Each text is made and stored once."""
 
 _MAX_INDENT = 9
@@ -97,8 +97,8 @@ def table_lines(columns: Sequence[Column[T]], items: Sequence[T], options: Rende
         below = _fit_columns(shown, items, options, options.width)
     yield COLUMN_GAP.join(column.pad(column.spec.title) for column in shown).rstrip()
     if not (below or options.colour or any(column.is_wrapped for column in shown)):
-        for row in zip(*(column.padded_cells() for column in shown), strict=True):
-            yield COLUMN_GAP.join(row).rstrip()
+        rows = zip(*(column.padded_cells() for column in shown), strict=True)
+        yield from map(str.rstrip, map(COLUMN_GAP.join, rows))
         return
     for number, item in enumerate(items):
         cells = [column.wrap(column.cells[number]) for column in shown]
@@ -116,11 +116,16 @@ class _FilledColumn(Generic[T]):
 
     def __init__(self, spec: Column[T], items: Sequence[T], options: RenderOptions) -> None:
         self.spec = spec
-        format_cell = (lambda value: to_ascii(_format_cell(value))) if options.ascii else _format_cell
-        self.cells = list(map(_remember(format_cell), map(spec.text, items)))
-        self.width = max(map(display_width, {spec.title, *self.cells}))
+        self.cells = _format_cells(list(map(spec.text, items)), only_ascii=options.ascii)
+        widths = map(len, self.cells) if self._is_ascii else map(display_width, set(self.cells))
+        self.width = max(display_width(spec.title), max(widths, default=0))
         self.is_wrapped = False
         self._options = options
+
+    @property
+    def _is_ascii(self) -> bool:
+        """Whether the length of each cell is its width."""
+        return all(map(str.isascii, self.cells))
 
     @property
     def min_width(self) -> int:
@@ -160,6 +165,8 @@ class _FilledColumn(Generic[T]):
 
     def padded_cells(self) -> Iterator[str]:
         """All cells, without colours."""
+        if self._is_ascii:
+            return map(str.rjust if self.spec.right else str.ljust, self.cells, repeat(self.width))
         return map(_remember(self.pad), self.cells)
 
     def paint(self, text: str, item: T) -> str:
@@ -171,8 +178,16 @@ class _FilledColumn(Generic[T]):
         return text
 
 
-def _format_cell(value: str | int | None) -> str:
-    return "-" if value is None else escape_unprintable(str(value))
+def _format_cells(values: Sequence[str | int | None], *, only_ascii: bool) -> list[str]:
+    if all(map(isinstance, values, repeat(int))):
+        return list(map(_remember(str), values))
+
+    @_remember
+    def format_cell(value: str | int | None) -> str:
+        text = "-" if value is None else escape_unprintable(str(value))
+        return to_ascii(text) if only_ascii else text
+
+    return list(map(format_cell, values))
 
 
 def _fit_columns(
