@@ -53,7 +53,8 @@ def test_stores_follow_each_other(grpc_proxy: str, etcd_prefix: str) -> None:
 def test_lease_is_renewed_until_it_is_revoked(grpc_proxy: str) -> None:
     with closing(EtcdStrategy(grpc_proxy)) as strategy:
         lease = strategy.grant_lease(60, deadline=new_deadline())
-        assert [strategy.keep_alive(lease, deadline=new_deadline()) for _ in range(5)] == [60] * 5
+        # If the proxy has not seen the previous call end yet, it answers only after a third of the lease's time.
+        assert [strategy.keep_alive(lease, deadline=new_deadline(20 + TIMEOUT)) for _ in range(5)] == [60] * 5
         strategy.revoke_lease(lease, deadline=new_deadline())
         assert strategy.keep_alive(lease, deadline=new_deadline()) == 0
 

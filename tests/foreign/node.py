@@ -23,6 +23,7 @@ from grpc_tools import protoc
 
 SECONDS = 30
 PAUSE = 0.05
+KEPT_CLASSES = []
 
 
 class Refusal(Exception):
@@ -41,7 +42,19 @@ def compile_service(schemas, output):
     pool = descriptor_pool.DescriptorPool()
     for file in descriptor_pb2.FileDescriptorSet.FromString(output.read_bytes()).file:
         pool.Add(file)
+        keep_classes(pool.FindFileByName(file.name).message_types_by_name.values())
     return pool.FindServiceByName("etcdmeta.agent.v1.DataNode")
+
+
+def keep_classes(messages):
+    """Holds the classes of these messages, as generated modules do.
+
+    protobuf makes missing classes on demand, and does not hold them. One thread can get such a class while the garbage
+    collector is clearing it in another, which ends in a segmentation fault.
+    """
+    for message in messages:
+        KEPT_CLASSES.append(GetMessageClass(message))
+        keep_classes(message.nested_types)
 
 
 def connect(service, channel):

@@ -1,11 +1,13 @@
 """A node that follows the page "A node in any language" loses no point."""
 
+import gc
 import itertools
 import json
 import re
 import shutil
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
@@ -13,6 +15,7 @@ from importlib import resources
 from pathlib import Path
 
 import pytest
+from google.protobuf.message_factory import GetMessageClass
 
 from etcdmeta import errors, point_hash
 from etcdmeta.agent import Agent
@@ -51,6 +54,14 @@ def wait_serving(store, shard_id, node):
 
 def test_the_client_imports_nothing_of_this_project():
     assert not re.search(r"^\s*(from|import) (etcdmeta|tests|\.)", Path(foreign.__file__).read_text(), re.MULTILINE)
+
+
+def test_the_classes_of_the_client_are_never_garbage(service):
+    """Otherwise its threads can crash the process: see `foreign.keep_classes`."""
+    task = service.methods_by_name["WatchTasks"].output_type
+    classes = [weakref.ref(GetMessageClass(message)) for message in (task, task.nested_types_by_name["Copy"])]
+    gc.collect()
+    assert all(reference() for reference in classes)
 
 
 def test_the_vectors_of_the_page_hold_for_the_client_and_the_library():
