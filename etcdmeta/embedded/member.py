@@ -319,7 +319,10 @@ def run_etcdctl(
     stdin: str = "",
     timeout: float = DEFAULT_TIMEOUT_SECONDS,
 ) -> str:
-    """Run etcdctl and return its output. ``timeout`` is in seconds. Raises `EtcdctlFailed`."""
+    """Run etcdctl and return its output. ``timeout`` is in seconds. Raises `EtcdctlFailed`.
+
+    If a member has refused the token that etcdctl had just received, it is run again, for up to ``timeout``.
+    """
     command = [
         str(program),
         f"--endpoints={','.join(endpoints)}",
@@ -329,7 +332,15 @@ def run_etcdctl(
         *arguments,
     ]
     login = {} if credentials is None else {"ETCDCTL_USER": ":".join(credentials)}
-    return run_program(command, stdin, timeout + _EXIT_TIMEOUT_SECONDS, **login)
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            return run_program(command, stdin, timeout + _EXIT_TIMEOUT_SECONDS, **login)
+        except EtcdctlFailed as error:
+            # A member refuses a token until it has applied the sign-in (etcd's issue 18437), and `defrag` gives up
+            # then. Earlier lines may be about attempts that etcdctl has repeated by itself.
+            if "invalid auth token" not in error.message.splitlines()[-1] or time.monotonic() >= deadline:
+                raise
 
 
 def run_program(command: Sequence[str], stdin: str, timeout: float, **variables: str) -> str:

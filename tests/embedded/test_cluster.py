@@ -8,13 +8,16 @@ import ssl
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from etcdmeta.embedded import Binaries, Cluster, DataDirectoryMismatch, EtcdctlFailed, MemberDidNotStart, PortsTaken
+from etcdmeta.embedded.member import run_etcdctl
 from etcdmeta.testing.plugin import ClusterFactory
 from etcdmeta.testing.stores import make_certificates
 
@@ -134,6 +137,38 @@ def test_enable_auth(etcd_cluster_factory: ClusterFactory) -> None:
     with pytest.raises(EtcdctlFailed) as refused:
         cluster.etcdctl("put", "key", "--no-such-flag")
     assert "wörd" not in str(refused.value) + repr(refused.value.value)
+
+
+REFUSED_TOKEN = "Failed to defragment etcd member[h:1] (rpc error: code = Unknown desc = auth: invalid auth token)"
+
+
+@pytest.mark.parametrize(
+    ("first_error", "is_repeated"),
+    [
+        (REFUSED_TOKEN, True),
+        ('{"level":"warn","error":"etcdserver: invalid auth token"}\nError: context deadline exceeded', False),
+        (f"{REFUSED_TOKEN}\nFailed to defragment etcd member[h:2] (context deadline exceeded)", False),
+    ],
+)
+def test_etcdctl_is_repeated_only_if_a_member_has_refused_its_new_token(tmp_path, first_error, is_repeated):
+    program = tmp_path / "etcdctl"
+    program.write_text('#!/bin/sh\nif [ -e "$0.err" ]; then cat "$0.err" >&2; rm "$0.err"; exit 1; fi; echo done\n')
+    program.chmod(0o755)
+    (tmp_path / "etcdctl.err").write_text(first_error)
+    run = partial(run_etcdctl, program, ["defrag"], endpoints=["h:1"], credentials=("root", "pw"), timeout=TIMEOUT)
+    if is_repeated:
+        assert run() == "done\n"
+    else:
+        with pytest.raises(EtcdctlFailed, match="deadline exceeded"):
+            run()
+
+
+def test_etcdctl_with_a_password_reaches_every_member(etcd_cluster_factory):
+    cluster = etcd_cluster_factory(3, extra_args=["--bcrypt-cost=4"])
+    cluster.enable_auth("pw")
+    with ThreadPoolExecutor(3) as threads:
+        outputs = list(threads.map(lambda _: cluster.etcdctl("defrag", timeout=60), range(24)))
+    assert {output.count("Finished defragmenting") for output in outputs} == {3}
 
 
 def test_tls_with_client_certificates(
