@@ -66,6 +66,25 @@ def test_token_is_renewed_after_etcd_restarted(etcd_with_users: Cluster, root: C
     assert len([kv for page in pages for kv in page.kvs]) == 1
 
 
+@pytest.mark.parametrize("call", ["put", "watch"])
+def test_token_is_renewed_again_if_a_member_refuses_the_one_of_another_thread(root, monkeypatch, call):
+    """A member does not know a token that another one has issued until it has applied the sign-in."""
+    first, transport = root.put("a"), root.strategy._transport
+    sign_in, unknown = transport.sign_in, ["unknownToTheMmbr.1", "unknownToTheMmbr.2"]
+
+    def sign_in_while_another_thread_does(*arguments, **options):
+        if unknown:
+            transport._token = unknown.pop()
+        return sign_in(*arguments, **options)
+
+    monkeypatch.setattr(transport, "sign_in", sign_in_while_another_thread_does)
+    if call == "put":
+        assert root.put("b") == first + 1
+    else:
+        assert len(root.watch(first).events(1)) == 1
+    assert not unknown
+
+
 def test_token_is_renewed_after_users_changed(etcd_with_users: Cluster, root: Client) -> None:
     root.put("a")
     etcd_with_users.etcdctl("user", "add", "other", "--interactive=false", stdin=f"{PASSWORD}\n")

@@ -32,6 +32,9 @@ status without a leader."""
 _PROBE_REQUEST = rpc.RangeRequest(key=b"\0", count_only=True)
 _SUSPICIOUS_SILENCE = 0.15
 """If a call fails after at least these seconds, the member may be waiting for the index in its token."""
+TOKEN_RENEWALS = 3
+"""For one request. The next token may come from another thread and member, and a member refuses a token until it has
+applied the sign-in (etcd's issue 18437)."""
 
 
 class EtcdTransport(Transport):
@@ -94,16 +97,17 @@ class EtcdTransport(Transport):
         """
         # A member reports its status even without the majority that a new sign-in needs.
         token = self._token if method == "status" and self._token else self.sign_in(endpoint, deadline)
-        sent_at = time.monotonic()
-        try:
-            return super().start_call(endpoint, method, request, deadline)
-        except grpc.RpcError as error:
-            if token and time.monotonic() - sent_at >= _SUSPICIOUS_SILENCE:
-                self._doubted[endpoint] = token
-            if not self._user or not errors.needs_new_token(*code_and_message(error)):
-                raise
-            drop_traceback(error)
-        self.sign_in(endpoint, deadline, refused=token)
+        for _ in range(TOKEN_RENEWALS):
+            sent_at = time.monotonic()
+            try:
+                return super().start_call(endpoint, method, request, deadline)
+            except grpc.RpcError as error:
+                if token and time.monotonic() - sent_at >= _SUSPICIOUS_SILENCE:
+                    self._doubted[endpoint] = token
+                if not self._user or not errors.needs_new_token(*code_and_message(error)):
+                    raise
+                drop_traceback(error)
+            token = self.sign_in(endpoint, deadline, refused=token)
         return super().start_call(endpoint, method, request, deadline)
 
     def doubt_token(self) -> None:

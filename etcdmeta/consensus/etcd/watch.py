@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from etcdmeta.consensus.etcd import errors
 from etcdmeta.consensus.etcd.messages import rpc
+from etcdmeta.consensus.etcd.transport import TOKEN_RENEWALS
 from etcdmeta.consensus.transport import GrpcWatchStream
 from etcdmeta.errors import PermissionDenied, Unauthenticated, Unavailable
 
@@ -43,17 +44,18 @@ class EtcdWatchStream(GrpcWatchStream):
     def _responses(self) -> Iterator[RawWatchResponse]:
         token = self._etcd.sign_in(self.endpoint, time.monotonic() + SIGN_IN_TIMEOUT)
         began = False
-        try:
-            for response in self._stream():
-                began = True
-                yield response
-        except (Unauthenticated, PermissionDenied):
-            # Until etcd 3.5, an expired token is reported as "permission denied" in the first response.
-            if began or not token:
-                raise
-        else:
-            return
-        self._etcd.sign_in(self.endpoint, time.monotonic() + SIGN_IN_TIMEOUT, refused=token)
+        for _ in range(TOKEN_RENEWALS):
+            try:
+                for response in self._stream():
+                    began = True
+                    yield response
+            except (Unauthenticated, PermissionDenied):
+                # Until etcd 3.5, an expired token is reported as "permission denied" in the first response.
+                if began or not token:
+                    raise
+            else:
+                return
+            token = self._etcd.sign_in(self.endpoint, time.monotonic() + SIGN_IN_TIMEOUT, refused=token)
         yield from self._stream()
 
     def _stream(self) -> Iterator[RawWatchResponse]:
