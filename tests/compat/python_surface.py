@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import inspect
 import pkgutil
+import re
 import runpy
 from functools import cache
 from pathlib import Path
@@ -41,14 +42,15 @@ def describe_python(manual, more):
 
 
 def describe_object(value, prefer=()):
-    """``(a b= * c=)`` for what can be called: ``=`` marks optional arguments, and those after ``*`` need their name."""
+    """``(a b= * c=5)`` for what can be called: ``=`` marks optional arguments; those after ``*`` need their name."""
     if not offered.is_described(value):
         return ""
     if inspect.isclass(value) and (issubclass(value, enum.Enum) or vars(value).get("_is_protocol")):
         return ""
     if hasattr(value, "model_fields"):  # pydantic's signature depends on whether the model was used before
         value.model_rebuild()
-        words = [name + "=" * (not field.is_required()) for name, field in value.model_fields.items()]
+        fields = value.model_fields.items()
+        words = [name + ("" if field.is_required() else describe_default(field.default)) for name, field in fields]
         return f"(* {' '.join(words)})"
     return describe_signature(value, prefer)
 
@@ -88,11 +90,17 @@ def describe_signature(function, prefer):
             words.append("*")
         variable = {parameter.VAR_POSITIONAL: "*args", parameter.VAR_KEYWORD: "**"}.get(parameter.kind)
         if parameter.name != "self":
-            words.append(
-                variable
-                or old_names.get(parameter.name, parameter.name) + "=" * (parameter.default is not parameter.empty)
-            )
+            default = "" if parameter.default is parameter.empty else describe_default(parameter.default)
+            words.append(variable or old_names.get(parameter.name, parameter.name) + default)
     return "async" * inspect.iscoroutinefunction(function) + f"({' '.join(words)})"
+
+
+def describe_default(value):
+    """``=``, and the value if it is None, a number or a text that fits into one word."""
+    value = value.value if isinstance(value, enum.Enum) else value
+    value = int(value) if isinstance(value, float) and value.is_integer() else value
+    is_plain = value is None or isinstance(value, int | float | str)
+    return f"={value!r}" if is_plain and not re.search(r"[\s*()]", repr(value)) else "="
 
 
 def find_python_breaks(path, recorded):
@@ -128,14 +136,18 @@ def compare_signatures(old, new):
         yield "differs in async"
     if lost := [n for n in old_names if n not in new_names and (n == "*args" or "**" not in new_names)]:
         yield f"lost {' '.join(lost)}"
-    if needed := [name for name, is_optional in new_names.items() if not is_optional and old_names.get(name, True)]:
+    if needed := [name for name, default in new_names.items() if not default and old_names.get(name, "=")]:
         yield f"needs {' '.join(needed)}"
+    for name, default in old_names.items():
+        if default not in {"", "="} and new_names.get(name, "") not in {"", default}:
+            yield f"has {name}{new_names[name]} instead of {default[1:]}"
     if new_positions[: len(old_positions)] != old_positions:
         yield "has other positions"
 
 
 def _parse(signature):
-    """The names of the positional arguments; and of all, whether they are optional."""
+    """The names of the positional arguments; and of all, their default from ``=`` on, empty if they are required."""
     text = signature.removeprefix("async").strip("()")
-    names = {word.rstrip("="): word.endswith("=") or word.startswith("*") for word in text.split() if word != "*"}
-    return text.partition("*")[0].replace("=", "").split(), names
+    words = [word.partition("=") for word in text.split() if word != "*"]
+    names = {name: "=" if name.startswith("*") else sign + default for name, sign, default in words}
+    return [word.partition("=")[0] for word in text.partition("*")[0].split()], names

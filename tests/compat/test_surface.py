@@ -64,6 +64,8 @@ def test_a_changed_interface_is_found(today, key, old, new, expected):
         ("(a b=)", "(a * b=)", ["has other positions"]),
         ("(* a=)", "(* a b)", ["needs a b"]),
         ("(* a=)", "(* b=)", ["lost a"]),
+        ("(a=1 b= c=None)", "(a=1 b=2 c=None)", []),
+        ("(a=1 * b='x=y')", "(a=2 * b=)", ["has a=2 instead of 1", "has b= instead of 'x=y'"]),
         ("(*args)", "(**)", ["lost *args"]),
         ("()", "async()", ["differs in async"]),
     ],
