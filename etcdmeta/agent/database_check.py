@@ -88,9 +88,13 @@ class DatabaseMonitor:
             finally:
                 self._free_threads.release()
 
-        if not self._free_threads.acquire(blocking=False):
+        result: object
+        if inspect.iscoroutinefunction(check):  # in a thread, a stop could leave its coroutine unawaited
+            result = check()
+        elif self._free_threads.acquire(blocking=False):
+            result = await run_in_daemon_thread(call)
+        else:
             return f"{MAX_HANGING_CALLS} checks have not returned"
-        result = await run_in_daemon_thread(call)
         if inspect.isawaitable(result):
             result = await result
         return "the check returned False" if result is False else ""

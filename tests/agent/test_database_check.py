@@ -123,6 +123,22 @@ def test_hanging_check_fails_and_uses_few_threads():
         end.set()
 
 
+def test_stop_during_an_async_check_leaves_no_coroutine_behind():
+    began = []
+
+    async def check():
+        began.append(True)
+        await asyncio.Future()
+
+    async def stop_at_once():
+        task = asyncio.create_task(DatabaseMonitor(check, TIMEOUT, lambda _: None).run())
+        await asyncio.sleep(0)  # until the task waits for the first time
+        task.cancel()
+
+    asyncio.run(stop_at_once())
+    assert began
+
+
 @pytest.mark.parametrize(
     "check", ["", "db:8086", "http://ann:secret@db", "http://db/?p=secret", "http://db:99999", True]
 )
