@@ -5,10 +5,11 @@ import threading
 import pytest
 
 from etcdmeta import admin, errors
+from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
 from etcdmeta.placement import plan_decommission, plan_rebalance
 from etcdmeta.services.copying import Copying
-from tests.replication.database import NOW, TIMEOUT, WEEK
+from tests.replication.database import NOW, TIMEOUT, WEEK, Node
 from tests.store.worlds import wait_until
 
 both_ways = pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
@@ -75,6 +76,31 @@ def test_drain_after_a_node_missed_writes(db, drained):
     db.apply(plan_decommission, [drained])
     db.wait_until_all_serve()
     assert db.statuses() == {3 - drained: "active", 3: "active"}
+    db.check()
+
+
+def test_database_is_dead_and_its_agent_runs(db, tmp_path):
+    def start_with_agent(host):
+        def check():
+            return host not in db.hosts or db.hosts[host].error is None
+
+        options = {"cluster": db.cluster, "timeout": TIMEOUT, "ttl": 3600, "services": (), "database_check": check}
+        config = AgentConfig(tmp_path / host[:4], host, "127.0.0.1:0", endpoints=db.endpoints, **options)
+        node_id = db.resources.enter_context(Agent(config)).node_id
+        db.nodes[node_id] = db.hosts[host] = Node(db, node_id)
+
+    start_with_agent("db-1:8088")
+    start_with_agent("db-2:8088")
+    db.store.create_database("metrics", replicas=2)
+    db.write()
+    db.nodes[2].crash()
+    db.write()  # before the agent has noticed
+    db.store.wait_for(lambda now: now.database_problem(2))
+    db.write(at=NOW + WEEK)
+    db.check()
+    db.nodes[2].start()
+    db.wait_until_all_serve()
+    assert db.statuses() == {1: "active", 2: "active"}
     db.check()
 
 
