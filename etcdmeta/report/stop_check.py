@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import islice
+from typing import Any
 
 from etcdmeta.model.health import OwnerDetails, ShardStatus, ShardStatusBuilder
 from etcdmeta.model.moves import describe_down
@@ -14,6 +16,7 @@ from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_node_shards, e
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.items import Id, Item
+from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.text import list_some
 
 _MAX_SHARDS_NAMED = 100
@@ -42,6 +45,12 @@ class StopCheck(Item, kind="StopCheckList", plural="checks"):
 
     def __str__(self) -> str:
         return "; ".join([self.headline, *self.reasons])
+
+    def with_flags(self, flags: Mapping[str, Any]) -> StopCheck:
+        """The same answer. The commands that it suggests have the connection flags among ``flags``."""
+        complete = partial(add_connection_flags, flags=flags)
+        texts = {"reasons": list(map(complete, self.reasons)), "warnings": list(map(complete, self.warnings))}
+        return self.model_copy(update=texts)
 
     @property
     def headline(self) -> str:

@@ -41,7 +41,7 @@ def ok_to_stop(
         for line in (answer.headline, *(f"  {reason}" for reason in answer.reasons)):
             session.output.print_message(line)
     else:
-        listing = Listing(StopCheck, [answer], name=lambda item: "yes" if item else "no")
+        listing = Listing(StopCheck, [answer.with_flags(session.flags)], name=lambda item: "yes" if item else "no")
         session.output.print_listing(listing, session.read_snapshot()[1])
     return 0 if answer else REFUSED
 

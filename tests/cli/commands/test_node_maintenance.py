@@ -53,6 +53,13 @@ def test_only_complete_serving_copies_count(site, etcd_cli):
     site.follow(site.run("etcdmeta node ok-to-stop 1"), "shard explain")
 
 
+def test_commands_in_the_json_answer_act_on_the_same_cluster(site, etcd_cli):
+    site.create(nodes=1)
+    name = site.store.cluster_name
+    (item,) = etcd_cli("--cluster", name, "node", "ok-to-stop", "1", "-o", "json").items
+    assert f"--cluster {name} shard explain 1`" in item["reasons"][0]
+
+
 @pytest.mark.parametrize("through_agent", [False, True])
 def test_the_answer_waits_for_a_cache_that_has_not_seen_the_partner_stop_or_start(site, through_agent):
     site.create(nodes=2)
