@@ -13,12 +13,27 @@ from etcdmeta.admin.hints import names_cluster
 if TYPE_CHECKING:
     from etcdmeta.admin.hold import kept_files, merge, prepare_file_release, prepare_release
     from etcdmeta.admin.maintenance import end_maintenance, ok_to_stop, start_maintenance
-    from etcdmeta.admin.nodes import NodeChange, drain, prepare_drain, prepare_remove, prepare_replace, remove, replace
+    from etcdmeta.admin.nodes import (
+        NodeChange,
+        drain,
+        prepare_drain,
+        prepare_remove,
+        prepare_replace,
+        prepare_undrain,
+        remove,
+        replace,
+    )
     from etcdmeta.admin.operator import AgentTls
     from etcdmeta.admin.plans import run_plan
     from etcdmeta.admin.prepared import PreparedChange
     from etcdmeta.admin.recovery import Recovery, Restore, backup, prepare_recovery, prepare_restore
-    from etcdmeta.admin.shards import prepare_cancel, prepare_copy, prepare_owner_removal, prepare_owner_status
+    from etcdmeta.admin.shards import (
+        prepare_cancel,
+        prepare_copy,
+        prepare_first_owners,
+        prepare_owner_removal,
+        prepare_owner_status,
+    )
     from etcdmeta.admin.status import HealthReport, explain_shard, export_document, health, shard_status
     from etcdmeta.model.plans import PlanLimits
     from etcdmeta.report.plan_progress import PlanProgress
@@ -49,6 +64,7 @@ __all__ = [
     "prepare_copy",
     "prepare_drain",
     "prepare_file_release",
+    "prepare_first_owners",
     "prepare_owner_removal",
     "prepare_owner_status",
     "prepare_recovery",
@@ -56,6 +72,7 @@ __all__ = [
     "prepare_remove",
     "prepare_replace",
     "prepare_restore",
+    "prepare_undrain",
     "remove",
     "replace",
     "run_plan",
@@ -88,6 +105,7 @@ _MODULES = {
     "prepare_copy": "admin.shards",
     "prepare_drain": "admin.nodes",
     "prepare_file_release": "admin.hold",
+    "prepare_first_owners": "admin.shards",
     "prepare_owner_removal": "admin.shards",
     "prepare_owner_status": "admin.shards",
     "prepare_recovery": "admin.recovery",
@@ -95,6 +113,7 @@ _MODULES = {
     "prepare_remove": "admin.nodes",
     "prepare_replace": "admin.nodes",
     "prepare_restore": "admin.recovery",
+    "prepare_undrain": "admin.nodes",
     "remove": "admin.nodes",
     "replace": "admin.nodes",
     "run_plan": "admin.plans",

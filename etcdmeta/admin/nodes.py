@@ -10,8 +10,10 @@ from functools import partial
 from etcdmeta.admin.hints import names_cluster
 from etcdmeta.admin.operator import OnProgress, Operator
 from etcdmeta.admin.plans import PlanRun, require_drained
+from etcdmeta.admin.prepared import PreparedChange
 from etcdmeta.commands.hold import require_not_held
-from etcdmeta.commands.node import DrainNode
+from etcdmeta.commands.node import DrainNode, UndrainNode
+from etcdmeta.commands.plan import AbortPlan
 from etcdmeta.errors import InvalidInput, NodeOwnsShards, NodeUnavailable
 from etcdmeta.model.advice import MAKE_ROOM, part_to_start
 from etcdmeta.model.entities import ZONE_LABEL, Node
@@ -24,6 +26,7 @@ from etcdmeta.placement import plan_decommission, plan_replacement
 from etcdmeta.placement.layout import NO_TARGET, PlanDraft
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.plan_review import (
+    abort_question,
     describe_left_out,
     describe_shard_data,
     describe_short_downtimes,
@@ -191,6 +194,24 @@ def prepare_rest(change: NodeChange, timeout: float | None) -> NodeChange | None
     return rest if rest.needs_new_plan or rest.plan else None
 
 
+def prepare_undrain(
+    store: MetaStore, *nodes: int | str, abort: bool = False, reason: str = "", timeout: float | None = None
+) -> PreparedChange:
+    """Prepare to let drained nodes take shards again. ``abort``: first abort the plans that drain them.
+
+    Raises `NodeNotFound`, and `Refused` for a node that is removed, or that a plan drains unless ``abort``.
+    """
+    snapshot = require_cluster(store, store.read_consistent(timeout))
+    node_ids = dict.fromkeys(snapshot.node(node).id for node in nodes)
+    plans = [p for p in snapshot.plans() if abort and p.state in _CONTINUABLE_STATES and node_ids.keys() & p.subjects]
+    undrains = [UndrainNode(node_id=node_id, reason=reason) for node_id in node_ids]
+    for command in undrains:
+        if not any(command.node_id in plan.subjects for plan in plans):  # those are refused until the abort
+            store.plan(command, timeout=timeout)
+    aborts = [AbortPlan(plan_id=plan.id, reason=reason) for plan in plans]
+    return PreparedChange(store, [*aborts, *undrains], "; ".join(abort_question(snapshot, plan) for plan in plans))
+
+
 def prepare_replace(
     store: MetaStore,
     old: int | str,
@@ -288,11 +309,6 @@ def remove_without_moves(operator: Operator, change: NodeChange) -> None:
     ]
     if emptied:
         operator.warn(f"{describe_shard_data(after, emptied)} got an empty owner: earlier points are missing")
-
-
-def find_draining_plans(snapshot: Snapshot, node_ids: Collection[int]) -> list[MovePlan]:
-    """The plans that must be aborted before these nodes can take shards again."""
-    return [p for p in snapshot.plans() if p.state in _CONTINUABLE_STATES and set(node_ids) & set(p.subjects)]
 
 
 def _describe_forced_removal(snapshot: Snapshot, node_id: int, allow_last: bool) -> list[str]:

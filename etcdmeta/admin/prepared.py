@@ -13,12 +13,16 @@ from etcdmeta.store import MetaStore, Outcome
 
 @dataclass(frozen=True, slots=True)
 class PreparedChange:
-    """A change that was worked out but not made. Show `review`, then `run` it."""
+    """A change that was worked out but not made. Show `review`, then `run` it.
+
+    ``together``: how many commands share one transaction.
+    """
 
     store: MetaStore = field(repr=False)
     commands: Sequence[Command]
     question: str = ""
     warnings: Sequence[str] = ()
+    together: int = 1
 
     def review(self) -> tuple[str, list[str]]:
         """Return a sentence about what is given up, "" if nothing is, and warnings."""
@@ -26,6 +30,7 @@ class PreparedChange:
 
     @names_cluster
     def run(self, *, timeout: float | None = None) -> list[Outcome]:
-        """Execute the commands, one after the other."""
-        left = Operator(self.store, timeout).seconds_left
-        return [self.store.execute(command, timeout=left()) for command in self.commands]
+        """Execute the commands, in their order."""
+        left, commands, size = Operator(self.store, timeout).seconds_left, self.commands, self.together
+        parts = (commands[first : first + size] for first in range(0, len(commands), size))
+        return [outcome for part in parts for outcome in self.store.execute_all(part, timeout=left())]

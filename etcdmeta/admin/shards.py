@@ -1,11 +1,12 @@
-"""Changes the owners of one shard by hand, with the checks and warnings that the bare commands lack."""
+"""Changes the owners of shards by hand, with the checks and warnings that the bare commands lack."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 
 from etcdmeta.admin.prepared import PreparedChange
-from etcdmeta.commands.shard import BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
+from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import NodeUnavailable
 from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.entities import ShardOwner
@@ -14,12 +15,16 @@ from etcdmeta.model.plans import Move
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
+from etcdmeta.placement import choose_first_owners
 from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data
 from etcdmeta.report.shard_status import check_no_plan_adds_owner
 from etcdmeta.report.text import describe_copy, format_time_to_second
 from etcdmeta.store import MetaStore
 from etcdmeta.store.arguments import parse_enum
 from etcdmeta.store.reading import require_cluster
+
+_OWNERS_PER_TRANSACTION = 25
+"""Each compares its group, its node and its ledger entry; a transaction may have 100 compares (I5)."""
 
 
 def prepare_copy(store: MetaStore, shard: int, source: int | str, target: int | str) -> PreparedChange:
@@ -54,6 +59,32 @@ def prepare_cancel(store: MetaStore, shard: int, node: int | str, *, force: bool
         "it may delete what it has of the shard"
     )
     return PreparedChange(store, [command], question)
+
+
+def prepare_first_owners(
+    store: MetaStore, shards: Collection[int] | None = None, *, owner: int | str | None = None
+) -> PreparedChange:
+    """Prepare to give each shard without owners one, so that it takes points again and can be repaired.
+
+    Nothing is copied: the shards are empty, unless ``owner`` names a node that has their files. ``shards``: only these.
+    There are no ``commands`` if no shard needs that, or no live node takes shards.
+    Raises `ShardNotFound`, `NodeNotFound`, `NodeUnavailable`.
+    """
+    snapshot = require_cluster(store, store.snapshot())
+    nodes = choose_first_owners(snapshot, None if shards is None else {snapshot.shard(each).id for each in shards})
+    if owner is not None:
+        nodes = dict.fromkeys(nodes, snapshot.node(owner).id)
+    if not nodes:
+        return PreparedChange(store, [])
+    commands = [AssignOwner(shard_id=shard_id, node_id=node_id) for shard_id, node_id in nodes.items()]
+    store.plan(commands[0])  # raises errors before anybody is asked
+    data, warnings = describe_shard_data(snapshot, nodes), []
+    if owner is None:
+        warnings.append(f"no node owns {data}: this data is lost, unless --owner names a node with the files")
+        question = f"this gives {pluralize(len(nodes), 'shard')} a new, empty owner"
+    else:
+        question = f"this makes node {commands[0].node_id} the owner of {data}; data that it does not have is lost"
+    return PreparedChange(store, commands, question, warnings, together=_OWNERS_PER_TRANSACTION)
 
 
 def prepare_owner_status(

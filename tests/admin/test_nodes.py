@@ -1,7 +1,7 @@
 import pytest
 
 from etcdmeta import admin
-from etcdmeta.errors import InvalidInput, NodeNotFound, NodeOwnsShards, NodeUnavailable, WaitTimedOut
+from etcdmeta.errors import InvalidInput, NodeNotFound, NodeOwnsShards, NodeUnavailable, Refused, WaitTimedOut
 from etcdmeta.placement import plan_repair
 from tests.cli.small_cluster import simulated_copies
 
@@ -30,6 +30,19 @@ def test_the_same_call_continues_the_plan(cluster, caplog):
     with simulated_copies(cluster):
         (done,) = admin.drain(cluster.store, 1)
     assert (done.id, done.state, done.limits.at_once) == (started.id, "done", 1)
+
+
+def test_undrain_aborts_a_plan_only_on_request(cluster):
+    store = cluster.store
+    admin.prepare_drain(store, 1).run(wait=False)
+    store.drain_node(2)
+    with pytest.raises(Refused, match="plan 1"):
+        admin.prepare_undrain(store, 1, 2)
+    change = admin.prepare_undrain(store, "db-1:1", 2, abort=True, reason="wrong node")
+    assert "this aborts plan 1" in change.review()[0]
+    assert cluster.state(1) == "draining"
+    change.run()
+    assert (cluster.state(1), cluster.state(2), store.snapshot().plan(1).note) == ("joined", "joined", "wrong node")
 
 
 def test_a_stored_plan_warns_as_on_the_command_line(cluster, caplog):

@@ -1,7 +1,8 @@
 import pytest
 
 from etcdmeta import admin
-from etcdmeta.errors import InvalidInput, Refused
+from etcdmeta.errors import InvalidInput, Refused, ShardNotFound
+from etcdmeta.model.durations import WEEK
 from etcdmeta.model.plans import Move
 from tests.services.applying.plans import make_draft, start_plan
 
@@ -27,6 +28,26 @@ def test_an_owner_that_a_plan_would_add_again_stays(cluster):
     for prepare in (admin.prepare_cancel, admin.prepare_owner_removal):
         with pytest.raises(Refused, match="plan 1"):
             prepare(store, 1, 5)
+
+
+@pytest.mark.parametrize(("owner", "words"), [(None, "a new, empty owner"), ("db-5:1", "makes node 5 the owner")])
+def test_shards_without_owners_get_a_first_one(cluster, owner, words):
+    store = cluster.store
+    assert not admin.prepare_first_owners(store).commands
+    groups = [store.create_shard_group("metrics", "autogen", at=week * WEEK) for week in range(100, 120)]
+    shards = [shard for group in groups for shard in group.shards[1:]]  # a group without any owner is deleted
+    for shard in shards:
+        for each in shard.owners:
+            store.remove_owner(shard.id, each.node_id, force=True, reason="fire", allow_last=True)
+    with pytest.raises(ShardNotFound):
+        admin.prepare_first_owners(store, [999])
+    assert len(admin.prepare_first_owners(store, [1, shards[0].id]).commands) == 1
+    change = admin.prepare_first_owners(store, owner=owner)
+    question, warnings = change.review()
+    assert (words in question, bool(warnings), cluster.owners(shards[0].id)) == (True, owner is None, {})
+    assert len(change.run()) == len(shards) > 33  # more than one transaction can hold
+    owners = [cluster.owners(shard.id) for shard in shards]
+    assert all(each == {5: "active"} if owner else [*each.values()] == ["active"] for each in owners)
 
 
 def test_what_is_given_up_is_named(cluster):

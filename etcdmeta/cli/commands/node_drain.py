@@ -15,11 +15,11 @@ import typer
 from etcdmeta.admin.nodes import (
     NodeChange,
     check_force,
-    find_draining_plans,
     prepare_drain,
     prepare_remove,
     prepare_replace,
     prepare_rest,
+    prepare_undrain,
     remove_without_moves,
 )
 from etcdmeta.admin.plans import find_undrained
@@ -45,7 +45,7 @@ from etcdmeta.model.plans import PlanState
 from etcdmeta.model.states import NodeState
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.nodes import list_nodes
-from etcdmeta.report.plan_review import abort_question, describe_left_out
+from etcdmeta.report.plan_review import describe_left_out
 
 # --- ``node drain``
 
@@ -111,18 +111,15 @@ def undrain(
     store = session.store()
     snapshot, _ = session.read_snapshot()
     node_ids = tuple(dict.fromkeys(snapshot.node(id_or_host).id for id_or_host in nodes))
-    plans = find_draining_plans(snapshot, node_ids) if abort else []
+    change = prepare_undrain(store, *node_ids, abort=abort, reason=reason, timeout=session.remaining_seconds())
+    commands = change.commands
+    plans = [store.latest().plan(command.plan_id) for command in commands if isinstance(command, AbortPlan)]
     drained_by_plan = {node_id for plan in plans for node_id in plan.subjects}
-    aborts = [AbortPlan(plan_id=plan.id, reason=reason) for plan in plans]
-    undrains = [UndrainNode(node_id=node_id, reason=reason) for node_id in node_ids]
-    for command in undrains:
-        if command.node_id not in drained_by_plan:
-            store.plan(command)  # raises errors before the user is asked
     if session.dry_run:  # commands that depend on an abort cannot be prepared before it
-        undrains = [command for command in undrains if command.node_id not in drained_by_plan]
+        commands = [c for c in commands if not isinstance(c, UndrainNode) or c.node_id not in drained_by_plan]
     elif plans:
-        confirm(session, "; ".join(abort_question(snapshot, plan) for plan in plans))
-    execute(session, *aborts, *undrains, show=list_nodes(*node_ids), only_changes=bool(plans))
+        confirm(session, change.question)
+    execute(session, *commands, show=list_nodes(*node_ids), only_changes=bool(plans))
     for node in store.snapshot().nodes() if session.output.is_table else ():
         if node.id in drained_by_plan and node.takes_shards:
             session.output.print_message(f"node {node.id} ({node.host}) takes new shards again")

@@ -14,6 +14,7 @@ from etcdmeta.admin.shards import (
     describe_owner_copy,
     prepare_cancel,
     prepare_copy,
+    prepare_first_owners,
     prepare_owner_removal,
     prepare_owner_status,
 )
@@ -36,7 +37,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, OwnerStatus
-from etcdmeta.placement import choose_first_owners, plan_repair
+from etcdmeta.placement import plan_repair
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.plan_review import describe_left_out, describe_shard_data
 from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
@@ -152,9 +153,6 @@ def cancel(
 
 # --- ``shard repair``
 
-_OWNERS_PER_TRANSACTION = 25
-"""Each compares its group, its node and its ledger entry; a transaction may have 100 compares (I5)."""
-
 
 @subcommand(
     app,
@@ -179,11 +177,9 @@ def repair(
 
     Asks for confirmation on a terminal. Elsewhere, shards without owners are left out unless you add --yes.
     """
-    snapshot = read_current_snapshot(session)
-    for shard_id in ids or ():
-        snapshot.shard(shard_id)  # raises `ShardNotFound`
+    read_current_snapshot(session)
     shards = set(ids) if ids else None
-    assigned = _assign_owners(session, snapshot, shards, owner)
+    assigned = _assign_owners(session, shards, owner)
     snapshot = session.store().latest()
     with session.show_progress("planning"):
         draft = plan_repair(snapshot, shards=shards, zone_label=options.zone_label, now=time.time_ns())
@@ -229,36 +225,29 @@ def _find_catching_up(snapshot: Snapshot, shard_ids: set[int] | None) -> int | N
     return next((shard.id for shard in shards if any(owner.is_catching_up for owner in shard.owners)), None)
 
 
-def _assign_owners(session: CliSession, snapshot: Snapshot, shards: set[int] | None, owner: str | None) -> set[int]:
+def _assign_owners(session: CliSession, shards: set[int] | None, owner: str | None) -> set[int]:
     """Give each shard without owners a new one, after asking for confirmation. Returns the ids of these shards."""
-    nodes = choose_first_owners(snapshot, shards)
-    if owner is not None:
-        nodes = dict.fromkeys(nodes, snapshot.node(owner).id)
-    if not nodes:
+    change = prepare_first_owners(session.store(), shards, owner=owner)
+    assigned = {command.shard_id for command in change.commands if isinstance(command, AssignOwner)}
+    if not assigned:
         if owner is not None:
             session.note(f"--owner {owner} has no effect: no shard gets a first owner", level="warning")
         return set()
-    store, count, data = session.store(), pluralize(len(nodes), "shard"), describe_shard_data(snapshot, nodes)
-    commands = [AssignOwner(shard_id=shard_id, node_id=node_id) for shard_id, node_id in nodes.items()]
-    store.plan(commands[0])  # raises errors before the user is asked
-    if owner is None:
-        session.note(f"no node owns {data}: this data is lost, unless --owner names a node with the files", "warning")
-        question = f"this gives {count} a new, empty owner"
-    else:
-        question = f"this makes node {commands[0].node_id} the owner of {data}; data that it does not have is lost"
+    count, data = pluralize(len(assigned), "shard"), describe_shard_data(change.store.latest(), assigned)
+    for warning in change.warnings:
+        session.note(warning, level="warning")
     if session.dry_run:
-        session.note(f"without --dry-run {question}")
-        return set(nodes)
+        session.note(f"without --dry-run {change.question}")
+        return assigned
     if owner is None and not session.can_confirm:
         session.note(f"left out {count} that would get a new, empty owner; add --yes for that", "warning")
         return set()
-    confirm(session, question)
+    confirm(session, change.question)
     with session.show_progress("assigning owners"):
-        for first in range(0, len(commands), _OWNERS_PER_TRANSACTION):
-            store.execute_all(commands[first : first + _OWNERS_PER_TRANSACTION], timeout=session.remaining_seconds())
+        change.run(timeout=session.remaining_seconds())
     session.note(f"{data} got an owner without a copy: earlier points may be missing", level="warning")
-    session.output.print_message(f"{count} got a new owner (generation {store.latest().generation})")
-    return set(nodes)
+    session.output.print_message(f"{count} got a new owner (generation {change.store.latest().generation})")
+    return assigned
 
 
 def _find_active_repair(snapshot: Snapshot, shard_ids: Iterable[int]) -> MovePlan | None:
