@@ -21,9 +21,7 @@ of conflicting.
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import queue
 import random
 import threading
 import time
@@ -64,7 +62,9 @@ from etcdmeta.store.commit_requests import (
     prepare_request,
 )
 from etcdmeta.store.ids import IdReserver
+from etcdmeta.store.inbox import Inbox
 from etcdmeta.store.ledger import HistoryEntry, decode_entry
+from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.local_cache import LocalCache, is_other_history
 from etcdmeta.store.operations import Clock, Operation, Outcome, check_operation_id, operation_time
 from etcdmeta.store.outcome_resolver import (
@@ -122,7 +122,7 @@ class CommitThread:
         self._ids = IdReserver(strategy, keyspace)
         self._ids_base: Snapshot | None = None
         """The snapshot of the last round. Ids are reserved for its history."""
-        self._submitted: queue.SimpleQueue[CommitRequest | None] = queue.SimpleQueue()
+        self._submitted: Inbox[CommitRequest | None] = Inbox()
         self._required: Position | None = None
         """What the next snapshot must contain: the last commit of this store, or one that caused a conflict."""
         self._last_commit: Position | None = None
@@ -190,11 +190,7 @@ class CommitThread:
 
     def _receive(self, until: float | None) -> list[CommitRequest]:
         """The requests that were submitted since the last call. Blocks until there is one, at most ``until``."""
-        received: list[CommitRequest | None] = []
-        with contextlib.suppress(queue.Empty):
-            received.append(self._submitted.get(timeout=None if until is None else max(0.0, until - time.monotonic())))
-            while not self._submitted.empty():
-                received.append(self._submitted.get_nowait())
+        received = self._submitted.take_all(None if until is None else seconds_until(until))
         return [request for request in received if request is not None]
 
     # --- One round.
