@@ -169,10 +169,7 @@ def prepare_drain(
     store: MetaStore, *nodes: int | str, reason: str = "", zone_label: str = ZONE_LABEL, timeout: float | None = None
 ) -> NodeChange:
     """Work out a drain, and change nothing. Raises `NodeNotFound`, and `Refused` for a node that cannot be drained."""
-    if not nodes or not all(isinstance(node, int | str) for node in nodes):
-        raise InvalidInput(
-            "invalid nodes to drain", value=repr(nodes), rule="one or more ids or hosts, each as an argument of its own"
-        )
+    _check_nodes(nodes, "drain")
     snapshot = require_cluster(store, store.read_consistent(timeout))
     node_ids = tuple(dict.fromkeys(snapshot.node(node).id for node in nodes))
     for node_id in node_ids:
@@ -199,8 +196,10 @@ def prepare_undrain(
 ) -> PreparedChange:
     """Prepare to let drained nodes take shards again. ``abort``: first abort the plans that drain them.
 
-    Raises `NodeNotFound`, and `Refused` for a node that is removed, or that a plan drains unless ``abort``.
+    After ``run``, such a plan is still aborting until an agent has ended its moves.
+    Raises `InvalidInput`, `NodeNotFound`, and `PlanConflict` for a node that a plan drains, unless ``abort``.
     """
+    _check_nodes(nodes, "undrain")
     snapshot = require_cluster(store, store.read_consistent(timeout))
     node_ids = dict.fromkeys(snapshot.node(node).id for node in nodes)
     plans = [p for p in snapshot.plans() if abort and p.state in _CONTINUABLE_STATES and node_ids.keys() & p.subjects]
@@ -309,6 +308,12 @@ def remove_without_moves(operator: Operator, change: NodeChange) -> None:
     ]
     if emptied:
         operator.warn(f"{describe_shard_data(after, emptied)} got an empty owner: earlier points are missing")
+
+
+def _check_nodes(nodes: Sequence[object], verb: str) -> None:
+    if not nodes or not all(isinstance(node, int | str) for node in nodes):
+        rule = "one or more ids or hosts, each as an argument of its own"
+        raise InvalidInput(f"invalid nodes to {verb}", value=repr(nodes), rule=rule)
 
 
 def _describe_forced_removal(snapshot: Snapshot, node_id: int, allow_last: bool) -> list[str]:

@@ -7,9 +7,10 @@ from collections.abc import Collection
 
 from etcdmeta.admin.prepared import PreparedChange
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
-from etcdmeta.errors import NodeUnavailable
+from etcdmeta.errors import InvalidInput, NodeUnavailable
 from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import Move
 from etcdmeta.model.snapshot import Snapshot
@@ -66,16 +67,18 @@ def prepare_first_owners(
 ) -> PreparedChange:
     """Prepare to give each shard without owners one, so that it takes points again and can be repaired.
 
-    Nothing is copied: the shards are empty, unless ``owner`` names a node that has their files. ``shards``: only these.
-    There are no ``commands`` if no shard needs that, or no live node takes shards.
-    Raises `ShardNotFound`, `NodeNotFound`, `NodeUnavailable`.
+    Nothing is copied: a shard has only what its new owner still has of its files. ``owner`` names a node that has them.
+    ``shards``: only these ids. There are no ``commands`` if no shard needs an owner, or no live node takes shards.
+    Raises `InvalidInput`, `ShardNotFound`, `NodeNotFound`, `NodeUnavailable`.
     """
+    _check_shard_ids(shards)
     snapshot = require_cluster(store, store.snapshot())
-    nodes = choose_first_owners(snapshot, None if shards is None else {snapshot.shard(each).id for each in shards})
+    only = None if shards is None else {snapshot.shard(each).id for each in shards}
+    nodes = choose_first_owners(snapshot, only)
     if owner is not None:
         nodes = dict.fromkeys(nodes, snapshot.node(owner).id)
     if not nodes:
-        return PreparedChange(store, [])
+        return PreparedChange(store, [], warnings=_explain_no_first_owners(snapshot, only, owner))
     commands = [AssignOwner(shard_id=shard_id, node_id=node_id) for shard_id, node_id in nodes.items()]
     store.plan(commands[0])  # raises errors before anybody is asked
     data, warnings = describe_shard_data(snapshot, nodes), []
@@ -84,6 +87,8 @@ def prepare_first_owners(
         question = f"this gives {pluralize(len(nodes), 'shard')} a new, empty owner"
     else:
         question = f"this makes node {commands[0].node_id} the owner of {data}; data that it does not have is lost"
+        if snapshot.is_live(commands[0].node_id) is False:
+            warnings.append(f"{describe_down(snapshot, commands[0].node_id)}: nobody serves this data until it is back")
     return PreparedChange(store, commands, question, warnings, together=_OWNERS_PER_TRANSACTION)
 
 
@@ -140,6 +145,19 @@ def prepare_owner_removal(
     return PreparedChange(store, [command], question)
 
 
+def _check_shard_ids(shards: object) -> None:
+    if shards is not None and not (isinstance(shards, Collection) and all(isinstance(each, int) for each in shards)):
+        raise InvalidInput(f"invalid shards: {shards!r}", value=repr(shards), rule="a list of ids, or None for all")
+
+
+def _explain_no_first_owners(snapshot: Snapshot, only: set[int] | None, owner: int | str | None) -> list[str]:
+    if not any(node.takes_shards and snapshot.is_live(node.id) is not False for node in snapshot.nodes()):
+        ownerless = (shard.id for group in snapshot.groups() for shard in group.shards if not shard.owners)
+        if left := [shard_id for shard_id in ownerless if only is None or shard_id in only]:
+            return [f"no node owns {describe_shard_data(snapshot, left)}, and no live node takes shards"]
+    return [] if owner is None else [f"--owner {owner} has no effect: no shard gets a first owner"]
+
+
 def _describe_ungated_copy(snapshot: Snapshot, shard_id: int, target: int) -> list[str]:
     return list(find_ungated_copies(snapshot, [Move(shard_id, to_node=target)], time.time_ns()).warnings)
 
@@ -172,4 +190,10 @@ def _describe_remaining_owners(snapshot: Snapshot, shard_id: int, node_id: int) 
     others = [owner for owner in snapshot.shard(shard_id).owners if owner.node_id != node_id]
     if serving := sum(owner.serves for owner in others):
         return f"{pluralize(serving, 'owner')} will serve it"
-    return "no owner will serve it" if others else "no owner is left, and its data is lost"
+    if others:
+        return "no owner will serve it"
+    text, group = "no owner is left, and its data is lost", snapshot.find_group_of_shard(shard_id)
+    owners = [owner for shard in group.shards for owner in shard.owners] if group else []
+    if group and len(owners) == 1 and owners[0].serves:
+        text += f"; group {group.id} is deleted, so that none of its shards can get an owner again"
+    return text

@@ -36,6 +36,9 @@ def test_undrain_aborts_a_plan_only_on_request(cluster):
     store = cluster.store
     admin.prepare_drain(store, 1).run(wait=False)
     store.drain_node(2)
+    for nodes in ([], [[1]], [None]):
+        with pytest.raises(InvalidInput):
+            admin.prepare_undrain(store, *nodes)
     with pytest.raises(Refused, match="plan 1"):
         admin.prepare_undrain(store, 1, 2)
     change = admin.prepare_undrain(store, "db-1:1", 2, abort=True, reason="wrong node")

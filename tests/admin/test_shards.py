@@ -50,6 +50,32 @@ def test_shards_without_owners_get_a_first_one(cluster, owner, words):
     assert all(each == {5: "active"} if owner else [*each.values()] == ["active"] for each in owners)
 
 
+def test_a_first_owner_that_cannot_help_is_named(cluster):
+    store, remove = cluster.store, {"force": True, "reason": "fire", "allow_last": True}
+    assert "no effect" in admin.prepare_first_owners(store, owner=5).review()[1][0]
+    for node_id in cluster.owners(1):
+        store.remove_owner(1, node_id, **remove)
+    for shards in (1, "1", ["1"]):
+        with pytest.raises(InvalidInput):
+            admin.prepare_first_owners(store, shards)
+    store.join_node("db-5:1", bytes(32))  # it is down until its agent reports
+    assert "node 5 is down" in admin.prepare_first_owners(store, owner=5).review()[1][0]
+    for node in store.snapshot().nodes():
+        store.drain_node(node.id)
+    change = admin.prepare_first_owners(store)
+    assert (change.commands, "no live node takes shards" in change.review()[1][0]) == ([], True)
+
+
+def test_the_last_owner_in_a_group_takes_the_group_with_it(cluster):
+    store, remove = cluster.store, {"force": True, "reason": "fire", "allow_last": True}
+    for shard_id, node_id in [(shard, node) for shard in (1, 2) for node in cluster.owners(shard)]:
+        change = admin.prepare_owner_removal(store, shard_id, node_id, **remove)
+        (outcome,) = change.run()
+        is_deleted = any("marked as deleted" in notice for notice in outcome.notices)
+        assert ("group 1 is deleted" in change.review()[0]) == is_deleted
+    assert is_deleted
+
+
 def test_what_is_given_up_is_named(cluster):
     store, (first, second) = cluster.store, cluster.owners(1)
     with pytest.raises(InvalidInput):

@@ -117,6 +117,8 @@ def undrain(
     drained_by_plan = {node_id for plan in plans for node_id in plan.subjects}
     if session.dry_run:  # commands that depend on an abort cannot be prepared before it
         commands = [c for c in commands if not isinstance(c, UndrainNode) or c.node_id not in drained_by_plan]
+        if plans:
+            session.note(f"without --dry-run {change.question}; then the nodes take shards again")
     elif plans:
         confirm(session, change.question)
     execute(session, *commands, show=list_nodes(*node_ids), only_changes=bool(plans))

@@ -229,13 +229,11 @@ def _assign_owners(session: CliSession, shards: set[int] | None, owner: str | No
     """Give each shard without owners a new one, after asking for confirmation. Returns the ids of these shards."""
     change = prepare_first_owners(session.store(), shards, owner=owner)
     assigned = {command.shard_id for command in change.commands if isinstance(command, AssignOwner)}
-    if not assigned:
-        if owner is not None:
-            session.note(f"--owner {owner} has no effect: no shard gets a first owner", level="warning")
-        return set()
-    count, data = pluralize(len(assigned), "shard"), describe_shard_data(change.store.latest(), assigned)
     for warning in change.warnings:
         session.note(warning, level="warning")
+    if not assigned:
+        return set()
+    count, data = pluralize(len(assigned), "shard"), describe_shard_data(change.store.latest(), assigned)
     if session.dry_run:
         session.note(f"without --dry-run {change.question}")
         return assigned

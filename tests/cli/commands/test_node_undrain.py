@@ -120,6 +120,7 @@ def test_a_dry_run_changes_nothing(cluster: DrainedCluster) -> None:
     before = cluster.cli("cluster", "revision").out
     assert cluster.cli("node", "undrain", "1", "--dry-run").code == 4
     result = cluster.cli("node", "undrain", "1", "2", "--abort", "--dry-run", "-o", "json")
+    assert f"without --dry-run this aborts plan {plan}" in result.err
     assert [item["command"] for item in result.items] == ["abort plan", "undrain node"]
     assert result.items[0]["result"]["plan_id"] == plan
     assert cluster.cli("cluster", "revision").out == before
