@@ -7,12 +7,14 @@ A backup consists of blocks. Each block has a checksum, and the last one has the
 from __future__ import annotations
 
 import hashlib
+import heapq
 import struct
 import zlib
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +25,7 @@ from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.reading import MAX_BACKUP_BYTES, describe_packing, is_bolt_database, read_file
 from etcdmeta.records import keys
 from etcdmeta.records.codec import check_value, encode_record, parse_message
+from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.pb import backup_pb2 as pb
 from etcdmeta.records.pb import records_pb2
 from etcdmeta.records.transaction import KeyValue, RawKeyValue
@@ -42,6 +45,33 @@ BLOCK_BYTES: Final = 256 << 10
 _BLOCK_HEADER: Final = struct.Struct(">II")
 """Length and checksum of a block."""
 
+_FIRST_KINDS: Final = frozenset(
+    {
+        "cluster",
+        "database",
+        "database name",
+        "generation",
+        "grant",
+        "group",
+        "host name",
+        "id counter",
+        "identity name",
+        "import",
+        "ledger entry",
+        "moves",
+        "node",
+        "plan",
+        "policy",
+        "policy name",
+        "query",
+        "secret",
+        "subscription",
+        "user",
+        "user name",
+    }
+)
+"""The kinds of records that every release knows. Never add one: older releases would refuse the backups."""
+
 
 class ArchiveDamaged(InvalidInput):
     """The file is not a complete and undamaged backup."""
@@ -53,6 +83,7 @@ class Backup:
 
     ``end`` has the SHA-256 and the number of records of each kind. Keys are relative to the cluster's prefix.
     ``unreadable`` has the keys of records that cannot be decoded: etcd had the same values. ``size`` is in bytes.
+    ``uncounted`` has the keys of the records that older releases skip in this file. ``end`` includes them.
     """
 
     header: pb.BackupHeader
@@ -60,6 +91,7 @@ class Backup:
     end: pb.BackupEnd
     unreadable: list[bytes]
     size: int
+    uncounted: frozenset[bytes] = frozenset()
 
     @property
     def cluster_record(self) -> bytes:
@@ -95,21 +127,27 @@ def encode_backup(header: pb.BackupHeader, records: Iterable[RawKeyValue]) -> by
     counts: Counter[str] = Counter()
     block, size = pb.BackupRecords(), 0
     for record in records:
-        block.records.add(
+        kind = _record_kind(record.key)
+        if kind == RecordKind.FILE_REPORT:
+            # Release 0.2.0 would count it as "file report", and the releases before it as "other".
+            section = block.uncounted
+        else:
+            section = block.records
+            counts[kind] += 1
+        section.add(
             key=record.key,
             value=record.value,
             create_revision=record.create_revision,
             mod_revision=record.mod_revision,
             version=record.version,
         )
-        counts[_record_kind(record.key)] += 1
         size += len(record.key) + len(record.value)
         if size >= BLOCK_BYTES:
             content += _encode_block(pb.BackupBlock(records=block))
             block, size = pb.BackupRecords(), 0
-    if block.records:
+    if block.records or block.uncounted:
         content += _encode_block(pb.BackupBlock(records=block))
-    end = pb.BackupEnd(sha256=hashlib.sha256(content).digest(), records=counts.total(), counts=counts)
+    end = pb.BackupEnd(sha256=hashlib.sha256(content).digest(), records=counts.total(), counts=_fold_kinds(counts))
     return bytes(content + _encode_block(pb.BackupBlock(end=end)))
 
 
@@ -176,27 +214,46 @@ def parse_backup(content: bytes) -> Backup:
             remedy="use the version of etcdmeta that wrote it, or a newer one",
         )
     records: list[KeyValue] = []
+    uncounted: set[bytes] = set()
     while True:
         begin = offset
         block, offset = _read_block(content, begin)
         if block.WhichOneof("content") == "end":
             break
-        for r in block.records.records:
+        uncounted.update(r.key for r in block.records.uncounted)
+        for r in _merge_records(block.records):
             if records and r.key <= records[-1].key:
                 raise _damaged_error(f"the key {r.key!r} is out of order", begin)
             if not r.key.startswith(BACKUP_PREFIXES) or r.key.startswith(EPHEMERAL_PREFIXES):
                 raise _damaged_error(f"the key {r.key!r} does not belong in a backup", begin)
             records.append(KeyValue(r.key, r.value, r.create_revision, r.mod_revision, r.version))
-    end = block.end
-    if end.sha256 != hashlib.sha256(memoryview(content)[:begin]).digest():
+    stored = block.end
+    if stored.sha256 != hashlib.sha256(memoryview(content)[:begin]).digest():
         raise _damaged_error("the content of the backup does not match its SHA-256", begin)
-    if end.records != len(records) or end.counts != Counter(_record_kind(record.key) for record in records):
+    counts = Counter(_record_kind(record.key) for record in records)
+    counted = counts - Counter(map(_record_kind, uncounted))
+    if stored.records != counted.total() or _fold_kinds(stored.counts) != _fold_kinds(counted):
         raise _damaged_error("the number of records in the backup does not match its summary", begin)
     if offset != len(content):
         raise _damaged_error("the file continues after the end of the backup", offset)
     _check_cluster(header, {record.key: record for record in records if record.key in {keys.CLUSTER, keys.GENERATION}})
+    end = pb.BackupEnd(sha256=stored.sha256, records=len(records), counts=counts)
     unreadable = [record.key for record in records if not _is_readable(record)]
-    return Backup(header, records, end, unreadable, len(content))
+    return Backup(header, records, end, unreadable, len(content), frozenset(uncounted))
+
+
+def _merge_records(block: pb.BackupRecords) -> Iterable[pb.BackupRecord]:
+    """Returns the counted and the uncounted records of a block. They are in order only if both lists are."""
+    return heapq.merge(block.records, block.uncounted, key=attrgetter("key"))
+
+
+def _fold_kinds(counts: Mapping[str, int]) -> Counter[str]:
+    """Returns the counts on which all releases agree: kinds that not all of them know count as "other"."""
+    folded: Counter[str] = Counter()
+    for kind, count in counts.items():
+        name = kind if kind in _FIRST_KINDS else RecordKind.OTHER.value
+        folded[name] += count
+    return folded
 
 
 def _check_cluster(header: pb.BackupHeader, records: dict[bytes, KeyValue]) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -114,7 +114,7 @@ def restore_backup(
     writer = _RestoreWriter(strategy, keyspace, retry_timeout)
     writer.begin(target, marker)
     resumed_from = marker.done
-    for batch in split_into_transactions(order_records(backup.records)[resumed_from:]):
+    for batch in split_into_transactions(order_records(backup.records, backup.uncounted)[resumed_from:]):
         marker.done += len(batch)
         writer.write(batch, marker)
         report(marker.done, marker.records)
@@ -196,8 +196,9 @@ def _make_marker(
     """The marker with which this process takes over an interrupted restore of the same backup, or begins a new one."""
     marker = target.marker
     if marker is None or marker.digest != backup.end.sha256:
-        count = sum(record.key not in KEYS_WRITTEN_LAST for record in backup.records)
-        marker = backup_pb2.Restore(digest=backup.end.sha256, records=count, started_at=now)
+        marker = backup_pb2.Restore(digest=backup.end.sha256, started_at=now)
+    # If an older release has begun this restore, its number lacks the uncounted records.
+    marker.records = sum(record.key not in KEYS_WRITTEN_LAST for record in backup.records)
     marker.source, marker.author = to_valid_utf8(source)[:256], to_valid_utf8(actor)[:256]
     marker.holder = secrets.randbits(64)
     marker.known_ids.update(known.highest_ids)
@@ -275,7 +276,8 @@ def _make_last_records(
 # their position: id, place or name. If that would change the order, the next record must be in another transaction.
 #
 # The same file always gives the same order. An interrupted restore relies on this: its marker says how many records are
-# written, and the next process skips that many.
+# written, and the next process skips that many. That process may be an older release, which does not see the uncounted
+# records of the file. They come last, so that the number means the same to it.
 
 KEYS_WRITTEN_LAST: Final = frozenset({keys.CLUSTER, keys.GENERATION})
 """The last transaction creates these records with new values."""
@@ -286,9 +288,19 @@ OrderedRecord = tuple[int, int, bytes, _Position, bytes, bytes]
 in the list, key, and value."""
 
 
-def order_records(records: Iterable[KeyValue]) -> list[OrderedRecord]:
-    """Returns all records but `KEYS_WRITTEN_LAST` in the order in which they must be written."""
-    return sorted(_find_order(record) for record in records if record.key not in KEYS_WRITTEN_LAST)
+def order_records(records: Iterable[KeyValue], uncounted: Container[bytes] = ()) -> list[OrderedRecord]:
+    """Returns all records but `KEYS_WRITTEN_LAST` in the order in which they must be written.
+
+    ``uncounted``: the keys of the records that must follow all others.
+    """
+    first: list[OrderedRecord] = []
+    last: list[OrderedRecord] = []
+    for record in records:
+        if record.key in uncounted:
+            last.append(_find_order(record))
+        elif record.key not in KEYS_WRITTEN_LAST:
+            first.append(_find_order(record))
+    return sorted(first) + sorted(last)
 
 
 def _find_order(record: KeyValue) -> OrderedRecord:

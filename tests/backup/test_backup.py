@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
 import struct
 import zlib
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from etcdmeta.backup.create import read_metadata, write_backup
-from etcdmeta.backup.file import BLOCK_BYTES, ArchiveDamaged, encode_backup, is_backup, parse_backup
+from etcdmeta.backup.file import BLOCK_BYTES, MAGIC, ArchiveDamaged, encode_backup, is_backup, parse_backup
 from etcdmeta.cache.metadata import load_metadata
 from etcdmeta.errors import NotInitialised, RecordUnreadable, Refused
 from etcdmeta.records import keys
@@ -116,11 +117,74 @@ def test_invalid_content_is_refused(records: list[KeyValue], message: str) -> No
         parse_backup(encode_backup(HEADER, records))
 
 
+def frame(**content) -> bytes:
+    block = pb.BackupBlock(**content).SerializeToString()
+    return struct.pack(">II", len(block), zlib.crc32(block, zlib.crc32(len(block).to_bytes(4, "big")))) + block
+
+
 def test_a_newer_format_is_refused() -> None:
-    block = pb.BackupBlock(header=pb.BackupHeader(oldest_reader=2, made_by="etcdmeta 9")).SerializeToString()
-    checksum = zlib.crc32(block, zlib.crc32(len(block).to_bytes(4, "big")))
     with pytest.raises(ArchiveDamaged, match="format version 2, written by etcdmeta 9"):
-        parse_backup(b"etcdmeta backup\n" + struct.pack(">II", len(block), checksum) + block)
+        parse_backup(MAGIC + frame(header=pb.BackupHeader(oldest_reader=2, made_by="etcdmeta 9")))
+
+
+FILES, LATER = keys.file_report(1), b"state/later/1"
+
+
+def foreign_backup(counted, counts, *, uncounted=(), total=None):
+    """The file of another release, with the required records and further keys."""
+    records = sorted([*required_records(), *(KeyValue(key, b"") for key in counted)])
+    block = pb.BackupRecords(
+        records=[{"key": r.key, "value": r.value, "version": r.version} for r in records],
+        uncounted=[{"key": key} for key in uncounted],
+    )
+    content = MAGIC + frame(header=HEADER) + frame(records=block)
+    counts = {"cluster": 1, "generation": 1, **counts}
+    end = pb.BackupEnd(sha256=hashlib.sha256(content).digest(), records=total or len(records), counts=counts)
+    return content + frame(end=end)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        pytest.param(foreign_backup([FILES, LATER], {"other": 2}), id="88be9b4 knows neither kind"),
+        pytest.param(foreign_backup([FILES, LATER], {"file report": 1, "other": 1}), id="db753f9 knows one"),
+        pytest.param(foreign_backup([FILES, LATER], {"file report": 1, "later": 1}), id="the writer knows both"),
+        pytest.param(foreign_backup([], {}, uncounted=[FILES, LATER]), id="the writer counts neither"),
+    ],
+)
+def test_a_backup_opens_whichever_kinds_its_writer_knows(content):
+    backup = parse_backup(content)
+    assert [record.key for record in backup.records] == [keys.CLUSTER, FILES, keys.GENERATION, LATER]
+    assert backup.end.records == 4
+    assert backup.end.counts == {"cluster": 1, "file report": 1, "generation": 1, "other": 1}
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (foreign_backup([FILES], {"other": 2}), "does not match its summary"),
+        (foreign_backup([FILES], {"node": 1}), "does not match its summary"),
+        (foreign_backup([FILES], {}), "does not match its summary"),
+        (foreign_backup([FILES], {"other": 1}, total=4), "does not match its summary"),
+        (foreign_backup([], {"other": 1}, uncounted=[FILES], total=3), "does not match its summary"),
+        (foreign_backup([FILES], {"other": 1}, uncounted=[FILES]), "out of order"),
+        (foreign_backup([], {}, uncounted=[LATER, FILES]), "out of order"),
+        (foreign_backup([], {}, uncounted=[keys.liveness(1)]), "does not belong in a backup"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_wrong_counts_and_wrong_uncounted_records_are_damage(content, message):
+    with pytest.raises(ArchiveDamaged, match=message):
+        parse_backup(content)
+
+
+def test_file_reports_are_stored_whole_and_checked():
+    reports = [KeyValue(keys.file_report(n), bytes([n]) * (BLOCK_BYTES // 2), n, n + 1, 2) for n in range(1, 6)]
+    records = sorted([*required_records(), *reports])
+    content = encode_backup(HEADER, records)
+    assert parse_backup(content).records == records
+    with pytest.raises(ArchiveDamaged, match="checksum"):
+        parse_backup(content.replace(b"\3\3\3\3", b"\3\3\3\4", 1))
 
 
 def test_unreadable_records_are_kept_and_listed(tmp_path: Path) -> None:

@@ -37,10 +37,12 @@ class BackupHeader(_message.Message):
     def __init__(self, oldest_reader: _Optional[int] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., generation: _Optional[int] = ..., revision: _Optional[int] = ..., created_at: _Optional[int] = ..., made_by: _Optional[str] = ...) -> None: ...
 
 class BackupRecords(_message.Message):
-    __slots__ = ("records",)
+    __slots__ = ("records", "uncounted")
     RECORDS_FIELD_NUMBER: _ClassVar[int]
+    UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
     records: _containers.RepeatedCompositeFieldContainer[BackupRecord]
-    def __init__(self, records: _Optional[_Iterable[_Union[BackupRecord, _Mapping]]] = ...) -> None: ...
+    uncounted: _containers.RepeatedCompositeFieldContainer[BackupRecord]
+    def __init__(self, records: _Optional[_Iterable[_Union[BackupRecord, _Mapping]]] = ..., uncounted: _Optional[_Iterable[_Union[BackupRecord, _Mapping]]] = ...) -> None: ...
 
 class BackupRecord(_message.Message):
     __slots__ = ("key", "value", "create_revision", "mod_revision", "version")
