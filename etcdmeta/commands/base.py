@@ -9,14 +9,13 @@ what only influenced a preference, such as the load of the nodes (invariant I3, 
 
 from __future__ import annotations
 
-import hashlib
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from etcdmeta.commands.fingerprint import find_omitted_fields, hash_fields, is_hash_of
 from etcdmeta.errors import CommandTooLarge, EtcdMetaError, InvalidInput, RecordUnreadable
 from etcdmeta.model.entities import DEFER_BUILD, Record
 from etcdmeta.model.snapshot import Snapshot
@@ -106,13 +105,11 @@ class CommandContext:
     ids: ReservedIds = field(default_factory=ReservedIds)
 
 
-_CANONICAL_JSON = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
-
-
 class Command(BaseModel):
     """A requested change of the metadata.
 
     The ledger stores the name of each command, and agents receive its name and its fields. So these must not change.
+    A new field has a default, and is declared after the existing ones.
     """
 
     # hide_input_in_errors: pydantic's own errors would show the values of secret fields.
@@ -179,10 +176,16 @@ class Command(BaseModel):
     def fingerprint(self) -> bytes:
         """Returns a SHA-256 of the name and the public fields.
 
-        It shows whether two commands that were sent with the same operation id are the same command.
+        It shows whether two commands that were sent with the same operation id are the same command. A field that
+        is added to a command does not change it, as long as the field has its default value.
         """
-        text = _CANONICAL_JSON.encode([self.NAME, self.public_fields()])
-        return hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()
+        return hash_fields(self.NAME, self.public_fields(), without=find_omitted_fields(self.NAME, self))
+
+    def has_fingerprint(self, fingerprint: bytes) -> bool:
+        """Whether a fingerprint in the ledger is that of this command, whichever release has computed it."""
+        if fingerprint == self.fingerprint():
+            return True
+        return is_hash_of(fingerprint, self.NAME, self.public_fields(), find_omitted_fields(self.NAME, self))
 
 
 def _to_typed_error(invalid: ValidationError, command: str) -> EtcdMetaError:

@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 from pydantic import Field
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
+from etcdmeta.commands.fingerprint import find_omitted_fields, is_hash_of
 from etcdmeta.errors import InvalidInput, SubscriptionExists
 from etcdmeta.model.entities import Subscription
 from etcdmeta.model.names import check_destination, check_printable_name, mask_destination, mask_user
@@ -44,6 +45,13 @@ class CreateSubscription(Command):
 
     def public_fields(self) -> dict[str, Any]:
         return super().public_fields() | {"destinations": [mask_destination(url) for url in self.destinations]}
+
+    def has_fingerprint(self, fingerprint: bytes) -> bool:
+        if super().has_fingerprint(fingerprint):
+            return True
+        # The releases before 0.2.0 included the secrets in the destinations.
+        unmasked = super().public_fields()
+        return is_hash_of(fingerprint, self.NAME, unmasked, find_omitted_fields(self.NAME, self))
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_printable_name(self.name, "subscription")

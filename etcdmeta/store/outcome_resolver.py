@@ -113,7 +113,7 @@ class OutcomeResolver:
         Raises `OperationIdReused` if the entries belong to other commands.
         """
         for operation, entry in zip(request.operations, entries, strict=True):
-            if entry.fingerprint != operation.command.fingerprint():
+            if not operation.command.has_fingerprint(entry.fingerprint):
                 raise _operation_id_reused(operation, entry)
         revision = entries[0].revision
         base = snapshot.cluster.generation_base if snapshot.cluster else 0
