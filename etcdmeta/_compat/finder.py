@@ -96,6 +96,9 @@ def _add_names(module: ModuleType, relative: str) -> None:
         return load(successor)
 
     vars(module)["__getattr__"] = lookup
+    if "__file__" not in vars(module):
+        # Only for a module that is gone. In the others, tools that visit every name would get the warnings.
+        vars(module)["__dir__"] = lambda: {*vars(module), *lookup("__all__")}
 
 
 def _wrap(module: ModuleType, path: str, wrapper: Callable[[Any, str, T], Any], change: T) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
+import inspect
 import io
 import os
 import pkgutil
@@ -10,6 +12,7 @@ import signal
 import subprocess
 import sys
 from importlib import import_module
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -21,7 +24,7 @@ from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.model.durations import HOUR
 from etcdmeta.records.pb.backup_pb2 import BackupHeader
-from etcdmeta.testing.stores import make_certificates
+from etcdmeta.services.copying import CopyJob
 from tests.influxdb.fixture_files import FIXTURES
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -68,6 +71,25 @@ def test_a_program_is_warned_at_its_own_lines_and_shims_are_loaded_on_use():
 def test_unknown_names_stay_unknown(module):
     with pytest.raises(ImportError):
         exec(f"from {module} import nothing")
+
+
+@pytest.mark.parametrize(
+    ("module", "names"),
+    [
+        ("etcdmeta.store.importing", {"Intake", "preview_import", "run_import"}),
+        ("etcdmeta.testing.certificates", {"make_certificates"}),
+    ],
+)
+def test_a_module_that_is_gone_lists_its_names(module, names):
+    assert names <= dict(inspect.getmembers(import_module(module), callable)).keys()
+
+
+@pytest.mark.parametrize("keyword", ["report", "_report"])
+def test_a_copy_job_takes_its_callback_under_the_name_of_each_release(keyword):
+    callback = AsyncMock()
+    job = CopyJob(shard=None, group=None, source=None, attempt=1, **{keyword: callback})
+    asyncio.run(job.report(3, 4))
+    callback.assert_awaited_once_with(3, 4)
 
 
 def test_a_command_that_overrides_old_members(store):
@@ -176,6 +198,8 @@ def test_old_results_and_errors_of_files_keep_their_form():
 
 
 def test_old_ways_to_run_etcd(tmp_path, etcd_binaries):
+    from etcdmeta.testing.certificates import make_certificates
+
     files = make_certificates(tmp_path)
     tls = embedded.Tls(files.ca, files.cert, files.key, require_client_cert=False)
     binaries = embedded.find_binaries(etcd_binaries.etcd.parent)
