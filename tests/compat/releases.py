@@ -12,26 +12,42 @@ import shlex
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack
+import time
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 import etcdmeta
-from etcdmeta import MetaStore
+from etcdmeta import MetaStore, new_operation_id
+from etcdmeta.backup.file import EPHEMERAL_PREFIXES
+from etcdmeta.commands.group_maintenance import ExpireShardGroups
+from etcdmeta.commands.subscription import CreateSubscription
+from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.influxdb import decode
+from etcdmeta.records import keys
+from etcdmeta.rpc.commands import COMMANDS, command_to_wire
+from tests.backup.sample_cluster import DAY, NOW, read_records
 from tests.cli.small_cluster import simulated_copies, small_cluster
+from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.versions import RELEASES, ROOT, SECONDS, Version
 from tests.docs.pages import read_blocks, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
+from tests.store.every_command import create_base
 
 RICH = FIXTURES / "v0.9-owners" / "rich.bin"
 CORRECTED = {("7e1ce21", "user create bob"): 4}
 """Examples whose exit code was wrong, and today's. This user exists already, with another password."""
+NOT_REPEATED_BY = {
+    "7e1ce21": {"create subscription"},
+    "88be9b4": {"create subscription"},
+    "db753f9": {"expire shard groups"},
+}
+"""Commands that a release may not recognise in today's ledger, because the releases disagree on their fingerprints."""
 
 
 @pytest.fixture(scope="module")
@@ -261,6 +277,141 @@ def test_interrupted_restore(old, new):
     *_, stopped = old.run(f"import {RICH} --yes", "backup old.backup", "interrupt=150", f"{line} --yes", check=False)
     assert "interrupted by the test" in stopped.err
     new.run(f"{line} --yes", f"{line} --verify")
+
+
+# --- A cluster with every new record
+
+CHANGED_BY_IMPORT = rf"{VOLATILE}|/policies/\d+/id$|/joinedAt$"
+"""An import numbers the policies anew. That of the first release also drops the time at which a node joined."""
+
+
+@pytest.fixture
+def newest(new):
+    """A store on the cluster of `new` and `old`, which today's code has filled."""
+    with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
+        fill_newest_cluster(store)
+        yield store
+
+
+def lasting_records(version, name=""):
+    """The records of a cluster, without those that every restore or commit writes."""
+    with closing(EtcdStrategy(version.endpoints)) as etcd:
+        records = read_records(etcd, keys.Keyspace(version.cluster + name))
+    ignored = (keys.CLUSTER, keys.GENERATION, b"ids/", *EPHEMERAL_PREFIXES)
+    return {key: value for key, value in records.items() if not key.startswith(ignored)}
+
+
+def find_lost(expected, found):
+    """The keys of the expected records that are missing or changed."""
+    return [key for key, value in expected.items() if found.get(key) != value]
+
+
+def without_file_reports(records):
+    return {key: value for key, value in records.items() if keys.parse_key(key)[0] is not keys.RecordKind.FILE_REPORT}
+
+
+def test_its_backup_of_the_newest_cluster_opens_today(old, new, newest):
+    old.run("backup old.backup")
+    expected = lasting_records(new)
+    line = f"restore old.backup --cluster {new.cluster}-restored"
+    new.run(f"{line} --yes", f"{line} --verify")
+    assert find_lost(expected, lasting_records(new, "-restored")) == []
+    assert_same_import(new, "old.backup", *new.run("export - -o table"))
+    with Cluster(1, unsafe_no_fsync=True) as empty:
+        recovered = replace(new, endpoints=empty.endpoints)
+        recovered.run("cluster recover old.backup --old-passwords --yes")
+        assert find_lost(expected, lasting_records(recovered)) == []
+
+
+def test_it_opens_todays_backup_of_the_newest_cluster(old, new, newest):
+    (written,) = new.run("backup new.backup")
+    assert written.json["items"][0]["counts"]["file report"] == 2
+    line = f"restore new.backup --cluster {new.cluster}-restored"
+    old.run(f"{line} --yes", f"{line} --verify")
+    restored = lasting_records(new, "-restored")
+    assert find_lost(without_file_reports(lasting_records(new)), restored) == []
+    assert LATER_KEY in restored
+    assert_same_import(old, "new.backup", *old.run("export - -o table"))
+
+
+def assert_same_import(importer, file, expected):
+    """The import of a file has the nodes, databases and users of the document ``expected``."""
+    target = replace(importer, cluster=f"{importer.cluster}-imported")
+    _, found = target.run(f"import {file} --yes", "export - -o table")
+    for part in ("nodes", "databases", "users"):
+        assert_same_values(expected.json[part], found.json[part], ignore=CHANGED_BY_IMPORT)
+
+
+def test_its_export_of_the_newest_cluster_opens_today(old, new, newest):
+    then, _ = old.run("export - -o table", "export old.json")
+    (now,) = new.run("export - -o table")
+    assert_same_values(then.json, now.json, ignore=VOLATILE)
+    assert_same_import(new, "old.json", then)
+
+
+def test_its_writes_keep_the_new_records_and_fields(old, new, newest):
+    before, snapshot = lasting_records(new), newest.snapshot()
+    lines = ["cluster read-only on --yes", "cluster read-only off --yes"]
+    for node in snapshot.nodes():
+        lines += [f"node label n{node.id} rack=7", f"node label n{node.id} rack-"]
+    old.run(*lines)
+    assert find_lost(before, lasting_records(new)) == []
+    assert newest.read_consistent().cluster.stored == snapshot.cluster.stored
+
+    old.run("group truncate damaged --at 2026-11-23T01:00:00Z --yes")
+    then, now = (list(found.policy("damaged").groups()) for found in (snapshot, newest.read_consistent()))
+    assert [group.truncated_at is not None for group in now] == [True] * 3
+    assert [group.shards for group in now] == [group.shards for group in then]
+
+
+@pytest.mark.parametrize("writer", ["old", "new"])
+def test_either_continues_a_restore_that_the_other_has_begun(old, new, newest, writer):
+    """They count the written records alike, although one of them may not see the file reports."""
+    versions = {"old": old, "new": new}
+    versions[writer].run("backup it.backup")
+    expected = lasting_records(new)
+    for name, beginning, continuing in (("-up", old, new), ("-down", new, old)):
+        line = f"restore it.backup --yes --cluster {new.cluster}{name}"
+        # The restore stops in the ledger, which it writes after all other counted records.
+        (stopped,) = beginning.run(f"interrupt={len(expected) - 90}", line, check=False)
+        assert "interrupted by the test" in stopped.err
+        continuing.run(line)
+    assert find_lost(expected, lasting_records(new, "-up")) == []
+    assert find_lost(without_file_reports(expected), lasting_records(new, "-down")) == []
+
+
+# --- Operation ids
+
+
+def test_fingerprints_of_all_commands(release, old):
+    """Today's code recognises those of the release, and writes those that the release expects."""
+    samples = [command for request in create_base().requests for command in request]
+    samples += [CreateSubscription(database="d", name="s", mode="ALL", destinations=("http://token@h:1",))]
+    samples += [ExpireShardGroups(now=NOW, most=1), ExpireShardGroups(now=NOW, most=1, group_ids=(1,))]
+    samples = [command for command in samples if command.NAME in COMMANDS]
+    script = Path(__file__).with_name("fingerprints.py")
+    wire = [command_to_wire(command).SerializeToString().hex() for command in samples]
+    theirs = json.loads(old.python("-P", script, *wire))
+    known = [(command, bytes.fromhex(found)) for command, found in zip(samples, theirs, strict=True) if found]
+    assert len({command.NAME for command, _ in known}) > 45
+    assert [command for command, fingerprint in known if not command.has_fingerprint(fingerprint)] == []
+    refused = {command.NAME for command, fingerprint in known if command.fingerprint() != fingerprint}
+    assert refused == NOT_REPEATED_BY.get(release, set())
+
+
+def test_it_committed_an_operation_that_is_repeated_today(release, old, new):
+    old.run("node join --host db-1:8088", "db create d --duration 1h", "group create d.autogen --at now")
+    later = time.time_ns() + 30 * DAY
+    module = "expiry" if release == "7e1ce21" else "group_maintenance"
+    script = f"""if 1:
+        import etcdmeta
+        from etcdmeta.commands.{module} import ExpireShardGroups
+        with etcdmeta.MetaStore.open({old.endpoints}, cluster={old.cluster!r}) as store:
+            done = store.execute(ExpireShardGroups(now={later}, most=5), operation_id={new_operation_id()!r})
+            print(done.revision, done.result["group_ids"])"""
+    first = old.python("-c", script)
+    assert first.endswith(" [1]\n")
+    assert new.python("-c", script) == first
 
 
 # --- Agents
