@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from etcdmeta.embedded import find_binaries
 from etcdmeta.embedded.member import run_etcdctl
 from etcdmeta.embedded.ports import PortLease
+from tests.docker.leftovers import ProjectLock
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -77,6 +78,7 @@ class Compose:
         names = NAMES + AGENTS + pages
         self._lease = PortLease("127.0.0.1", len(names))
         self.project = f"etcdmeta-test-{secrets.token_hex(4)}"
+        self._lock = ProjectLock(self.project)
         addresses = {name: f"127.0.0.1:{port}" for name, port in zip(names, self._lease.ports, strict=True)}
         self.endpoints = {name: addresses[name] for name in NAMES}
         self.agents = {name: addresses[name] for name in AGENTS}
@@ -125,6 +127,7 @@ class Compose:
         left = [run("docker", kind, "ls", "--quiet", project_filter) for kind in ("container", "volume", "network")]
         self._lease.release()
         assert left == ["", "", ""]
+        self._lock.forget()
 
     def container(self, name: str) -> str:
         service = f"--filter=label=com.docker.compose.service={name}"

@@ -7,14 +7,19 @@ import pytest
 from tests.docker.compose import Compose, reason_to_skip
 
 
-@contextmanager
-def start_members() -> Iterator[Compose]:
-    """Starts the etcd members of docker-compose.yml and waits until they are healthy. Removes them after the block."""
+@pytest.fixture(scope="session")
+def docker() -> None:
+    """Skips the test if Docker does not work."""
     reason = reason_to_skip()
     if reason is not None:
         if os.environ.get("CI") == "true":
             pytest.fail(f"CI must run the container tests, but cannot: {reason}")
         pytest.skip(reason)
+
+
+@contextmanager
+def start_members() -> Iterator[Compose]:
+    """Starts the etcd members of docker-compose.yml and waits until they are healthy. Removes them after the block."""
     containers = Compose()
     try:
         containers.up()
@@ -24,7 +29,7 @@ def start_members() -> Iterator[Compose]:
 
 
 @pytest.fixture(scope="package")
-def compose() -> Iterator[Compose]:
+def compose(docker: None) -> Iterator[Compose]:
     """Shared by all tests that need only etcd members. A test that breaks something must repair it.
 
     The containers are removed after the last of these tests, because their health checks would slow down later tests.
@@ -34,7 +39,7 @@ def compose() -> Iterator[Compose]:
 
 
 @pytest.fixture(scope="module")
-def own_compose() -> Iterator[Compose]:
+def own_compose(docker: None) -> Iterator[Compose]:
     """Containers for a single module that disconnects members from networks.
 
     This can have lasting effects on Docker and on the connections between the members.
