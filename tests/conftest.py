@@ -5,23 +5,37 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
-from hypothesis import HealthCheck, settings
+from xdist import is_xdist_worker
 
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.embedded import Binaries, Cluster
 from etcdmeta.records.transaction import DeleteRange, Transaction
+from etcdmeta.store import passwords
+from tests.docker.leftovers import remove_dead_projects
 
-pytest_plugins = ["etcdmeta.testing.plugin"]
+pytest_plugins = ["etcdmeta.testing.plugin", "tests.sizes"]
+
+FIXED_SEED = 1
 
 # A shell starts background jobs with SIGINT ignored, and the processes that the tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# On a busy machine, any example can be slow.
-settings.register_profile("patient", settings.default, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("patient")
-
 gc.set_threshold(50_000)  # like `etcdmeta.cli.main`, and for the same reason
+
+
+@pytest.hookimpl(tryfirst=True)  # before Hypothesis reads its option
+def pytest_configure(config: pytest.Config) -> None:
+    """Every run draws the same random numbers, unless ``--seed`` asks for others."""
+    if config.option.seed is None:
+        config.option.seed = FIXED_SEED
+    if config.option.hypothesis_seed is None:
+        config.option.hypothesis_seed = str(config.option.seed)
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    if not is_xdist_worker(session):
+        remove_dead_projects()
 
 
 def pytest_collection_finish() -> None:
@@ -32,7 +46,8 @@ def pytest_collection_finish() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run tests with the marker ``xdist_group`` first.
 
-    One worker runs all tests of such a group, which can take minutes. If it started last, all others would wait for it.
+    One worker runs all tests of such a group or file, which can take minutes. If it started last, all others
+    would wait for it.
     """
     items.sort(key=lambda item: item.get_closest_marker("xdist_group") is None)
 
@@ -45,9 +60,17 @@ def _temporary_cache_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterato
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _cheap_password_hashes() -> Iterator[None]:
+    """A hash with the real cost takes 50 ms. The processes that tests start still use that cost."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(passwords, "BCRYPT_COST", 4)
+        yield
+
+
 @pytest.fixture(scope="session")
-def single_etcd(etcd_binaries: Binaries) -> Iterator[Cluster]:
-    """A shared etcd with one member. It costs less than three, and holds no election when the machine is busy."""
+def etcd_cluster(etcd_binaries: Binaries) -> Iterator[Cluster]:
+    """Replaces the plugin's three members by one, which costs less and holds no election when the machine is busy."""
     with Cluster(1, unsafe_no_fsync=True, binaries=etcd_binaries) as cluster:
         yield cluster
 

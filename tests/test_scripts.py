@@ -1,4 +1,4 @@
-"""A run of the tests that breaks must end, and must not look as if it had passed."""
+"""What the scripts run. A run of the tests that breaks must end, and must not look as if it had passed."""
 
 import shutil
 import subprocess
@@ -27,16 +27,64 @@ def test_one(number):
     ],
 )
 def test_the_last_line_tells_how_the_run_ended(tmp_path, tests_do, code, verdict):
-    checks = "scripts/venv", "scripts/gen-proto", ".venv/bin/ruff", ".venv/bin/mypy", ".venv/bin/lint-imports"
-    for name, body in {**dict.fromkeys(checks, ""), ".venv/bin/python": tests_do}.items():
-        program = tmp_path / name
+    result = run_script(tmp_path, "test", "tests", tests_do=tests_do)
+    assert result.returncode == code
+    assert result.stdout.splitlines()[-1].startswith(f"scripts/test: {verdict}")
+
+
+def run_script(folder, script, *arguments, tests_do=""):
+    """Runs a script in a checkout whose programs do nothing, except for pytest, which runs the shell code given."""
+    tools = ".venv/bin/ruff", ".venv/bin/mypy", ".venv/bin/lint-imports"
+    bodies = dict.fromkeys(("scripts/venv", "scripts/gen-proto", "scripts/agent-image", *tools), "")
+    for name, body in {**bodies, ".venv/bin/python": tests_do}.items():
+        program = folder / name
         program.parent.mkdir(parents=True, exist_ok=True)
         program.write_text(f"#!/bin/sh\n{body}\n")
         program.chmod(0o755)
-    script = shutil.copy(ROOT / "scripts" / "test", tmp_path / "scripts")
-    result = subprocess.run([script, "tests"], capture_output=True, text=True, check=False)
-    assert result.returncode == code
-    assert result.stdout.splitlines()[-1].startswith(f"scripts/test: {verdict}")
+    for name in ("test", "soak"):
+        shutil.copy(ROOT / "scripts" / name, folder / "scripts")
+    return subprocess.run([folder / "scripts" / script, *arguments], capture_output=True, text=True, check=False)
+
+
+ALL_CHECKS = ["ruff", "ruff", "mypy", "lint-imports", "gen-proto"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "checks", "passed"),
+    [
+        ("", ALL_CHECKS, "--size=normal"),
+        ("--quick", ["ruff", "ruff"], "--size=quick"),
+        ("--long -x", [], "--size=long -x"),
+        ("-p tests.late --seed 7", ALL_CHECKS, "--size=normal -p tests.late --seed 7"),
+        ("--ignore tests/cli", ALL_CHECKS, "--size=normal --ignore tests/cli"),
+        ("tests/model", [], "tests/model"),
+        ("-k owner", [], "-k owner"),
+        ("tests/cli/test_tree.py::test_it --quick", [], "--size=quick tests/cli/test_tree.py::test_it"),
+    ],
+)
+def test_what_each_form_runs(tmp_path, arguments, checks, passed):
+    result = run_script(tmp_path, "test", *arguments.split())
+    *steps, tests = (line.split() for line in result.stdout.splitlines() if line.startswith("== "))
+    assert [Path(program).name for _, program, *_ in steps] == checks
+    assert tests[tests.index("--no-loadscope-reorder") + 1 :] == passed.split()
+
+
+@pytest.mark.parametrize("line", ["test --quick --long", "soak tests --minutes soon"])
+def test_wrong_arguments_run_nothing(tmp_path, line):
+    result = run_script(tmp_path, *line.split())
+    assert (result.returncode, result.stdout) == (2, "")
+    assert line.split()[-1] in result.stderr
+
+
+def test_soak_draws_new_seeds_until_a_run_fails(tmp_path):
+    fails_the_fourth_time = 'echo "$@" >>calls; [ "$(wc -l <calls)" -lt 4 ]'
+    result = run_script(tmp_path, "soak", "tests", tests_do=fails_the_fourth_time)
+    calls = [line.split()[-2:] for line in (tmp_path / "calls").read_text().splitlines()]
+    sizes, seeds = zip(*calls, strict=True)
+    assert sizes == ("--size=normal", "--size=long") * 2
+    assert len(set(seeds)) == 2
+    assert result.returncode == 1
+    assert result.stderr.endswith(f"Repeat it with: scripts/test --long {seeds[-1]}\n")
 
 
 def test_a_crash_ends_the_run_and_names_its_test(tmp_path):

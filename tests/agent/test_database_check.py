@@ -54,14 +54,14 @@ def first_problems(check, count=1, ttl=TIMEOUT):
 
 
 @pytest.mark.parametrize("delegate", [False, True])
-def test_database_is_dead_and_its_agent_runs(single_etcd, etcd_prefix, tmp_path, delegate):
+def test_database_is_dead_and_its_agent_runs(etcd_cluster, etcd_prefix, tmp_path, delegate):
     def start(name, **options):
         config = AgentConfig(tmp_path / name, f"{name}:8088", "127.0.0.1:0", cluster=etcd_prefix, ttl=3600, **options)
         return stack.enter_context(Agent(config))
 
     with ExitStack() as stack, ExitStack() as process:
-        first = start("db-1", endpoints=single_etcd.endpoints, timeout=TIMEOUT)
-        source = {"join": (first.address,), "delegate": True} if delegate else {"endpoints": single_etcd.endpoints}
+        first = start("db-1", endpoints=etcd_cluster.endpoints, timeout=TIMEOUT)
+        source = {"join": (first.address,), "delegate": True} if delegate else {"endpoints": etcd_cluster.endpoints}
         second = start("db-2", database_check=process.enter_context(database()) + "/204", **source)
         store = first.store
         store.wait_for(lambda snapshot: snapshot.is_live(1) and snapshot.is_live(2), TIMEOUT)
@@ -82,9 +82,9 @@ def test_database_is_dead_and_its_agent_runs(single_etcd, etcd_prefix, tmp_path,
         assert (is_healthy, details["databaseProblem"]) == (True, "connection refused")
 
 
-def test_database_that_needs_its_agent_to_start(single_etcd, etcd_prefix, tmp_path):
+def test_database_that_needs_its_agent_to_start(etcd_cluster, etcd_prefix, tmp_path):
     started = threading.Event()
-    options = {"endpoints": single_etcd.endpoints, "cluster": etcd_prefix, "ttl": 3600, "timeout": TIMEOUT}
+    options = {"endpoints": etcd_cluster.endpoints, "cluster": etcd_prefix, "ttl": 3600, "timeout": TIMEOUT}
     with (
         Agent(AgentConfig(tmp_path, "db-1:8088", "127.0.0.1:0", database_check=started.wait, **options)) as agent,
         MetaStore.open(f"agent://{agent.address}", cluster=etcd_prefix, timeout=TIMEOUT) as store,

@@ -122,8 +122,9 @@ def test_proxy_to_a_local_member_is_not_bypassed(etcd_cluster: Cluster, proxy_fa
 
 
 def test_saved_members_are_ignored_if_damaged_or_for_other_endpoints(
-    etcd_cluster: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    etcd_cluster_factory: ClusterFactory, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    etcd_cluster = etcd_cluster_factory(3)
     caplog.set_level(logging.DEBUG, "etcdmeta.members")
     file = tmp_path / "members.json"
     file.write_text('{"members": []}')

@@ -133,6 +133,7 @@ GARBAGE = {
 }
 
 
+@pytest.mark.long
 def test_garbage_is_disconnected_and_others_are_served(agent: Agent) -> None:
     rng = random.Random(20261123)
     starts = (b"", http2.PREFACE, http2.opening(), http2.opening() + http2.call("Fetch"), http2.TLS_HELLO)
@@ -168,6 +169,7 @@ SLOW_START_AND_BYTE = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["plain", "secure"])
 def test_500_slow_connections_cost_little_memory_and_others_are_served(
     kind: str, request: pytest.FixtureRequest
@@ -211,6 +213,7 @@ def _send_slowly(peers: list[socket.socket], bytes_: list[bytes], stop: threadin
 # --- Options of gRPC. It ignores unknown options, so their effect must be tested.
 
 
+@pytest.mark.long
 def test_clients_may_ping_every_second() -> None:
     """By default, gRPC treats the fourth ping within 5 minutes as an attack."""
     with _bare_server(SERVER_OPTIONS) as port, http2.connect(port, http2.opening()) as peer:

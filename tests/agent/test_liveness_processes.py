@@ -136,6 +136,7 @@ def test_a_paused_process_becomes_live_again(start: Callable[[int], HeartbeatPro
     assert len(record.interruptions) >= after["losses"]
 
 
+@pytest.mark.long
 def test_a_paused_process_gives_up_if_another_one_is_the_node_now(
     start: Callable[[int], HeartbeatProcess], etcd_store: MetaStore
 ) -> None:

@@ -16,9 +16,9 @@ TIMEOUT = 60.0
 
 
 @pytest.fixture
-def agent(single_etcd, etcd_prefix, tmp_path):
+def agent(etcd_cluster, etcd_prefix, tmp_path):
     def make(name, host, **options):
-        options |= {"cluster": etcd_prefix, "endpoints": single_etcd.endpoints, "ttl": 3600, "timeout": TIMEOUT}
+        options |= {"cluster": etcd_prefix, "endpoints": etcd_cluster.endpoints, "ttl": 3600, "timeout": TIMEOUT}
         return Agent(AgentConfig(tmp_path / name, host, "127.0.0.1:0", services=(), **options))
 
     return make

@@ -16,11 +16,6 @@ from tests.agent.http_client import ask
 from tests.alerts.promtool import RULES, RULES_FILE, assert_alerts, scrape
 
 
-@pytest.fixture(scope="session")
-def etcd_cluster(single_etcd):
-    return single_etcd
-
-
 @pytest.fixture(autouse=True)
 def _patient_scrapes(monkeypatch):
     monkeypatch.setattr("etcdmeta.agent.etcd_usage.SCRAPE_WAIT_SECONDS", 60)

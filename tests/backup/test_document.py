@@ -39,6 +39,7 @@ from etcdmeta.records.codec import encode_id_counter, encode_record, encode_secr
 from etcdmeta.records.transaction import KeyValue
 from etcdmeta.testing import local_store
 from tests.backup.sample_cluster import fill_cluster, visible_lists
+from tests.sizes import examples
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
@@ -152,7 +153,7 @@ def cluster_metadata(draw: st.DrawFn) -> ClusterMetadata:
     return load_metadata(kvs)
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(cluster_metadata())
 def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> None:
     content = write_document(metadata)

@@ -113,6 +113,7 @@ def test_a_restored_cluster_is_the_same(source: MetaStore, backup: Backup) -> No
     assert result.resumed_from == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("crash_point", CrashPoint)
 @pytest.mark.usefixtures("small_transactions")
 def test_an_interrupted_restore_is_continued(crash_point: CrashPoint, source: MetaStore, backup: Backup) -> None:

@@ -102,6 +102,7 @@ def test_every_point_is_readable_after_a_recovery_from_the_agents(disaster):
         assert read_points(node) >= {line for log in logs for line in log.read_text().splitlines()}
 
 
+@pytest.mark.long
 def test_no_file_with_a_point_is_deleted_after_a_restore_of_the_backup_alone(disaster):
     site, nodes = disaster.site, disaster.nodes
     for node in nodes:

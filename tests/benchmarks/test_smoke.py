@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import jsonschema
+import pytest
 
 from tests.benchmarks.measure import Scale
 from tests.benchmarks.report import as_json, as_markdown
@@ -40,6 +41,7 @@ SCHEMA = {
 }
 
 
+@pytest.mark.long
 def test_every_row_is_measured_and_reported() -> None:
     results = list(measure(TINY))
     goals = [result.row for result in results if result.goal is not None]

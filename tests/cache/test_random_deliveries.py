@@ -22,6 +22,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import is_ephemeral
 from etcdmeta.records.transaction import Header, ReadResult, WatchResponse
 from tests.cache.fake_etcd import END, PREFIX, START, FakeEtcd, FutureRevision, RevisionCompacted
+from tests.sizes import examples
 
 Row = tuple[bytes, int, int]
 
@@ -294,7 +295,7 @@ def test_ephemeral_key_with_another_value_at_the_same_revision_after_a_restore()
 
 TestRandomDeliveries = RandomDeliveries.TestCase
 TestRandomDeliveries.settings = settings(
-    max_examples=100,
+    max_examples=examples(100),
     stateful_step_count=50,
     deadline=None,
     print_blob=True,

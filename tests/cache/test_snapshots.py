@@ -21,6 +21,7 @@ from etcdmeta.records.codec import encode_name_ref, encode_record
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.transaction import Event
 from tests.model.snapshots import INVALID_VALUE, SnapshotBuilder, make_group
+from tests.sizes import examples
 
 # --- Random writes. There are only a few keys of every kind, so that the same ones are written repeatedly.
 
@@ -177,7 +178,7 @@ def combine(changes: Iterable[Change]) -> dict[Any, tuple[Any, Any]]:
 
 
 @given(revisions, st.booleans())
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 def test_applied_revisions_equal_a_list(
     random_revisions: list[list[tuple[bytes, bytes | None]]], counted: bool
 ) -> None:

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import json
-import secrets
 import shutil
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
@@ -28,12 +27,11 @@ pytestmark = [pytest.mark.xdist_group("campaign"), pytest.mark.timeout(600)]
 
 @pytest.fixture(scope="module")
 def finished_round(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> tuple[Path, Result]:
-    """The directory of a short round with authentication, and its result."""
+    """The directory of a short round with authentication, which needs an odd seed, and its result."""
     seed = pytestconfig.getoption("--seed")
-    seed = secrets.randbits(32) | 1 if seed is None else seed
     print(f"seed {seed}: repeat with --seed={seed}")
     directory = tmp_path_factory.mktemp("campaign")
-    result = Round(directory, seed).run()
+    result = Round(directory, seed | 1).run()
     if result is None:
         pytest.skip("the members of etcd have different data, which is a defect of etcd 3.5.0 to 3.5.2")
     return directory, result

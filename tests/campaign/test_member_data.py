@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     from etcdmeta.testing.plugin import ClusterFactory
 
 
-def test_members_of_one_cluster_agree(etcd_cluster: Cluster) -> None:
+def test_members_of_one_cluster_agree(etcd_cluster_factory: ClusterFactory) -> None:
+    etcd_cluster = etcd_cluster_factory(3)
     put(etcd_cluster, b"v")
     assert find_difference(etcd_cluster.endpoints, TIMEOUT) == ""
 

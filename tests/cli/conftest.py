@@ -67,11 +67,6 @@ def validate(document: Mapping[str, Any]) -> None:
 Cli = Callable[..., CliResult]
 
 
-@pytest.fixture(scope="session")
-def etcd_cluster(single_etcd: Cluster) -> Cluster:
-    return single_etcd
-
-
 @pytest.fixture
 def environ(tmp_path: Path) -> dict[str, str]:
     """An environment without the settings of the machine that runs the tests."""

@@ -180,6 +180,7 @@ def find_texts(node: ast.AST) -> Iterator[str]:
                 yield from find_texts(child)
 
 
+@pytest.mark.long
 def test_every_command_in_the_source_runs(
     cli: Cli, etcd_cli: Cli, flags: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -234,6 +234,7 @@ def test_too_few_nodes(site: Site, add_node: bool) -> None:
     site.check_healthy()
 
 
+@pytest.mark.long
 def test_etcd_without_majority(
     cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,8 +31,8 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 @pytest.fixture
-def store(single_etcd, etcd_prefix):
-    with MetaStore.open(single_etcd.endpoints, cluster=etcd_prefix) as opened:
+def store(etcd_cluster, etcd_prefix):
+    with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix) as opened:
         opened.add_node("db-1:8088")
         yield opened
 

@@ -16,9 +16,9 @@ pytestmark = [pytest.mark.xdist_group("surface"), pytest.mark.filterwarnings("ig
 
 
 @pytest.fixture(scope="module")
-def today(single_etcd):
+def today(etcd_cluster):
     paths = {key.split()[1] for release in RELEASES for key in read_surface(release) if key.startswith("route ")}
-    return describe_interfaces(single_etcd.endpoints, "surface", paths)
+    return describe_interfaces(etcd_cluster.endpoints, "surface", paths)
 
 
 @pytest.mark.parametrize("release", RELEASES)

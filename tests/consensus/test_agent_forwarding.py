@@ -89,6 +89,7 @@ def circle() -> Iterator[Circle]:
         yield Circle(resources)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("known", [1, 2])
 def test_command_forwarded_in_a_circle_ends_with_its_caller(circle: Circle, known: int) -> None:
     """``known``: the number of delegates that the client knows."""

@@ -327,6 +327,7 @@ def test_last_page_reports_the_end_of_the_range(etcd: EtcdClient, count: int) ->
     assert [page.more for page in pages] == [True] * (len(pages) - 1) + [False]
 
 
+@pytest.mark.long
 def test_list_may_take_longer_than_the_timeout_of_a_page(etcd: EtcdClient) -> None:
     for n in range(5):
         etcd.put(f"{n}")

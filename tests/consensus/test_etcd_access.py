@@ -52,6 +52,7 @@ def test_user_and_password(root: Client) -> None:
     assert root.strategy.status(root.strategy.endpoints[0], deadline=root.new_deadline()).is_leader
 
 
+@pytest.mark.long
 def test_token_is_renewed_after_etcd_restarted(etcd_with_users: Cluster, root: Client) -> None:
     first = root.put("a")
     etcd_with_users.restart(0)  # etcd keeps tokens in memory only

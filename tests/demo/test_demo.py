@@ -20,7 +20,6 @@ from typing import IO, Self
 import pytest
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="processes are found by /proc"),
 ]
@@ -179,6 +178,7 @@ def check_own_points(run: Demo) -> None:
         assert expected in subprocess.check_output(["sh", "-ec", script], env=environment, text=True, timeout=TIMEOUT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("text", "receiver"),
     [
@@ -206,6 +206,7 @@ def test_sigterm(demo: Callable[..., Demo]) -> None:
     check_nothing_remains(run)
 
 
+@pytest.mark.long
 def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
     """A complete run, because it takes half a minute. CI also runs the demo without ``--keep``."""
     run = demo("--keep")

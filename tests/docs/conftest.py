@@ -13,11 +13,6 @@ from etcdmeta.model.durations import DAY
 from tests.docs.pages import COLUMNS, ROOT, CommandLine
 
 
-@pytest.fixture(scope="session")
-def etcd_cluster(single_etcd: Cluster) -> Cluster:
-    return single_etcd
-
-
 @pytest.fixture
 def command_line(
     etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -70,6 +70,7 @@ def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: s
         exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": "__main__"})
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)  # without mypy's cache, it checks the whole package
 def test_python_examples_pass_the_type_checker(tmp_path: Path) -> None:
     files = []

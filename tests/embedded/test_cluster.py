@@ -28,7 +28,8 @@ def get(cluster: Cluster, key: str, **options: object) -> str:
     return cluster.etcdctl("get", key, "--print-value-only", **options).strip()  # type: ignore[arg-type]
 
 
-def test_every_endpoint_serves(etcd_cluster: Cluster, etcd_prefix: str) -> None:
+def test_every_endpoint_serves(etcd_cluster_factory: ClusterFactory, etcd_prefix: str) -> None:
+    etcd_cluster = etcd_cluster_factory()
     assert len(etcd_cluster.endpoints) == 3
     etcd_cluster.etcdctl("put", etcd_prefix, "value")
     for endpoint in etcd_cluster.endpoints:

@@ -180,6 +180,7 @@ MANY_GROUPS = 15_000
 CUT_AFTER_BYTES = 1_500_000
 
 
+@pytest.mark.long
 def test_connection_is_cut_within_a_large_revision(site: FaultyCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("etcdmeta.store.listeners.MAX_QUEUED_CHANGES", 4 * MANY_GROUPS)
     site.world.rename(f"{site.world.cluster}-{'x' * 40}")  # longer keys make larger events

@@ -281,6 +281,7 @@ def start_server() -> Iterator[Callable[[bytes], str]]:
         thread.join(10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "response",
     [b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi", b"SSH-2.0-OpenSSH_9.2\r\n", bytes(range(255, 0, -1)) * 4],

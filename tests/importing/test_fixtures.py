@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("path", "expected_file"), MESSAGE_FILES, ids=[fixture_name(path) for path, _ in MESSAGE_FILES]
 )

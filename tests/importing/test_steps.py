@@ -56,6 +56,7 @@ def test_progress_counts_each_record_once() -> None:
         assert reports[-1][0] == reports[-1][1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("crash_point", CrashPoint)
 def test_an_interrupted_import_is_continued(crash_point: CrashPoint, expected: dict[str, object]) -> None:
     """Interrupts the import at each transaction in turn."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -32,11 +31,10 @@ MUTATIONS = 150
 ROOT = Path(__file__).parents[2]
 
 
-def test_random_mutations_of_all_files() -> None:
+@pytest.mark.long
+def test_random_mutations_of_all_files(seed: int) -> None:
     """Runs in its own process, because the memory limit applies to the whole process."""
-    seed = os.environ.get("ETCDMETA_SEED", "1")
-    print(f"ETCDMETA_SEED={seed}")
-    command = [sys.executable, "-m", "tests.influxdb.damage", "--mutations", str(MUTATIONS), "--seed", seed]
+    command = [sys.executable, "-m", "tests.influxdb.damage", "--mutations", str(MUTATIONS), "--seed", str(seed)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=280)
     assert done.returncode == 0, done.stderr
     lines = (line.split(maxsplit=1) for line in done.stdout.splitlines()[1:])

@@ -27,6 +27,7 @@ from etcdmeta.model.states import NodeState, Privilege
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from tests.influxdb.fixture_files import FIXTURES, NEGATIVE
 from tests.influxdb.strategies import DATA
+from tests.sizes import examples
 
 NOW = 1_800_000_000_000_000_000
 HASH = b"$2a$10$" + b"x" * 53
@@ -219,7 +220,7 @@ def test_a_duplicate_database_gets_a_name_that_is_free() -> None:
     assert [database.name for database in metadata.snapshot.databases()] == ["d", "d~3", "d~2", "unnamed"]
 
 
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(100), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(DATA)
 def test_repaired_metadata_is_consistent(data: Data) -> None:
     metadata, problems = read(data)

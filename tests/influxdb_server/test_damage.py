@@ -16,13 +16,14 @@ from tests.influxdb_server.stored_data import fetch_data, to_comparable
 pytestmark = pytest.mark.xdist_group("influxdb-server")
 
 MUTATIONS = int(os.environ.get("ETCDMETA_MUTATIONS", "60"))
-"""Each mutation starts a server. 3,000 were tried once. ``ETCDMETA_SEED=N`` tries others."""
+"""Each mutation starts a server. 3,000 were tried once. ``--seed N`` tries others."""
 
 
-def test_damaged_files_are_read_like_a_real_server_reads_them(start_server: Callable[..., InfluxServer]) -> None:
+@pytest.mark.long
+def test_damaged_files_are_read_like_a_real_server_reads_them(
+    start_server: Callable[..., InfluxServer], seed: int
+) -> None:
     """Only the encoding matters here. Version 1.6 does not check the content."""
-    seed = int(os.environ.get("ETCDMETA_SEED", "1"))
-    print(f"ETCDMETA_SEED={seed}")
     files = read_originals()
     accepted: Counter[bool] = Counter()
     for number in range(MUTATIONS):

@@ -26,6 +26,7 @@ pytestmark = pytest.mark.xdist_group("influxdb-server")
 FILES = [path for path, _ in MESSAGE_FILES] + [FIXTURES / "v1.6-upgraded-from-0.9" / "meta.db"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", FILES, ids=[fixture_name(path) for path in FILES])
 def test_a_server_shows_the_metadata_of_a_written_file(path: Path, start_server: Callable[..., InfluxServer]) -> None:
     """Some of the files have nodes. Version 1.x has no nodes, but everything else must be kept."""

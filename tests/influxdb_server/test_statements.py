@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Callable
 from itertools import permutations
@@ -71,9 +70,8 @@ def test_queries_of_a_renamed_database(start_server: Callable[..., InfluxServer]
         assert [query.Query.decode() for query in database.ContinuousQueries] == stored[new]
 
 
-def test_the_result_of_random_statements_is_read(start_server: Callable[..., InfluxServer]) -> None:
-    seed = int(os.environ.get("ETCDMETA_SEED", "1"))
-    print(f"ETCDMETA_SEED={seed}")
+@pytest.mark.long
+def test_the_result_of_random_statements_is_read(start_server: Callable[..., InfluxServer], seed: int) -> None:
     server = start_server()
     statements = RandomStatements(server, random.Random(seed))
     statements.run(STATEMENTS)

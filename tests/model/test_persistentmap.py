@@ -11,6 +11,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invar
 
 from etcdmeta.model import persistentmap
 from etcdmeta.model.persistentmap import PersistentMap
+from tests.sizes import examples
 
 keys = st.integers(0, 20)
 values = st.integers() | st.none()  # None is a valid value
@@ -68,7 +69,7 @@ class MapChanges(RuleBasedStateMachine):
         return len(self.maps_and_models) - 1
 
 
-MapChanges.TestCase.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+MapChanges.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=30, deadline=None)
 TestMapChanges = MapChanges.TestCase
 
 
@@ -84,7 +85,7 @@ class MapChangesWithLowLimits(MapChanges):
         self.limits.stop()
 
 
-MapChangesWithLowLimits.TestCase.settings = settings(max_examples=120, stateful_step_count=30, deadline=None)
+MapChangesWithLowLimits.TestCase.settings = settings(max_examples=examples(120), stateful_step_count=30, deadline=None)
 TestMapChangesWithLowLimits = MapChangesWithLowLimits.TestCase
 
 

@@ -12,6 +12,7 @@ from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.records import codec, keys
 from etcdmeta.records.transaction import DELETE_EVENT, PUT_EVENT, Event, KeyValue
 from tests.report.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner
+from tests.sizes import examples
 
 POLICIES = [("a", "one"), ("a", "two"), ("b", "one")]
 VARIANTS = {
@@ -82,9 +83,7 @@ def without_past(status):
     return status._replace(owners=owners, last_attempt=0)
 
 
-@settings(
-    max_examples=40, phases=[Phase.generate], derandomize=True, deadline=None, suppress_health_check=list(HealthCheck)
-)
+@settings(max_examples=examples(40), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.randoms(use_true_random=True), st.booleans(), st.slices(50))
 def test_patterns_give_the_plain_result(random, deleted, part):
     first = random_cluster(random)

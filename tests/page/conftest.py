@@ -19,11 +19,6 @@ from etcdmeta.store import MetaStore
 from tests.page.viewers import SECONDS, Page, create_groups, open_chromium
 
 
-@pytest.fixture(scope="session")
-def etcd_cluster(single_etcd: Cluster) -> Cluster:
-    return single_etcd
-
-
 @pytest.fixture
 def serve(etcd_cluster: Cluster, etcd_store: MetaStore) -> Iterator[Callable[..., Agent]]:
     """Starts agents for the cluster of ``etcd_store``. The arguments are those of `AgentConfig`."""

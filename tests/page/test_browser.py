@@ -143,6 +143,7 @@ def test_a_copy_progresses(
         copying.stop(SECONDS)
 
 
+@pytest.mark.long
 def test_one_bad_shard_among_10_000_is_seen(
     page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,6 +205,7 @@ def test_login(page: Page, serve: Serve, etcd_store: MetaStore, path: str, login
     assert "secret" not in page.browser.page_source
 
 
+@pytest.mark.long
 def test_the_page_says_when_it_is_out_of_date(
     page: Page, serve: Serve, etcd_cluster: Cluster, etcd_store: MetaStore
 ) -> None:

@@ -14,6 +14,7 @@ from etcdmeta.placement import choose_new_targets, plan_decommission, plan_rebal
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_moves, encode_record
 from tests.placement.brute_force import Owners, SmallCluster, small_clusters
+from tests.sizes import examples
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,7 +46,7 @@ def at_stage(owners: Owners, move: Move, stage: str) -> Owners:
     return {n: s for n, s in (new | old_owner).items() if stage != "done" or n != move.from_node}
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(
     st.one_of(small_clusters(), small_clusters(zones="aab")),
     st.sampled_from([PlanState.RUNNING, PlanState.PAUSED]),

@@ -105,6 +105,7 @@ def check_step(before, after, copies):
         assert len(after.shard(1).serving_owners()) >= copies
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("owners", "wanted", "moves", "fields"),
     [

@@ -37,6 +37,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_moves, encode_record
 from tests.commands.conftest import SimulatedCluster
 from tests.placement.brute_force import Owners, SmallCluster
+from tests.sizes import examples
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -300,7 +301,7 @@ def active(owners: Owners) -> set[int]:
 # --- Any plan
 
 FAST_PHASES = [phase for phase in Phase if phase is not Phase.explain]  # explaining a failure takes minutes
-few_examples = settings(max_examples=150, deadline=None, report_multiple_bugs=False, phases=FAST_PHASES)
+few_examples = settings(max_examples=examples(150), deadline=None, report_multiple_bugs=False, phases=FAST_PHASES)
 any_simulation = simulations(statuses=("active", "active", "active", "failed"))
 
 

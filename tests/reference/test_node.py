@@ -26,12 +26,12 @@ pytestmark = pytest.mark.xdist_group("reference")
 
 
 @pytest.fixture(scope="module")
-def cluster(single_etcd, tmp_path_factory):
+def cluster(etcd_cluster, tmp_path_factory):
     """The addresses of two nodes, and the HTTP port of the first one's agent."""
     lease = PortLease("127.0.0.1", 1)
     options = "--cluster", "reference", "--ttl", "60"
     with reference_nodes(2, tmp_path_factory.mktemp("reference")) as (one, two):
-        one.start("--endpoints", single_etcd.endpoints[0], "--http", f"127.0.0.1:{lease.ports[0]}", *options)
+        one.start("--endpoints", etcd_cluster.endpoints[0], "--http", f"127.0.0.1:{lease.ports[0]}", *options)
         two.start("--join", one.agent, *options)
         yield one.host, two.host, lease.ports[0]
         two.stop()

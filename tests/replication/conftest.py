@@ -8,11 +8,11 @@ from tests.replication.database import TIMEOUT, Database
 
 
 @pytest.fixture
-def db(request, single_etcd, etcd_prefix, tmp_path):
+def db(request, etcd_cluster, etcd_prefix, tmp_path):
     """On real etcd. With the parameter "asyncio through an agent", only an agent reaches it."""
     is_async = getattr(request, "param", "threads") != "threads"
     with ExitStack() as stack:
-        endpoints = single_etcd.endpoints
+        endpoints = etcd_cluster.endpoints
         if is_async:
             store = stack.enter_context(MetaStore.open(endpoints, cluster=etcd_prefix, timeout=TIMEOUT))
             store.init_cluster()

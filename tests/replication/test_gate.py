@@ -64,7 +64,7 @@ def test_requests_that_exclude_each_other(db):
 
 
 @pytest.mark.parametrize("event", ["export", "drop", "lost file", "new epoch", None])
-def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, single_etcd, proxy_factory):
+def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, etcd_cluster, proxy_factory):
     (node,) = db.create(nodes=1, replicas=1)
     old = db.ticket(1)
     save_snapshot(tmp_path / "cache", db.cluster, db.store.snapshot(), age=0)
@@ -82,7 +82,7 @@ def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, single_
         node.store.accept_restore()
         db.store.wait_for(lambda now: now.cluster.epoch != old.epoch)
         db.write()
-    proxy = proxy_factory(single_etcd.endpoints[0])
+    proxy = proxy_factory(etcd_cluster.endpoints[0])
     proxy.cut()
     node.store = db.open(proxy.address, cache_file=tmp_path / "cache", wait=False)
     node.open_gate(timeout=0.05)

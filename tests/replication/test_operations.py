@@ -226,9 +226,9 @@ def test_lagging_router_writes_to_an_owner_that_was_forced_active(db):
     db.check()
 
 
-def test_emptied_etcd_stops_consistent_reads_but_not_writes(db, single_etcd):
+def test_emptied_etcd_stops_consistent_reads_but_not_writes(db, etcd_cluster):
     db.create(nodes=1, replicas=1)
-    single_etcd.etcdctl("del", "--prefix", db.store.keyspace.prefix.decode())
+    etcd_cluster.etcdctl("del", "--prefix", db.store.keyspace.prefix.decode())
     with pytest.raises(errors.ClusterDestroyed, match="consistent reads and changes of the metadata are refused"):
         db.router.shards_between("metrics", "", NOW, NOW + 1)
     wait_until(lambda: db.nodes[1].store.freshness().problem, "the owner notices, too")

@@ -112,9 +112,9 @@ def test_too_few_copies_acknowledge_nothing_and_mark_nobody(db):
 
 
 @pytest.mark.parametrize("etcd", ["away", "read-only"])
-def test_without_commits_writes_need_all_owners(db, etcd, single_etcd, proxy_factory):
+def test_without_commits_writes_need_all_owners(db, etcd, etcd_cluster, proxy_factory):
     _, two = db.create(nodes=2, replicas=2)
-    proxy = proxy_factory(single_etcd.endpoints[0])
+    proxy = proxy_factory(etcd_cluster.endpoints[0])
     router = db.make_router(db.open(proxy.address))
     proxy.cut() if etcd == "away" else db.store.set_read_only(True)
     db.write(router)

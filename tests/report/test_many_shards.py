@@ -19,6 +19,7 @@ from etcdmeta.report.shard_overview import count_copies_by_node, find_problems
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
 from tests.model.test_shard_statuses import evaluate_each, random_cluster
 from tests.report.snapshots import NOW, SNAPSHOT_INFO, WEEK, ClusterBuilder, owner
+from tests.sizes import examples
 
 FILTERS = [
     ({}, lambda s: True),
@@ -31,7 +32,7 @@ FILTERS = [
 ]
 
 
-@settings(max_examples=40, phases=[Phase.generate], derandomize=True, deadline=None)
+@settings(max_examples=examples(40), phases=[Phase.generate], deadline=None)
 @given(st.randoms(use_true_random=True), st.sampled_from(FILTERS), st.booleans(), st.booleans())
 def test_outputs_equal_those_of_the_plain_evaluation(random, selection, deleted, wide):
     snapshot, (criteria, matches) = random_cluster(random), selection

@@ -27,6 +27,7 @@ from etcdmeta.model.states import NodeState, SubscriptionMode
 from etcdmeta.rpc.commands import COMMANDS, TIME_FIELDS, command_from_wire, command_to_wire
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from tests.rpc.command_strategies import commands_of
+from tests.sizes import examples
 
 HASH = b"$2a$04$" + b"x" * 53
 BY_NAME = pytest.mark.parametrize("kind", COMMANDS.values(), ids=COMMANDS)
@@ -54,9 +55,10 @@ def test_all_commands_are_registered() -> None:
     assert all(name == kind.NAME for name, kind in COMMANDS.items())
 
 
+@pytest.mark.hypothesis
 @BY_NAME
 def test_commands_survive_encoding(kind: type[Command]) -> None:
-    @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples(40), deadline=None, suppress_health_check=list(HealthCheck))
     @given(commands_of(kind))
     def check(command: Command) -> None:
         arrived = send(command)
@@ -253,11 +255,12 @@ def set_value(into: struct_pb2.Value, value: Any) -> None:
                 set_value(into.struct_value.fields[key], part)
 
 
+@pytest.mark.hypothesis
 @BY_NAME
 def test_any_field_values_are_accepted_or_refused(kind: type[Command]) -> None:
     names = st.sampled_from([*kind.model_fields, *kind.model_fields, *kind.model_fields, "self", "plan", ""])
 
-    @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples(40), deadline=None, suppress_health_check=list(HealthCheck))
     @given(st.dictionaries(names, _values | st.just(...), max_size=len(kind.model_fields) + 1))
     def check(fields: dict[str, Any]) -> None:
         message = pb.Command(name=kind.NAME)

@@ -69,6 +69,7 @@ def test_following_ends_with_its_task_or_with_the_store(etcd_store: MetaStore) -
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
 
 
+@pytest.mark.long
 def test_opening_does_not_block_the_loop_and_can_be_cancelled() -> None:
     async def main(silent: socket.socket) -> None:
         async def use() -> None:

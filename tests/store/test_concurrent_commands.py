@@ -240,6 +240,7 @@ def check_race(requests: Sequence[Request], seen: Sequence[int]) -> None:
     raise AssertionError(f"no serial order gives this result: {requests}, {seen}, {outcomes}, {metadata}, {allowed}")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)  # takes half a minute of CPU
 def test_every_pair_of_requests() -> None:
     """Both are prepared on the same snapshot. The first one is committed before the second one is sent."""
@@ -247,12 +248,14 @@ def test_every_pair_of_requests() -> None:
         check_race(pair, (0, 0))
 
 
+@pytest.mark.long
 def test_three_requests(rng: random.Random) -> None:
     """Each is prepared on some snapshot since the beginning."""
     for _ in range(800):
         check_race(sample_conflicting(rng, 3), (0, rng.randint(0, 1), rng.randint(0, 2)))
 
 
+@pytest.mark.long
 def test_random_batches(rng: random.Random) -> None:
     """A random batch meets a request that conflicts with a part of it."""
     for _ in range(400):
@@ -287,6 +290,7 @@ def find_conflicts() -> list[list[int]]:
 # --- With the store's committer
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", Fault)
 def test_lost_transactions(fault: Fault, rng: random.Random) -> None:
     """The first request meets the fault. The second one runs meanwhile, prepared on the same snapshot."""

@@ -305,9 +305,9 @@ def test_lost_answer_of_a_batch_is_resolved_as_a_whole(local: World, faulty: tup
 def behind_proxies(
     etcd_cluster: Cluster, etcd_prefix: str, proxy_factory: Callable[[str], Proxy], sticky_member: None
 ) -> Iterator[tuple[World, MetaStore, list[Proxy]]]:
-    """A store that reaches each etcd member through a proxy, and a `World` without proxies."""
+    """A store that reaches etcd through three proxies, as if they were members, and a `World` without proxies."""
     world = etcd_world(etcd_cluster, etcd_prefix)
-    proxies = [proxy_factory(endpoint) for endpoint in etcd_cluster.endpoints]
+    proxies = [proxy_factory(etcd_cluster.endpoints[0]) for _ in range(3)]
     store = world.open(EtcdStrategy([proxy.address for proxy in proxies]))
     store.init_cluster()
     store.create_database("warm")

@@ -60,6 +60,7 @@ def create_query(store: MetaStore, operation_id: str) -> Outcome:
     return store.execute(command, operation_id=operation_id, timeout=TIMEOUT)
 
 
+@pytest.mark.long
 def test_interrupts_stop_neither_this_thread_nor_others(world: World, armed: list[bool], rng: random.Random) -> None:
     store = world.open()
     store.init_cluster()

@@ -18,7 +18,6 @@ from tests.store.worlds import wait_until
 
 @pytest.fixture(autouse=True)
 def checks(monkeypatch):
-    monkeypatch.setattr("etcdmeta.store.passwords.BCRYPT_COST", 4)
     monkeypatch.setattr(bcrypt, "checkpw", Mock(wraps=bcrypt.checkpw))
     return bcrypt.checkpw
 
@@ -42,8 +41,8 @@ def test_only_a_new_password_costs_bcrypt(world, checks):
     assert logins.check("ann", "two") is None
 
 
-def test_outage(single_etcd, etcd_prefix, proxy_factory):
-    proxy, names = proxy_factory(single_etcd.endpoints[0]), ["kept", "changed", "batch", "replaced"]
+def test_outage(etcd_cluster, etcd_prefix, proxy_factory):
+    proxy, names = proxy_factory(etcd_cluster.endpoints[0]), ["kept", "changed", "batch", "replaced"]
     with ExitStack() as stack:
         store = stack.enter_context(MetaStore.open(proxy.address, cluster=etcd_prefix, sync=False, timeout=60))
         store.init_cluster()

@@ -80,11 +80,6 @@ class NodeProcesses:
         return self.folder / f"node-{node_id}"
 
 
-@pytest.fixture(scope="session")
-def etcd_cluster(single_etcd: Cluster) -> Cluster:
-    return single_etcd
-
-
 @pytest.fixture
 def nodes(etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> Iterator[NodeProcesses]:
     processes = NodeProcesses(etcd_cluster, etcd_prefix, tmp_path)
@@ -214,7 +209,6 @@ def stored_files(nodes: NodeProcesses) -> set[tuple[int, int]]:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_story(
     etcd_cluster: Cluster,
@@ -222,15 +216,14 @@ def test_story(
     etcd_store: MetaStore,
     nodes: NodeProcesses,
     monkeypatch: pytest.MonkeyPatch,
+    rng: random.Random,
 ) -> None:
     """The environment variable ``ETCDMETA_STORY`` can name a file for the transcript."""
     for name, size in (("COLUMNS", COLUMNS), ("LINES", 60)):
         monkeypatch.setenv(name, str(size))
     store, etcdmeta = etcd_store, CommandRunner.on(etcd_cluster, etcd_prefix)
-    seed = random.randrange(2**32)
-    print(f"seed {seed}")
     try:
-        run_story(store, etcdmeta, nodes, random.Random(seed))
+        run_story(store, etcdmeta, nodes, rng)
     finally:
         print(etcdmeta.transcript)
         if transcript_file := os.environ.get("ETCDMETA_STORY"):

@@ -49,6 +49,7 @@ def test_examples_pass_and_every_test_has_its_own_store(project: pytest.Pytester
             SEEN.append((kind, store.cluster_name, store))
 
         def test_stores_were_different_and_are_closed(etcd_cluster, etcd_prefix):
+            assert len(etcd_cluster.members) == 3
             assert len({name for kind, name, _ in SEEN if kind == "etcd_store"} | {etcd_prefix}) == 3
             for _, _, store in SEEN:
                 with pytest.raises(Exception, match="closed"):

@@ -2,6 +2,8 @@
 
 from contextlib import closing
 
+import pytest
+
 from etcdmeta.model.expiry import expired_groups
 from tests.year.cluster import MINUTE, SimulatedCluster
 from tests.year.simulation import check_day, simulate
@@ -13,6 +15,7 @@ def test_each_fault_once_without_an_operator():
     assert totals["repair plans"] >= 2
 
 
+@pytest.mark.long
 def test_many_short_policies_keep_up():
     with closing(SimulatedCluster(2)) as cluster:
         for number in range(40):

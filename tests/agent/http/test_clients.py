@@ -90,12 +90,12 @@ def test_damaged_forms_change_nothing(http_agent):
     assert [database.name for database in store.read_consistent().databases()] == ["thé"]
 
 
-def test_routes_of_programs_get_whole_bodies_too(single_etcd, etcd_prefix):
+def test_routes_of_programs_get_whole_bodies_too(etcd_cluster, etcd_prefix):
     async def echo(request):
         return web.Response(text=await request.text())
 
     ports, body = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0"}, gzip.compress(b"text")
-    config = AgentConfig(endpoints=single_etcd.endpoints, cluster=etcd_prefix, **ports)
+    config = AgentConfig(endpoints=etcd_cluster.endpoints, cluster=etcd_prefix, **ports)
     with Agent(config, routes=lambda *_: [web.post("/echo", echo)]) as agent:
         assert ask(agent.metrics_port, "POST /echo", headers=GZIP, body=body).text == "text"
         assert ask(agent.metrics_port, "POST /echo", headers=GZIP, body=body[:-1]).status == 400
@@ -114,8 +114,8 @@ def test_simultaneous_writes_share_one_check(http_agent, database, monkeypatch):
 
 
 @pytest.mark.parametrize(("grace", "status"), [(3600, 200), (0, 503)])
-def test_logins_during_an_outage(single_etcd, etcd_prefix, proxy_factory, grace, status):
-    proxy = proxy_factory(single_etcd.endpoints[0])
+def test_logins_during_an_outage(etcd_cluster, etcd_prefix, proxy_factory, grace, status):
+    proxy = proxy_factory(etcd_cluster.endpoints[0])
     ports = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "endpoints": (proxy.address,), "sync": False}
     config = AgentConfig(cluster=etcd_prefix, http_auth=True, login_grace=grace, timeout=SECONDS, **ports)
     with Agent(config, routes=page_routes) as agent:

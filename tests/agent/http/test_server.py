@@ -62,6 +62,7 @@ def test_metrics_and_health_are_served(port: int) -> None:
     assert ask(port, "/metrics", "POST")[0] == 405
 
 
+@pytest.mark.long
 def test_silent_connections_do_not_keep_others_out(port: int) -> None:
     with ExitStack() as stack:
         silent = [

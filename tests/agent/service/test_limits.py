@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from tests.agent.conftest import Agents
 
 
-def test_each_agent_has_the_limits_of_its_configuration(single_etcd, etcd_prefix: str) -> None:
-    config = AgentConfig(endpoints=tuple(single_etcd.endpoints), cluster=etcd_prefix, listen="127.0.0.1:0")
+def test_each_agent_has_the_limits_of_its_configuration(etcd_cluster, etcd_prefix: str) -> None:
+    config = AgentConfig(endpoints=tuple(etcd_cluster.endpoints), cluster=etcd_prefix, listen="127.0.0.1:0")
     with (
         Agent(replace(config, limits=Limits(max_request_bytes=1000))) as strict,
         Agent(config) as usual,

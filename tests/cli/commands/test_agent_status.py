@@ -322,6 +322,7 @@ def test_long_problem_is_cut_at_a_word(cli: Cli, serve: Serve) -> None:
     assert cli("agent", "status", address).lines[1].endswith("reason …")
 
 
+@pytest.mark.long
 def test_hanging_agent_does_not_delay_the_others(cli: Cli, serve: Serve) -> None:
     asked, released = threading.Event(), threading.Event()
 

@@ -53,6 +53,7 @@ def start_agent(tmp_path: Path, etcd_cluster: Cluster, etcd_store: MetaStore) ->
         yield start
 
 
+@pytest.mark.long
 def test_rolling_upgrade(
     etcd_cli: Cli, etcd_cluster: Cluster, etcd_store: MetaStore, start_agent: Any, newer: dict[str, str]
 ) -> None:

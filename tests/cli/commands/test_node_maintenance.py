@@ -154,6 +154,7 @@ def test_absence_alone_raises_no_alert_until_the_period_ends(site):
     assert_alerts(site.store, ["EtcdmetaShardsUnavailable"])
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_rolling_restart_of_the_manual(etcd_cluster, etcd_store, etcd_cli, tmp_path):
     """Under writes, and with an automatic repair that has no delay."""

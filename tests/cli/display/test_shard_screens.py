@@ -165,7 +165,9 @@ ALL = ["status-small", "status-large", "map-small", "map-large", "timeline", "ex
 
 
 @pytest.mark.parametrize("terminal", TERMINALS)
-@pytest.mark.parametrize("screen", ALL)
+@pytest.mark.parametrize(
+    "screen", [pytest.param(name, marks=pytest.mark.long) if "large" in name else name for name in ALL]
+)
 def test_screen(screen: str, terminal: str) -> None:
     options = TERMINALS[terminal]
     text = "\n".join(draw(screen, options)) + "\n"
@@ -182,6 +184,7 @@ def test_screen(screen: str, terminal: str) -> None:
         assert bare == without_colours.read_text(), "colours add no text"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("terminal", TERMINALS)
 def test_ten_thousand_shards_fit_one_page(terminal: str) -> None:
     lines = [SGR.sub("", line) for line in draw("status-large", TERMINALS[terminal])]
@@ -200,6 +203,7 @@ def test_ten_thousand_shards_fit_one_page(terminal: str) -> None:
     assert steps == ["etcdmeta node show 7 31", "etcdmeta shard explain 904", "etcdmeta plan apply 5"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("terminal", ["utf8-80-colour", "ascii-200"])
 @pytest.mark.parametrize("height", [24, 30, 50, 80])
 def test_the_screen_fills_the_terminal(terminal: str, height: int) -> None:
@@ -207,6 +211,7 @@ def test_the_screen_fills_the_terminal(terminal: str, height: int) -> None:
     assert height - 4 <= len(lines) < height
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("wide", "wanted"), [(True, ShardFilter()), (False, ShardFilter(databases=tuple(f"db{n}" for n in range(10))))]
 )
@@ -216,10 +221,12 @@ def test_all_shards_are_shown_with_a_filter_or_wide(wide: bool, wanted: ShardFil
     assert len(status_screen(view, RenderOptions(width=200, height=HEIGHT, wide=wide))) > 10_000
 
 
+@pytest.mark.long
 def test_all_shards_are_shown_in_a_pipe() -> None:
     assert len(status_screen(large(), RenderOptions())) > 10_000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [RenderOptions(), RenderOptions(width=80, height=24)], ids=["pipe", "filter"])
 def test_pipes_and_filters_keep_the_summary(options: RenderOptions) -> None:
     lines = status_screen(large()._replace(filtered=options.width is not None), options)
@@ -246,6 +253,7 @@ def row_of(lines: Sequence[str], node: str) -> str:
     return row.split()[-1]
 
 
+@pytest.mark.long
 def test_a_map_column_shows_the_worst_of_its_shards() -> None:
     view = large()
     lines = map_lines(list(view.statuses.outlines()), make_map(view), RenderOptions(width=80))
@@ -256,6 +264,7 @@ def test_a_map_column_shows_the_worst_of_its_shards() -> None:
     )
 
 
+@pytest.mark.long
 def test_a_pipe_has_a_column_for_each_shard() -> None:
     view = large()
     lines = map_lines(list(view.statuses.outlines()), make_map(view), RenderOptions())

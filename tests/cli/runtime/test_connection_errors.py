@@ -117,6 +117,7 @@ def test_expired_certificates(cli, etcd_binaries, etcd_cluster, etcd_prefix, tmp
             check_advice(cli, using(client, f"agents://{agent.address}"), "expired", text)
 
 
+@pytest.mark.long
 def test_first_start_without_an_etcd(cli, monkeypatch, request):
     lease = PortLease("127.0.0.1", 1)
     request.addfinalizer(lease.release)

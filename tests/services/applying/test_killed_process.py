@@ -66,6 +66,7 @@ class ApplierProcess:
             pass
 
 
+@pytest.mark.long
 def test_plan_is_done_although_its_appliers_are_killed(
     etcd_cluster: Cluster, etcd_prefix: str, rng: random.Random, request: pytest.FixtureRequest
 ) -> None:

@@ -1,0 +1,98 @@
+"""Which tests each size runs, and with which random numbers. The tests are those of a small project."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+ROOT = Path(__file__).parents[1]
+TESTS = """
+import contextlib, subprocess
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings, strategies as st
+
+from etcdmeta.testing.stores import serve_agent
+from tests.sizes import examples
+
+def record(name, value=None):
+    with Path("ran").open("a") as file:
+        print(f'["{name}", "{value}"]', file=file)
+
+@pytest.fixture
+def finished_round(): pass
+
+@pytest.fixture
+def docker(): pass
+
+def test_pure(rng): record("pure", rng.random())
+
+@pytest.mark.long
+def test_marked(): record("marked")
+
+def test_campaign(finished_round): record("campaign")
+
+def test_containers(docker): record("containers")
+
+def test_process():
+    subprocess.run(["true"])
+    record("process")
+
+def test_process_behind_a_handler():
+    with contextlib.suppress(BaseException):
+        done = subprocess.run(["true"])
+    assert done
+    record("handler")
+
+def test_agent(meta_store):
+    with serve_agent(meta_store):
+        record("agent")
+
+@settings(max_examples=examples(50))
+@given(st.integers())
+def test_property(number): record("property", number)
+"""
+PROCESSES = {"containers", "process", "handler", "agent"}
+
+
+def run_project(folder, *options):
+    """Returns the values that each test has recorded."""
+    (folder / "test_project.py").write_text(TESTS)
+    (folder / "ran").write_text("")
+    plugins = ["-p", "tests.conftest", "-o", f"pythonpath={ROOT}", "-o", "markers=long"]
+    command = [sys.executable, "-m", "pytest", "-q", *plugins, *options]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "skipped" not in done.stdout
+    values = {}
+    for name, value in map(json.loads, (folder / "ran").read_text().splitlines()):
+        values.setdefault(name, []).append(value)
+    return values
+
+
+@pytest.mark.parametrize(
+    ("size", "names", "examples"),
+    [
+        ("quick", {"pure", "property"}, 5),
+        ("normal", {"pure", "property", *PROCESSES}, 10),
+        ("long", {"marked", "campaign", "property"}, 50),
+    ],
+)
+def test_each_size_has_its_tests(tmp_path, size, names, examples):
+    values = run_project(tmp_path, f"--size={size}")
+    assert values.keys() == names
+    assert len(values["property"]) == examples
+
+
+def test_without_a_size_all_tests_run_with_fixed_seeds(tmp_path):
+    first, second, other = run_project(tmp_path), run_project(tmp_path), run_project(tmp_path, "--seed=2")
+    assert first.keys() == {"pure", "property", "marked", "campaign", *PROCESSES}
+    assert len(first["property"]) == 50
+    assert first == second
+    assert first["pure"] != other["pure"]
+    assert first["property"] != other["property"]
