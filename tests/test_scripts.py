@@ -34,7 +34,7 @@ def test_the_last_line_tells_how_the_run_ended(tmp_path, tests_do, code, verdict
 
 def run_script(folder, script, *arguments, tests_do=""):
     """Runs a script in a checkout whose programs do nothing, except for pytest, which runs the shell code given."""
-    tools = ".venv/bin/ruff", ".venv/bin/mypy", ".venv/bin/lint-imports"
+    tools = ".venv/bin/ruff", ".venv/bin/mypy", ".venv/bin/lint-imports", ".venv/bin/pytest"
     bodies = dict.fromkeys(("scripts/venv", "scripts/gen-proto", "scripts/agent-image", *tools), "")
     for name, body in {**bodies, ".venv/bin/python": tests_do}.items():
         program = folder / name
@@ -87,6 +87,7 @@ def test_soak_draws_new_seeds_until_a_run_fails(tmp_path):
     assert result.stderr.endswith(f"Repeat it with: scripts/test --long {seeds[-1]}\n")
 
 
+@pytest.mark.long
 def test_a_crash_ends_the_run_and_names_its_test(tmp_path):
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     (tmp_path / "test_crash.py").write_text(CRASHING_TESTS)

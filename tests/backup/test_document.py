@@ -292,6 +292,7 @@ def test_other_files_are_refused(content: bytes) -> None:
         read_document(content)
 
 
+@pytest.mark.long
 def test_changed_bits_raise_a_typed_error_or_give_another_document(content: bytes, rng: Any) -> None:
     for _ in range(2_000):
         damaged = bytearray(content)

@@ -159,6 +159,7 @@ def block_writes(etcd):
         store.execute(SetReadOnly(read_only=True))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("crash_point", [CrashPoint.BEFORE, CrashPoint.ANSWER_LOST])
 def test_an_interrupted_recovery_is_repeated(lost, tmp_path, crash_point, monkeypatch):
     """The passwords and the highest ids are only in the cluster that the first attempt deletes."""

@@ -550,6 +550,7 @@ def test_close_ends_watches_and_refuses_further_calls(etcd: EtcdClient) -> None:
             call()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["local", "etcd"])
 def test_strategy_cannot_be_used_in_a_forked_process(
     kind: str, request: pytest.FixtureRequest, etcd_prefix: str

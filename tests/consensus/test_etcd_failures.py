@@ -142,6 +142,7 @@ def _answered(client: Client, endpoint: str, page: object) -> bool:
     return bool(member == page.header.member_id)  # type: ignore[attr-defined]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("sticky_member")
 def test_frozen_member(etcd_cluster_factory: ClusterFactory, open_client: Open) -> None:
     cluster = etcd_cluster_factory(3)
@@ -161,6 +162,7 @@ def test_frozen_member(etcd_cluster_factory: ClusterFactory, open_client: Open) 
     cluster.thaw(0)
 
 
+@pytest.mark.long
 def test_without_quorum(etcd_cluster_factory: ClusterFactory, open_client: Open) -> None:
     cluster = etcd_cluster_factory(3)
     client = open_client(EtcdStrategy(cluster.endpoints))
@@ -296,6 +298,7 @@ def test_other_grpc_server_is_not_etcd(open_client: Open) -> None:
         server.stop(None).wait(10)
 
 
+@pytest.mark.long
 def test_timeout_of_the_last_attempt_does_not_hide_the_cause() -> None:
     causes = [errors.NotEtcd("an HTTP/1 server")]
 

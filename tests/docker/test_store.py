@@ -113,7 +113,13 @@ def write(store: MetaStore, names: list[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fault", "target"), [("stop", "leader"), ("kill", "watched"), ("pause", "watched"), ("network", "leader")]
+    ("fault", "target"),
+    [
+        ("kill", "watched"),
+        ("pause", "watched"),
+        pytest.param("stop", "leader", marks=pytest.mark.long),
+        pytest.param("network", "leader", marks=pytest.mark.long),
+    ],
 )
 def test_a_store_loses_and_repeats_nothing_while_a_member_fails(
     compose: Compose, store: MetaStore, fault: str, target: str

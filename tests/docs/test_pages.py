@@ -131,6 +131,7 @@ def test_each_command_has_an_example_that_runs(command_line: CommandLine) -> Non
     assert {parse(line)[0] for line in example_commands()} == set(COMMANDS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("width", [80, 200])
 def test_help_fits_the_terminal(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", str(width))

@@ -37,6 +37,7 @@ def test_every_endpoint_serves(etcd_cluster_factory: ClusterFactory, etcd_prefix
     assert etcd_cluster.leader() in range(3)
 
 
+@pytest.mark.long
 def test_members_catch_up_after_kill_and_freeze(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory()
     cluster.etcdctl("put", "key", "1")
@@ -164,6 +165,7 @@ def test_etcdctl_is_repeated_only_if_a_member_has_refused_its_new_token(tmp_path
             run()
 
 
+@pytest.mark.long
 def test_etcdctl_with_a_password_reaches_every_member(etcd_cluster_factory):
     cluster = etcd_cluster_factory(3, extra_args=["--bcrypt-cost=4"])
     cluster.enable_auth("pw")

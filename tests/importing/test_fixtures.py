@@ -46,6 +46,7 @@ def test_import_export_and_import_give_the_same_metadata(path: Path, expected_fi
         assert again == data
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", sorted(NEGATIVE.glob("*.bin")), ids=lambda path: path.stem)
 def test_damaged_files_write_nothing_or_report_their_problems(path: Path) -> None:
     """A damaged file is imported like any other. After an error, etcd must be empty."""

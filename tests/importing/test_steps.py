@@ -79,6 +79,7 @@ def test_an_interrupted_import_is_continued(crash_point: CrashPoint, expected: d
     assert at > 7
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("at", range(2, 9))
 def test_an_interrupted_import_can_be_aborted(at: int) -> None:
     cluster = LocalCluster()

@@ -39,6 +39,7 @@ def assert_same_answers(server: InfluxServer, port: int, requests: list[dict[str
         pytest.fail("\n".join(differences))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["POST", "GET"])
 def test_statements(start_server: StartServer, http_agent: StartAgent, method: str) -> None:
     """With GET, each change has a warning that contains the statement's canonical form."""
@@ -67,6 +68,7 @@ def test_formats_and_shards(start_server: StartServer, http_agent: StartAgent) -
     assert_same_answers(server, port, [*requests, {"q": "DROP SHARD 1; DROP SHARD 1; SHOW SHARD GROUPS"}])
 
 
+@pytest.mark.long
 def test_privileges(start_server: StartServer, http_agent: StartAgent) -> None:
     server, (store, port) = start_server(auth=True), http_agent(http_auth=True)
     server.query(ADMIN)

@@ -26,6 +26,7 @@ Serve = Callable[..., Agent]
 Nodes = dict[int, Agent]
 
 
+@pytest.mark.long
 def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes, etcd_store: MetaStore) -> None:
     page.open(serve())
     page.wait_for("#verdict", "OK 12 shards on 4 nodes")
@@ -78,6 +79,7 @@ def test_the_map_shows_proportions_and_can_be_narrowed(page, serve, nodes, etcd_
     page.wait_for("#map", "66 of 132 ok")
 
 
+@pytest.mark.long
 def test_etcd_loses_its_majority(page, serve, etcd_cluster_factory, monkeypatch):
     monkeypatch.setattr("etcdmeta.page.server.MEMBERS_SECONDS", 0.1)
     monkeypatch.setattr("etcdmeta.page.server.REFRESH_SECONDS", 0.1)

@@ -11,6 +11,7 @@ def test_the_protocol_loses_no_point():
     assert any(state.is_acknowledged and state.epoch and state.last_attempt == 2 for state in states)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ingredient", INGREDIENTS)
 def test_each_ingredient_is_needed(ingredient):
     if ingredient in NEED_THREE_NODES:

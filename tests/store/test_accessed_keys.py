@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
+import pytest
+
 from etcdmeta.records.transaction import Compare, Delete, DeleteRange, Put, Write
 from etcdmeta.store.commit_requests import AccessedKeys
 
@@ -54,6 +56,7 @@ def _writes(writes: Sequence[Write], key: bytes) -> tuple[bool, bool]:
     return single, any(r.start <= key < r.end for r in ranges)
 
 
+@pytest.mark.long
 def test_overlap_equals_a_comparison_key_by_key(seed: int) -> None:
     rng = random.Random(seed)
     found = {True: 0, False: 0}

@@ -238,6 +238,7 @@ def test_outcome_is_unknown_while_etcd_is_away(local: World, faulty: tuple[MetaS
     check_ledger(local)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_grace")
 def test_outcome_considers_the_attempt_after_a_void_one(local: World, faulty: tuple[MetaStore, LocalStrategy]) -> None:
     """The first attempt is void, but the second one may still be committed."""

@@ -59,6 +59,7 @@ def test_frozen_follower_sends_a_transaction_too_late(
     assert sum(late) == 2, f"only {sum(late)} of {TRIES} transactions were committed late, so the test proves nothing"
 
 
+@pytest.mark.long
 def test_frozen_leader_may_send_a_transaction_too_late(
     etcd_cluster_factory: ClusterFactory, etcd_prefix: str, proxy_factory: Callable[[str], Proxy]
 ) -> None:

@@ -1,5 +1,7 @@
 import threading
 
+import pytest
+
 from etcdmeta.store.inbox import Inbox
 from tests.store.worlds import TIMEOUT
 
@@ -13,6 +15,7 @@ def test_items_are_taken_together_and_in_order():
     assert inbox.take_all(0) == []
 
 
+@pytest.mark.long
 def test_a_wait_ends_although_its_time_is_over_before_it_begins():
     """Otherwise a command stays with the committing thread until the next one arrives. That needs a rare delay."""
     inbox, left = Inbox(), []

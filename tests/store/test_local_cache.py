@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 
@@ -24,6 +26,7 @@ class SlowStrategy(LocalStrategy):
             yield page
 
 
+@pytest.mark.long
 def test_list_may_take_longer_than_the_timeout_of_a_page(local: World) -> None:
     store = local.open()
     store.init_cluster()

@@ -64,6 +64,7 @@ def test_examples_pass_and_every_test_has_its_own_store(project: pytest.Pytester
     result.stdout.fnmatch_lines(["etcd *from*"])
 
 
+@pytest.mark.long
 def test_seed_is_printed_and_can_be_repeated(project: pytest.Pytester) -> None:
     project.makepyfile(
         """

@@ -9,6 +9,7 @@ from tests.year.cluster import MINUTE, SimulatedCluster
 from tests.year.simulation import check_day, simulate
 
 
+@pytest.mark.long
 def test_each_fault_once_without_an_operator():
     totals = simulate(days=4, databases=4, seed=1)
     assert all(totals[name] for name in ("rolling restart", "dead node", "full disk", "outage", "failed copies"))

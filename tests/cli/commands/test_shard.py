@@ -237,6 +237,7 @@ def test_no_color_and_ascii(environ_of: dict[str, str], metrics: Cli) -> None:
     assert ascii_only.out.isascii()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("env", "marks"),
     [

@@ -67,6 +67,7 @@ def test_authentication(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path
             assert result.code == 0, (command, result.err)
 
 
+@pytest.mark.long
 def test_no_quorum(cli: Cli, etcd_cluster_factory: ClusterFactory) -> None:
     etcd = etcd_cluster_factory(3)
     at = ("--endpoints", ",".join(etcd.endpoints), "--timeout", "1m")  # enough for several elections

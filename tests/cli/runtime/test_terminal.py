@@ -40,6 +40,7 @@ def test_a_missing_pager_does_not_swallow_the_output() -> None:
     assert "Liveness" in paged.out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "code"),
     [("shard status", 10), ("shard status --watch", 10), ("watch", 0), ("history --follow", 0), ("db show none", 3)],

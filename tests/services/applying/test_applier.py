@@ -159,6 +159,7 @@ def test_limits_hold_at_each_generation(local: World, limits: PlanLimits, larges
     assert history.check_limits(plan) == largest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committed", [False, True], ids=["before the commit", "after the commit"])
 def test_another_applier_continues_after_each_step(local: World, committed: bool) -> None:
     """The first applier is killed at its first commit, then at its second one, and so on."""
@@ -250,6 +251,7 @@ def test_plan_is_undone(local: World) -> None:
         store.propose(make_draft(*reverse_moves[:2], kind=PlanKind.UNDO, undoes=plan.id))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("steps", range(1, 13))  # a few more than there are
 def test_plan_is_undone_after_each_step(local: World, steps: int) -> None:
     """The plan is aborted after a number of steps, and so is the plan that undoes it. A third plan undoes the rest."""

@@ -75,6 +75,7 @@ def test_closing_wakes_waiting_threads(world: World) -> None:
     assert sorted(ended) == ["changes", "wait_for"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["local", "etcd"])
 def test_child_process_cannot_use_the_store(
     kind: str, request: pytest.FixtureRequest, etcd_prefix: str, monkeypatch: pytest.MonkeyPatch
