@@ -2,7 +2,7 @@
 
 The ledger stores the fingerprint of each operation. A command that is sent with the same operation id again must have
 the same one, also if another release has committed it. So a field that has its default value is left out, unless the
-field is listed in `ALWAYS_INCLUDED`. A new field needs a default, and nothing else.
+field is listed in `ALWAYS_INCLUDED`. A new field needs no entry there: give it a default, and declare it last.
 """
 
 from __future__ import annotations
