@@ -6,8 +6,10 @@
   out if it uses one of `PROCESS_FIXTURES`, or as soon as it tries to start one.
 """
 
+import multiprocessing.process
 import os
 import subprocess
+import sys
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -76,13 +78,18 @@ def pytest_runtest_protocol(item):
     with pytest.MonkeyPatch.context() as patch:
         if item.config.getoption("--size") == "quick":
             patch.setattr(subprocess.Popen, "__init__", _leave_out)
-            patch.setattr(os, "fork", _leave_out)
+            patch.setattr(multiprocessing.process.BaseProcess, "start", _leave_out)
+            for name in ("fork", "forkpty", "posix_spawn", "posix_spawnp", "system"):
+                patch.setattr(os, name, _leave_out)
             patch.setattr(AgentServer, "__init__", _leave_out)
         return (yield)
 
 
 def _leave_out(*_arguments, **_keywords):
     global _is_left_out
+    failure = sys.exception()
+    if isinstance(failure, AssertionError | pytest.fail.Exception):
+        raise failure  # the test has failed already, and wanted to clean up
     _is_left_out = True
     pytest.skip(_LEFT_OUT)
 

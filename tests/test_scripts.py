@@ -23,6 +23,7 @@ def test_one(number):
     [
         ("exit 0", 0, "everything passed"),
         ("exit 3", 3, "FAILED with exit code 3: .venv/bin/python -m pytest"),
+        ("exit 5", 5, "FAILED: no test was selected"),
         ("kill -TERM $PPID", -15, "STOPPED during: .venv/bin/python -m pytest"),
     ],
 )
@@ -41,6 +42,7 @@ def run_script(folder, script, *arguments, tests_do=""):
         program.parent.mkdir(parents=True, exist_ok=True)
         program.write_text(f"#!/bin/sh\n{body}\n")
         program.chmod(0o755)
+    (folder / "tests" / "model").mkdir(parents=True)
     for name in ("test", "soak"):
         shutil.copy(ROOT / "scripts" / name, folder / "scripts")
     return subprocess.run([folder / "scripts" / script, *arguments], capture_output=True, text=True, check=False)
@@ -59,7 +61,7 @@ ALL_CHECKS = ["ruff", "ruff", "mypy", "lint-imports", "gen-proto"]
         ("--ignore tests/cli", ALL_CHECKS, "--size=normal --ignore tests/cli"),
         ("tests/model", [], "tests/model"),
         ("-k owner", [], "-k owner"),
-        ("tests/cli/test_tree.py::test_it --quick", [], "--size=quick tests/cli/test_tree.py::test_it"),
+        ("tests/model::test_it --quick", [], "--size=quick tests/model::test_it"),
     ],
 )
 def test_what_each_form_runs(tmp_path, arguments, checks, passed):
@@ -69,11 +71,19 @@ def test_what_each_form_runs(tmp_path, arguments, checks, passed):
     assert tests[tests.index("--no-loadscope-reorder") + 1 :] == passed.split()
 
 
-@pytest.mark.parametrize("line", ["test --quick --long", "soak tests --minutes soon"])
+@pytest.mark.parametrize("line", ["test --quick --long", "test tests/nosuch.py", "soak tests --minutes soon"])
 def test_wrong_arguments_run_nothing(tmp_path, line):
     result = run_script(tmp_path, *line.split())
     assert (result.returncode, result.stdout) == (2, "")
     assert line.split()[-1] in result.stderr
+
+
+@pytest.mark.parametrize("line", ["test --help", "soak tests --help"])
+def test_help_runs_no_tests(tmp_path, line):
+    result = run_script(tmp_path, *line.split())
+    assert result.returncode == 0
+    assert result.stdout.count("scripts/test --long") == 1
+    assert "== " not in result.stdout
 
 
 def test_soak_draws_new_seeds_until_a_run_fails(tmp_path):

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[1]
 TESTS = """
-import contextlib, subprocess
+import contextlib, multiprocessing, os, subprocess
 from pathlib import Path
 
 import pytest
@@ -43,6 +43,14 @@ def test_process():
     subprocess.run(["true"])
     record("process")
 
+def test_shell():
+    os.system("true")
+    record("shell")
+
+def test_spawn():
+    multiprocessing.get_context("spawn").Process(target=int).start()
+    record("spawn")
+
 def test_process_behind_a_handler():
     with contextlib.suppress(BaseException):
         done = subprocess.run(["true"])
@@ -57,16 +65,20 @@ def test_agent(meta_store):
 @given(st.integers())
 def test_property(number): record("property", number)
 """
-PROCESSES = {"containers", "process", "handler", "agent"}
+PROCESSES = {"containers", "process", "shell", "spawn", "handler", "agent"}
+
+
+def run_pytest(folder, tests, *options):
+    (folder / "test_project.py").write_text(tests)
+    plugins = ["-p", "tests.conftest", "-o", f"pythonpath={ROOT}", "-o", "markers=long"]
+    command = [sys.executable, "-m", "pytest", "-q", *plugins, *options]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
 
 
 def run_project(folder, *options):
     """Returns the values that each test has recorded."""
-    (folder / "test_project.py").write_text(TESTS)
     (folder / "ran").write_text("")
-    plugins = ["-p", "tests.conftest", "-o", f"pythonpath={ROOT}", "-o", "markers=long"]
-    command = [sys.executable, "-m", "pytest", "-q", *plugins, *options]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
+    done = run_pytest(folder, TESTS, *options)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "skipped" not in done.stdout
     values = {}
@@ -96,3 +108,10 @@ def test_without_a_size_all_tests_run_with_fixed_seeds(tmp_path):
     assert first == second
     assert first["pure"] != other["pure"]
     assert first["property"] != other["property"]
+
+
+def test_a_failure_counts_although_its_cleanup_starts_a_process(tmp_path):
+    test = "import os\ndef test_it():\n    try: assert 0, 'real failure'\n    finally: os.system('true')"
+    done = run_pytest(tmp_path, test, "--size=quick")
+    assert done.returncode == pytest.ExitCode.TESTS_FAILED
+    assert "AssertionError: real failure" in done.stdout
