@@ -24,7 +24,7 @@ from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.settings import CliSettings
 from etcdmeta.embedded import Cluster
 from etcdmeta.report.printed_commands import has_command
-from etcdmeta.rpc.commands import COMMANDS
+from etcdmeta.rpc import commands as rpc_commands
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
 from etcdmeta.services import copying
 from etcdmeta.testing import plugin
@@ -233,7 +233,7 @@ def test_invariants_and_failure_modes_in_the_code_are_in_the_protocol() -> None:
 def test_named_parts_of_the_library_exist() -> None:
     calls = {*agent_pb2.DESCRIPTOR.services_by_name["Metadata"].methods_by_name}
     calls |= {*node_pb2.DESCRIPTOR.services_by_name["DataNode"].methods_by_name}
-    calls |= {command.__name__ for command in COMMANDS.values()}
+    calls |= {command.__name__ for command in rpc_commands.COMMANDS.values()}
     for path in [ROOT / "README.md", *(ROOT / "etcdmeta" / "docs").glob("*.md")]:
         text = path.read_text()
         for name in re.findall(r"`store\.(\w+)", text):
