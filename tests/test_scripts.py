@@ -68,7 +68,7 @@ def test_what_each_form_runs(tmp_path, arguments, checks, passed):
     result = run_script(tmp_path, "test", *arguments.split())
     *steps, tests = (line.split() for line in result.stdout.splitlines() if line.startswith("== "))
     assert [Path(program).name for _, program, *_ in steps] == checks
-    assert tests[tests.index("--no-loadscope-reorder") + 1 :] == passed.split()
+    assert tests[tests.index("--dist") + 2 :] == passed.split()
 
 
 @pytest.mark.parametrize("line", ["test --quick --long", "test tests/nosuch.py", "soak tests --minutes soon"])
