@@ -198,7 +198,11 @@ class ShardOwner(FrozenModel):
 
     @property
     def takes_writes(self) -> bool:
-        """Whether the database sends new points to the owner."""
+        """Whether the owner is active or leaving, and so gets new points. False while it copies.
+
+        A copying owner must get new points, too: `in_write_set` includes it. The field ``MapOwner.takes_writes`` of the
+        gRPC service is `in_write_set`, not this property, and so is true for a copying owner.
+        """
         return OWNER_STATUSES.get(self.status, UNKNOWN_STATUS).takes_writes
 
     @property

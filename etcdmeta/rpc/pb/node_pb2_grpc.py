@@ -135,7 +135,8 @@ class DataNodeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def FinishTask(self, request, context):
-        """Ends a task. The agent commits its result as soon as it can. NOT_FOUND: the task has ended already.
+        """Ends a task. The agent commits its result as soon as it can. NOT_FOUND: the task has ended already, with its stream
+        or by an earlier call. So a repeated call gets NOT_FOUND, and the first result counts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
