@@ -51,6 +51,8 @@ def test_updates_lead_to_the_same_map_as_a_new_stream(etcd_store, stack, client,
     after(group := store.create_shard_group("metrics", "", 0))
     assert after(store.add_node("db-2:8088")).nodes[2].host == "db-2:8088"
     assert owners(store.begin_copy(1, 1, 2)) == [(True, True), (False, True)]
+    copying = store.latest().shard(1).owner(2)
+    assert (copying.in_write_set, copying.takes_writes) == (True, False)  # the field is the first of these
     assert owners(store.fail_owner(1, 2, "disk full")) == [(True, True), (False, False)]
     truncated = after(store.truncate_shard_groups(5)).groups[group.id]
     assert (truncated.start, truncated.write_end, truncated.end) == (group.start, 5, group.end)
@@ -106,7 +108,8 @@ def test_a_copy_survives_its_stream_and_ends_with_its_result(etcd_store, start_a
     store.begin_copy(1, 1, 2)
     assert refusal(call, "ReportProgress", task_id=again.id) is errors.CopyCancelled
     call("FinishTask", task_id=again.id, succeeded=True)  # too late to count
-    call("FinishTask", task_id=next_task(stream, "copy").id, error="disk full\x1b")
+    call("FinishTask", task_id=(last := next_task(stream, "copy")).id, error="disk full\x1b")
+    assert refusal(call, "FinishTask", task_id=last.id, succeeded=True) is errors.NotFound  # the first result counts
     reason = store.wait_for(lambda snapshot: snapshot.shard(1).owner(2).reason)
     assert "disk full" in reason
     assert reason.isprintable()
