@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from enum import Enum, auto
@@ -12,15 +14,22 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from etcdmeta.errors import StaleRoute, StoreClosed, TooStale, WaitTimedOut
+from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
 from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, require_trusted
 from etcdmeta.store import MetaStore
 
+log = logging.getLogger("etcdmeta.replication")
+
 _MAX_WAITING_THREADS = 32
+_NEVER_ENTERED = (
+    "a request at the gate was never entered, so its ticket was not checked and points can be lost; "
+    "write `with gate.admit(ticket) as shard_id:` around the work, and likewise for read and export"
+)
 
 _Step = Callable[[float], None]
 """Something that blocks, and must happen before a request can enter. It gets the seconds that are left."""
@@ -100,7 +109,11 @@ class Gate:
         return self._admission(_Use.WRITE, ticket)
 
     def read(self, ticket: Ticket | str) -> Admission:
-        """For a read. The node serves the shard, and its files are not deleted before the block ends."""
+        """For a read. The node serves the shard, and its files are not deleted before the block ends.
+
+        While the node is the source of a copy of the shard, a read takes the precautions of `export`. The gate cannot
+        tell from a ticket which of the two is meant, and an export without them would lose points.
+        """
         return self._admission(_Use.READ, ticket)
 
     def export(self, ticket: Ticket | str) -> Admission:
@@ -129,6 +142,7 @@ class Gate:
     def _steps_to_enter(self, use: _Use, ticket: Ticket) -> Iterator[_Step]:
         """Yields what must happen first, and ends when the request has entered. Never blocks."""
         needed_floor = None
+        has_tried_floor = False
         while True:
             with self._left:
                 snapshot = self._store.latest()
@@ -136,10 +150,15 @@ class Gate:
                 if step is None:
                     _check_owner(snapshot, use, ticket)
                     needed_floor = needed_floor or snapshot.generation
-                    if use in (_Use.EXPORT, _Use.DROP) and self._floor.generation < needed_floor:
+                    is_floor_low = self._floor.generation < needed_floor
+                    may_be_export = use is _Use.READ and _is_source_of_copy(snapshot, ticket)
+                    waits_as = _Use.EXPORT if may_be_export else use
+                    if is_floor_low and use in (_Use.EXPORT, _Use.DROP):
                         step = partial(self._raise_floor, snapshot)
-                    elif self._must_wait(use, ticket):
-                        step = partial(self._wait_for_others, use, ticket)
+                    elif is_floor_low and may_be_export and not has_tried_floor:
+                        step, has_tried_floor = partial(self._try_to_raise_floor, snapshot), True
+                    elif self._must_wait(waits_as, ticket):
+                        step = partial(self._wait_for_others, waits_as, ticket)
                     else:
                         self._inside.setdefault(ticket.shard_id, []).append((use, ticket))
                         return
@@ -196,6 +215,13 @@ class Gate:
             if self._floor.epoch == require_trusted(snapshot).epoch and self._floor.generation < snapshot.generation:
                 self._save_floor(snapshot)
 
+    def _try_to_raise_floor(self, snapshot: Snapshot, timeout: float) -> None:
+        """For a request that is probably a plain read, which must still work if the disk is full."""
+        try:
+            self._raise_floor(snapshot, timeout)
+        except ConfigurationInvalid as error:
+            log.warning("%s", error.message)
+
     def _save_floor(self, snapshot: Snapshot) -> None:
         self._check_open()
         floor = self._floor._replace(epoch=require_trusted(snapshot).epoch, generation=snapshot.generation)
@@ -239,6 +265,13 @@ def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
         raise _stale(ticket, f"the router does not know the latest copy of shard {shard_id}")
 
 
+def _is_source_of_copy(snapshot: Snapshot, ticket: Ticket) -> bool:
+    """Whether a running copy of the shard fetches from this node, and the ticket is new enough to be that copy's."""
+    owners = snapshot.shard(ticket.shard_id).owners
+    copying = (owner for owner in owners if owner.status == OwnerStatus.COPYING)
+    return any(owner.source == ticket.node_id and owner.attempt <= ticket.token for owner in copying)
+
+
 def _stale(ticket: Ticket, message: str) -> StaleRoute:
     return StaleRoute(message, value=str(ticket), remedy="try again with current metadata")
 
@@ -248,6 +281,9 @@ class Admission:
 
     Entering raises `StaleRoute`, `ClusterRestored`, `TooStale` or `WaitTimedOut`. Return the error's ``reason`` to the
     sender, for `remote_error`.
+
+    Nothing is checked before it is entered. So one that is discarded unused causes a RuntimeWarning, as a coroutine
+    does that is never awaited.
     """
 
     def __init__(
@@ -264,8 +300,14 @@ class Admission:
         self._leave = leave
         self._deadline = deadline
         self._threads = threads
+        self._was_entered = False
+
+    def __del__(self) -> None:
+        if not self._was_entered:
+            warnings.warn(_NEVER_ENTERED, RuntimeWarning, stacklevel=2)
 
     def __enter__(self) -> int:
+        self._was_entered = True
         deadline = self._deadline()
         for step in self._steps():
             self._run(step, deadline)
@@ -275,6 +317,7 @@ class Admission:
         self._leave()
 
     async def __aenter__(self) -> int:
+        self._was_entered = True
         deadline = self._deadline()
         for step in self._steps():  # a step holds nothing, so a cancelled task leaves nothing behind
             await asyncio.wrap_future(self._threads.submit(self._run, step, deadline))

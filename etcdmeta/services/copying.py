@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
@@ -101,6 +101,17 @@ class CopyJob:
         the copy was cancelled.
         """
         await self._report(done, total)
+
+
+class _ObservedJob(CopyJob):
+    """Notes whether the transfer has looked at the ticket."""
+
+    has_read_ticket = False
+
+    def __getattribute__(self, name: str) -> Any:
+        if name in ("ticket", "__dict__"):
+            self.has_read_ticket = True
+        return super().__getattribute__(name)
 
 
 class ShardTransfer(ABC):
@@ -342,7 +353,7 @@ class Copying:
                 await asyncio.to_thread(reporter.write, None, None)
             if self._gate is None:
                 await self._deletion.inventory.require_replaceable(shard_id)
-            await self._transfer.copy(self._make_job(snapshot, copy, reporter))
+            await self._fetch(self._make_job(snapshot, copy, reporter))
         except StoreClosed:
             raise
         except asyncio.CancelledError as error:
@@ -378,10 +389,22 @@ class Copying:
             log.info("the copy of shard %d continues from node %d: %s", shard_id, other_source, reason)
             await self._commit(fail, BeginCopy(shard_id=shard_id, source=other_source, target=self._node_id))
 
-    def _make_job(self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter) -> CopyJob:
+    def _make_job(self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter) -> _ObservedJob:
         source = _find_source(snapshot, copy.source)
         ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
-        return CopyJob(copy.shard, copy.group, source, copy.attempt, reporter.report, ticket)
+        return _ObservedJob(copy.shard, copy.group, source, copy.attempt, reporter.report, ticket)
+
+    async def _fetch(self, job: _ObservedJob) -> None:
+        """The copy counts also without its ticket, because a correct transfer can make an equal one itself."""
+        await self._transfer.copy(job)
+        source = self._store.latest().find_node(job.source.node_id)
+        if source is not None and source.uses_gate and self._gate is not None and not job.has_read_ticket:
+            log.error(
+                "%s.copy did not use job.ticket, so points that were written to shard %d during the copy may be "
+                "missing; send the ticket to the source, which must export inside `with gate.export(ticket)`",
+                type(self._transfer).__name__,
+                job.shard.id,
+            )
 
     async def _merge(self, step: MergeStep) -> str:
         """Add the points of another node to a shard, without changing its owners. Returns why that failed, or ""."""

@@ -15,6 +15,10 @@ CHUNK_BYTES = 64 * 1024
 class DirectoryTransfer(ShardTransfer):
     """Each node has a directory, with one subdirectory for each of its shards.
 
+    A copy adds files to the shard and keeps the others, because routers may already write to it. So a file must not
+    change once it is written, and new files need names that no other node uses for other content. The source's gate is
+    not asked: do not use this class as a model for copies under writes.
+
     - ``root``: the directory of this node. ``root_of``: returns the directory of a node by id.
     - ``gate``: awaited after each chunk with the job and the number of copied bytes, to slow down or stop a copy.
     """
@@ -31,7 +35,7 @@ class DirectoryTransfer(ShardTransfer):
         root.mkdir(parents=True, exist_ok=True)
 
     async def copy(self, job: CopyJob) -> None:
-        """Copy into a temporary directory, check it, and rename it to the shard's directory when it is complete."""
+        """Copy into a temporary directory, check it, and then move its files into the shard's directory."""
         source = self._root_of(job.source.node_id) / str(job.shard.id)
         files = sorted(path for path in source.rglob("*") if path.is_file())
         if not source.is_dir():
@@ -53,10 +57,7 @@ class DirectoryTransfer(ShardTransfer):
                     await job.report(done, total)
         if checksum(incomplete) != checksum(source):
             raise OSError(f"the files of shard {job.shard.id} changed while they were copied")
-        target = self._root / str(job.shard.id)
-        if target.exists():
-            shutil.rmtree(target)
-        incomplete.rename(target)
+        _move_files(incomplete, self._root / str(job.shard.id))
 
     async def drop(self, shard_id: int) -> None:
         """Delete the shard's files, including those of an incomplete copy."""
@@ -66,6 +67,16 @@ class DirectoryTransfer(ShardTransfer):
     async def shards(self) -> Collection[int]:
         names = (path.name.removeprefix(".").removesuffix(".partial") for path in self._root.iterdir())
         return {int(name) for name in names if name.isdigit()}
+
+
+def _move_files(source: Path, target: Path) -> None:
+    target.mkdir(exist_ok=True)
+    for path in source.iterdir():
+        if path.is_dir():
+            _move_files(path, target / path.name)
+        else:
+            path.replace(target / path.name)
+    source.rmdir()
 
 
 def checksum(directory: Path) -> str:
