@@ -75,6 +75,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── NoSpace
     │   ├── AgentBehind
     │   ├── ShardUnavailable
+    │   │   └── ShardDamaged
     │   └── TooStale
     ├── AccessRefused                       the caller has no permission
     │   ├── Unauthenticated
@@ -443,6 +444,10 @@ class AgentBehind(Unavailable):
 
 class ShardUnavailable(Unavailable):
     """Too few owners of a shard serve it, or answer."""
+
+
+class ShardDamaged(ShardUnavailable):
+    """A node's files of a shard are missing or unreadable, or a row in them has changed."""
 
 
 class TooStale(Unavailable):

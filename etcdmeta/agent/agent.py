@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import ssl
 import threading
 import time
 from collections.abc import Callable, Coroutine, Sequence
@@ -109,7 +110,9 @@ class Agent:
         self._incident_files: IncidentFiles | None = None
         self._certificates: ServerCertificates | None = None
         self._authenticator = Authenticator(config, lambda: self.store)
-        self._influx_api = InfluxApi(lambda: self.store, self._info, self._authenticator, config.data_url)
+        self._influx_api = InfluxApi(
+            lambda: self.store, self._info, self._authenticator, config.data_url, self._database_tls
+        )
         self._http_server: HttpServer | None = None
         self._server: AgentServer | None = None
         self._sources = MetadataSources((), ())
@@ -266,7 +269,7 @@ class Agent:
         config = self.config
         self._create_task(self.health.run())
         if config.tls is not None:
-            self._certificates = ServerCertificates(config.tls)
+            self._load_certificates()
         if config.metrics_listen is not None:
             server = HttpServer(self._http_routes(), config.host_names, self._certificates)
             await server.start(*parse_host_port(config.metrics_listen))
@@ -301,6 +304,20 @@ class Agent:
             await asyncio.wait((joining,))
         if self._failure is not None:
             raise self._failure
+
+    def _load_certificates(self) -> ServerCertificates:
+        """Only for an agent with TLS. Raises `ConfigurationInvalid`."""
+        assert self.config.tls is not None
+        if self._certificates is None:
+            self._certificates = ServerCertificates(self.config.tls)
+        return self._certificates
+
+    def _database_tls(self) -> ssl.SSLContext | None:
+        """If ``data_url`` is the node's own port, and that has the agent's mutual TLS: the context for a client."""
+        config = self.config
+        if config.has_mutual_tls and config.data_url == f"https://{config.host}":
+            return self._load_certificates().mutual_tls().client
+        return None
 
     def _http_routes(self) -> list[web.AbstractRouteDef]:
         """Everything that the HTTP port serves. Routes other than those for monitoring must use the authenticator."""

@@ -21,7 +21,7 @@ cluster. All other commands require only the right to execute, including the rep
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING
@@ -117,6 +117,12 @@ class Rules:
             return (*self.read, *self.execute, *self.join)
         return self.execute if right is Right.EXECUTE else self.join
 
+    def allows(self, right: Right, names: Sequence[str]) -> bool:
+        """Whether a certificate of the client authority with these names has the right."""
+        if right is Right.READ and not self.read:
+            return True
+        return any(matches(pattern, name) for pattern in self.patterns_for(right) for name in names)
+
 
 class CertificateAuthorizer:
     """Decides which client may call which method, by `Rules` for the names in the client's certificate."""
@@ -141,10 +147,7 @@ class CertificateAuthorizer:
         names = _certificate_names(context.auth_context())
         if names is None:
             return self._check_anonymous(method, right)
-        patterns = self._rules.patterns_for(right)
-        if right is Right.READ and not self._rules.read:
-            return names[0]
-        if not any(matches(pattern, name) for pattern in patterns for name in names):
+        if not self._rules.allows(right, names):
             if names[0] == _UNNAMED_CERTIFICATE:
                 remedy = "use a certificate with a common name or an alternative name"
             else:

@@ -126,7 +126,7 @@ class AgentConfig:
             check_node_address(address)
         if self.data_dir is not None:
             self._check_node()
-        if self.advertise is None and not self.host and self.listen.rpartition(":")[0] in _WILDCARD_HOSTS:
+        if self.advertise is None and not self.host and self.listens_on_all_addresses:
             raise ConfigurationInvalid(
                 f"listening on {self.listen} requires an address to advertise",
                 value=self.listen,
@@ -185,6 +185,15 @@ class AgentConfig:
         check_node_address(self.host)
 
     @property
+    def listens_on_all_addresses(self) -> bool:
+        return self.listen.rpartition(":")[0] in _WILDCARD_HOSTS
+
+    @property
+    def has_mutual_tls(self) -> bool:
+        """Whether clients must show a certificate."""
+        return self.tls is not None and self.tls.client_ca is not None
+
+    @property
     def host_names(self) -> frozenset[str]:
         """Names, in lower case, at which clients reach the agent's HTTP server."""
         addresses = (self.metrics_listen, self.advertise, self.host)
@@ -200,9 +209,8 @@ class AgentConfig:
         """Returns the address at which others reach the agent. ``port``: the port on which it listens."""
         if self.advertise is not None:
             return self.advertise
-        listen_host = self.listen.rpartition(":")[0]
-        host = self.host.rpartition(":")[0] if listen_host in _WILDCARD_HOSTS else listen_host
-        return f"{host}:{port}"
+        address = self.host if self.listens_on_all_addresses else self.listen
+        return f"{address.rpartition(':')[0]}:{port}"
 
 
 def parse_host_port(address: str) -> tuple[str, int]:

@@ -32,6 +32,10 @@ from etcdmeta.store.file_modes import access_of_strangers, is_own_group
 
 log = logging.getLogger("etcdmeta.agent")
 
+IDENTITY_FILE = "node.json"
+CACHE_FILE = "picture.cache"
+"""The name predates the term "snapshot". It stays, so that an upgraded agent can still start without etcd."""
+
 
 class DataDirectory:
     """A node's data directory, locked by this process until `close`. Usable in ``with``.
@@ -42,9 +46,8 @@ class DataDirectory:
 
     def __init__(self, path: str | Path) -> None:
         self.path = Path(path)
-        # The name predates the term "snapshot". It stays, so that an upgraded agent can still start without etcd.
-        self.cache_file = self.path / "picture.cache"
-        self.identity_file = self.path / "node.json"
+        self.cache_file = self.path / CACHE_FILE
+        self.identity_file = self.path / IDENTITY_FILE
         self.sources_file = self.path / "sources.json"
         self.members_file = self.path / "members.json"
         self.starts_file = self.path / "starts.json"

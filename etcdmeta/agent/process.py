@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import threading
+from collections.abc import Callable
 
 from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.service.server import raise_open_files
@@ -19,16 +20,16 @@ MAX_SHUTDOWN_SECONDS = 4.8
 """The process ends this long after a signal, even if a part of it hangs."""
 
 
-def run(agent: Agent) -> None:
+def run(agent: Agent, on_ready: Callable[[], None] = lambda: None) -> None:
     """Runs an agent until SIGTERM or SIGINT. SIGHUP reloads its certificates.
 
     Must be called in the main thread. Raises the errors of `etcdmeta.agent.Agent.run`.
     """
     raise_open_files()
-    asyncio.run(_run(agent))
+    asyncio.run(_run(agent, on_ready))
 
 
-async def _run(agent: Agent) -> None:
+async def _run(agent: Agent, on_ready: Callable[[], None]) -> None:
     notifier = agent.health.notifier = SystemdNotifier.from_environ()
     loop = asyncio.get_running_loop()
     reload_tasks: set[asyncio.Task[None]] = set()  # keeps references, as asyncio requires
@@ -47,11 +48,15 @@ async def _run(agent: Agent) -> None:
         reload_tasks.add(task)
         task.add_done_callback(reload_tasks.discard)
 
+    def announce() -> None:
+        notifier.ready(agent.health.status_line())
+        on_ready()
+
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop, number)
     loop.add_signal_handler(signal.SIGHUP, reload)
     notifier.status("starting")
-    await agent.run(on_ready=lambda: notifier.ready(agent.health.status_line()))
+    await agent.run(on_ready=announce)
 
 
 def _force_exit() -> None:

@@ -13,11 +13,11 @@ import ssl
 import stat
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import grpc
 
@@ -57,6 +57,13 @@ class ServerTls:
         return cls(Path(cert), Path(key), None if client_ca is None else Path(client_ca))
 
 
+class MutualTls(NamedTuple):
+    """Both ends of a connection on which each side shows the agent's certificate, and trusts its client authority."""
+
+    server: ssl.SSLContext
+    client: ssl.SSLContext
+
+
 class ServerCertificates:
     """The certificates of an agent's service, reloaded when the files change. Thread-safe."""
 
@@ -93,6 +100,11 @@ class ServerCertificates:
         self.reload(only_changed=True)
         return self._context
 
+    def mutual_tls(self) -> MutualTls:
+        """The current certificate for the connections between database nodes."""
+        self.reload(only_changed=True)
+        return self._mutual_tls
+
     def expiries(self) -> tuple[float | None, float | None]:
         """See `find_expiries`. They are those of the next handshake, also if the files have become unusable."""
         self.reload(only_changed=True)
@@ -115,7 +127,11 @@ class ServerCertificates:
             return True
 
     def _load(self) -> Any:
-        loaded, self._context = _load_certificates(self.tls)
+        https, server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        server.verify_mode = ssl.CERT_REQUIRED
+        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        loaded = _load_certificates(self.tls, (https, server, client))
+        self._context, self._mutual_tls = https, MutualTls(server, client)
         chain = read_pem(self.tls.cert)
         self._own.add(_first_certificate(chain))
         self._expiries = find_expiries(chain, read_file(self.tls.client_ca))
@@ -127,24 +143,25 @@ def _first_certificate(pem: bytes) -> bytes:
     return b"".join(pem.partition(b"-----BEGIN CERTIFICATE-----")[2].partition(b"-----END")[0].split())
 
 
-def _load_certificates(tls: ServerTls) -> tuple[Any, ssl.SSLContext]:
-    """Loads the files into gRPC's configuration object, and into a context for HTTPS.
+def _load_certificates(tls: ServerTls, contexts: Sequence[ssl.SSLContext]) -> Any:
+    """Loads the files into the contexts, and returns them as gRPC's configuration object.
 
     Loads them with OpenSSL first, because gRPC does not report what is wrong with a file.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     what = f"the certificate {tls.cert} with the key {tls.key}"
     authority = None
     try:
         mode = tls.key.stat().st_mode
         pair = read_pem(tls.key), read_pem(tls.cert)
-        with _plain_file(tls.key, pair[0]) as key, _plain_file(tls.cert, pair[1]) as cert:
-            context.load_cert_chain(cert, key, password=_refuse_encrypted_key)
+        for context in contexts:
+            with _plain_file(tls.key, pair[0]) as key, _plain_file(tls.cert, pair[1]) as cert:
+                context.load_cert_chain(cert, key, password=_refuse_encrypted_key)
         if tls.client_ca is not None:
             what = f"the client authority {tls.client_ca}"
             authority = read_pem(tls.client_ca)
-            with _plain_file(tls.client_ca, authority) as client_ca:
-                context.load_verify_locations(cafile=client_ca)
+            for context in contexts:
+                with _plain_file(tls.client_ca, authority) as client_ca:
+                    context.load_verify_locations(cafile=client_ca)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
         raise ConfigurationInvalid(
@@ -160,7 +177,7 @@ def _load_certificates(tls: ServerTls) -> tuple[Any, ssl.SSLContext]:
             rule="only the agent's user and group may have access to a private key",
             remedy=f"chmod 600 {quote_path(tls.key)}; {KUBERNETES_REMEDY}",
         )
-    return grpc.ssl_server_certificate_configuration([pair], authority), context
+    return grpc.ssl_server_certificate_configuration([pair], authority)
 
 
 @contextmanager

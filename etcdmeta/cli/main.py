@@ -9,7 +9,7 @@ import re
 import sys
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from etcdmeta.cli.display.pipes import ignore_broken_pipe
 from etcdmeta.cli.runtime.exit_codes import INTERRUPTED, USAGE, report_error, report_usage_error
@@ -22,7 +22,14 @@ if TYPE_CHECKING:
     from typer.exceptions import TyperException
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+class Program(NamedTuple):
+    """Another program than ``etcdmeta`` with the same global options, errors and exit codes. ``command`` is typer's."""
+
+    name: str
+    command: Any
+
+
+def main(arguments: Sequence[str] | None = None, program: Program | None = None) -> int:
     """Run one command line with the streams and the environment of this process, and return its exit code.
 
     If the reader of stdout closes it early, as ``| head`` does, the exit code of the command stays valid.
@@ -46,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             completion_init()
             _rejoin_bash_words()
             make_root_command().main(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE, obj=session)  # exits
-        code = run(session, list(sys.argv[1:] if arguments is None else arguments))
+        code = run(session, list(sys.argv[1:] if arguments is None else arguments), program)
         session.stdout.flush()
     except BrokenPipeError:  # from what writes to sys.stdout itself: typer's help, and the demo
         _discard_buffered_output(session)
@@ -56,15 +63,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return code
 
 
-def run(session: CliSession, arguments: list[str]) -> int:
+def run(session: CliSession, arguments: list[str], program: Program | None = None) -> int:
     """Run one command line with the streams and the environment of ``session``, and return its exit code."""
     try:
-        if arguments == ["version"] and session.settings.get("output") == "table":
+        if program is None and arguments == ["version"] and session.settings.get("output") == "table":
             from etcdmeta.cli.runtime.installed import print_versions
 
             print_versions(session)  # there is nothing to parse, and typer would triple the time
             return 0
-        return _parse_and_run(session, arguments)
+        return _parse_and_run(session, arguments, program)
     except BrokenPipeError:
         raise
     except Declined:
@@ -81,15 +88,15 @@ def run(session: CliSession, arguments: list[str]) -> int:
         return report_error(session, error)
 
 
-def _parse_and_run(session: CliSession, arguments: list[str]) -> int:
+def _parse_and_run(session: CliSession, arguments: list[str], program: Program | None) -> int:
     import typer
     from typer.exceptions import TyperException
 
     from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
 
-    command = make_root_command()
+    name, command = program or Program(PROGRAM, make_root_command())
     try:
-        with closing(session), command.make_context(PROGRAM, arguments, obj=session) as ctx:
+        with closing(session), command.make_context(name, arguments, obj=session) as ctx:
             code = command.invoke(ctx) or 0
             session.repeat_old_data_warning()
             return code

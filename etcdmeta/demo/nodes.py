@@ -1,7 +1,8 @@
-"""Processes of the reference database on this machine, for the demo and for tests."""
+"""Processes of database nodes on this machine: for the demo, ``etcdmeta node test`` and tests."""
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import subprocess
@@ -18,22 +19,17 @@ from etcdmeta.errors import Defect
 
 START_TIMEOUT_SECONDS = 120.0
 STOP_TIMEOUT_SECONDS = 30.0
+_SETTINGS = ("ETCDMETA_", "ETCDCTL_")
 
 
-class ReferenceNode:
-    """One node, made by `reference_nodes`. It keeps its folder and its addresses when it starts again.
+class NodeProcess:
+    """A program that can be paused, killed and started again, together with the processes that it starts.
 
-    ``host`` is the address of ``/write`` and ``/read``, ``agent`` that of its agent. ``id`` is 0 until it was ready.
+    Its output is appended to ``log``. It does not get the user's settings for etcdmeta, which may name a real cluster.
     """
 
-    def __init__(self, folder: Path, ports: Sequence[int], program: Sequence[str], reaper: Reaper) -> None:
-        self.id = 0
-        self.folder = folder
-        self.shards = folder / "shards"
-        self.log = folder.with_suffix(".log")
-        self.host, self.agent = (f"127.0.0.1:{port}" for port in ports)
-        self.arguments: list[str] = []
-        self._program = program
+    def __init__(self, log: Path, reaper: Reaper) -> None:
+        self.log = log
         self._reaper = reaper
         self._process: subprocess.Popen[bytes] | None = None
         self._log_start = 0
@@ -43,40 +39,29 @@ class ReferenceNode:
         """Also True while it is paused."""
         return self._process is not None and self._process.poll() is None
 
-    def start(self, *options: str, wait: bool = True) -> None:
-        """Start the node, after killing it if it runs. Without ``options``, those of its last start apply."""
-        if options:
-            self.arguments = ["--data-dir", self.folder.name, "--host", self.host, "--listen", self.agent, *options]
-        if not self.arguments:
-            raise ValueError("the first start of a node needs --endpoints or --join")
+    def launch(self, command: Sequence[str], cwd: Path | None = None, **variables: str) -> None:
+        """Start the program, after killing it if it runs. Raises OSError."""
         self.kill()
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(_SETTINGS)}
         with self.log.open("ab") as log:
             self._log_start = log.tell()
             self._process = subprocess.Popen(
-                [sys.executable, *self._program, *self.arguments],
-                cwd=self.folder.parent,
+                command,
+                cwd=cwd,
+                env={**inherited, "ETCDMETA_CONFIG": os.devnull, **variables},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,  # Ctrl-C is for the owner, which then ends its nodes
             )
-        self._reaper.add_process(self._process.pid)
-        if wait:
-            self.wait_until_ready()
-
-    def wait_until_ready(self, timeout: float = START_TIMEOUT_SECONDS) -> None:
-        """Raises `Defect` if the node ends, or does not take requests in time."""
-        deadline = time.monotonic() + timeout
-        while not (ready := re.search(r"node (\d+) is ready at", self.output())):
-            if not self.is_running or time.monotonic() > deadline:
-                last_lines = "; ".join(self.output().splitlines()[-5:]) or "nothing"
-                raise Defect(f"{self.folder.name} did not start; its last output: {last_lines}")
-            time.sleep(0.05)
-        self.id = int(ready[1])
+        self._reaper.add_process(-self._process.pid)  # a negative id means the whole group
 
     def output(self) -> str:
-        """What the node has printed since its last start."""
+        """What the program has printed since its last start."""
         return self.log.read_bytes()[self._log_start :].decode(errors="replace")
+
+    def last_output(self) -> str:
+        return "; ".join(self.output().splitlines()[-5:]) or "nothing"
 
     def pause(self) -> None:
         """SIGSTOP: connections stay open, but nothing answers until `resume`."""
@@ -86,7 +71,7 @@ class ReferenceNode:
         self._signal(signal.SIGCONT)
 
     def stop(self) -> None:
-        """SIGTERM, and SIGKILL if the node does not end in time."""
+        """SIGTERM, and SIGKILL if the program does not end in time."""
         if self._process is not None:
             self._signal(signal.SIGTERM)
             self.resume()
@@ -97,14 +82,50 @@ class ReferenceNode:
     def kill(self) -> None:
         """SIGKILL."""
         if self._process is not None:
-            self._process.kill()
+            self._signal(signal.SIGKILL)
             self._process.wait()
-            self._reaper.remove_process(self._process.pid)
+            self._reaper.remove_process(-self._process.pid)
             self._process = None
 
     def _signal(self, number: int) -> None:
         if self._process is not None:
-            self._process.send_signal(number)
+            with suppress(ProcessLookupError):  # all its processes have ended
+                os.killpg(self._process.pid, number)
+
+
+class ReferenceNode(NodeProcess):
+    """One node, made by `reference_nodes`. It keeps its folder and its addresses when it starts again.
+
+    ``host`` is the address of ``/write`` and ``/read``, ``agent`` that of its agent. ``id`` is 0 until it was ready.
+    """
+
+    def __init__(self, folder: Path, ports: Sequence[int], program: Sequence[str], reaper: Reaper) -> None:
+        super().__init__(folder.with_suffix(".log"), reaper)
+        self.id = 0
+        self.folder = folder
+        self.shards = folder / "shards"
+        self.host, self.agent = (f"127.0.0.1:{port}" for port in ports)
+        self.arguments: list[str] = []
+        self._program = program
+
+    def start(self, *options: str, wait: bool = True) -> None:
+        """Start the node, after killing it if it runs. Without ``options``, those of its last start apply."""
+        if options:
+            self.arguments = ["--data-dir", self.folder.name, "--host", self.host, "--listen", self.agent, *options]
+        if not self.arguments:
+            raise ValueError("the first start of a node needs --endpoints or --join")
+        self.launch([sys.executable, *self._program, *self.arguments], self.folder.parent)
+        if wait:
+            self.wait_until_ready()
+
+    def wait_until_ready(self, timeout: float = START_TIMEOUT_SECONDS) -> None:
+        """Raises `Defect` if the node ends, or does not take requests in time."""
+        deadline = time.monotonic() + timeout
+        while not (ready := re.search(r"node (\d+) is ready at", self.output())):
+            if not self.is_running or time.monotonic() > deadline:
+                raise Defect(f"{self.folder.name} did not start; its last output: {self.last_output()}")
+            time.sleep(0.05)
+        self.id = int(ready[1])
 
 
 @contextmanager

@@ -10,12 +10,33 @@ from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 from urllib.parse import urlencode
 
 from etcdmeta.errors import Defect
 
 SERIES = 100
+
+
+class Answer(NamedTuple):
+    """``status`` is None if no complete answer arrived. Then ``text`` says why."""
+
+    status: int | None
+    text: str
+
+    def __str__(self) -> str:
+        return self.text if self.status is None else f"{self.status} {self.text}".strip()
+
+
+def ask_node(host: str, path: str, body: str | None = None, *, timeout: float) -> Answer:
+    """POST with a body, otherwise GET."""
+    try:
+        with closing(HTTPConnection(host, timeout=timeout)) as connection:
+            connection.request("GET" if body is None else "POST", path, None if body is None else body.encode())
+            with connection.getresponse() as response:
+                return Answer(response.status, response.read().decode(errors="replace"))
+    except (OSError, HTTPException) as error:
+        return Answer(None, repr(error))
 
 
 class Writer:
@@ -97,14 +118,8 @@ class Writer:
     def _post(self, lines: str) -> str:
         """Returns the error, if any."""
         host = self._random.choice(self.hosts)
-        try:
-            with closing(HTTPConnection(host, timeout=self._timeout)) as connection:
-                connection.request("POST", self._path, lines.encode())
-                with connection.getresponse() as answer:
-                    text = answer.read().decode(errors="replace")
-                    return "" if answer.status == HTTPStatus.NO_CONTENT else f"{host}: {answer.status} {text}"
-        except (OSError, HTTPException) as error:
-            return f"{host}: {error!r}"
+        answer = ask_node(host, self._path, lines, timeout=self._timeout)
+        return "" if answer.status == HTTPStatus.NO_CONTENT else f"{host}: {answer}"
 
     def _run(self) -> None:
         while not self._stopping.is_set():

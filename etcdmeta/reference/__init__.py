@@ -1,7 +1,29 @@
 """A small clustered time-series database on etcdmeta, as an example to copy: ``python -m etcdmeta.reference --help``.
 
-It uses only the public API. Read `node` first. `storage` keeps one SQLite file for each shard, `line_protocol` reads
-and writes InfluxDB's text format, and ``__main__`` starts a node together with its agent.
+`etcdmeta.node.DatabaseNode` does everything between nodes. This package adds what a database must bring itself:
 
-Its port has neither TLS nor passwords, and a read holds its whole result in memory. Keep it on a private network.
+- `storage` keeps one SQLite file for each shard.
+- `front` serves ``/write`` and ``/read`` to clients. It reads their `bodies`, which are in `line_protocol`.
+
+`main` runs the same program on another storage.
 """
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import NoReturn
+
+from etcdmeta.node import ShardStorage
+from etcdmeta.reference.front import make_routes
+from etcdmeta.reference.storage import Storage
+
+__all__ = ["main"]
+
+
+def main(storage: Callable[[Path], ShardStorage] = Storage) -> NoReturn:
+    """Runs a node with the options of this process until SIGINT or SIGTERM, and ends the process.
+
+    ``storage``: a subclass of `ShardStorage`, or another function that gets the folder for the shards.
+    """
+    from etcdmeta.cli.node_program import run_node_program  # noqa: PLC0415 - importers of the parts need no typer
+
+    raise SystemExit(run_node_program(storage, make_routes))

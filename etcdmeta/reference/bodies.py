@@ -2,24 +2,11 @@
 
 import gzip
 import io
-import json
 import zlib
-from collections.abc import Iterable
-from typing import Annotated
-
-from pydantic import FailFast, Field, TypeAdapter
 
 from etcdmeta.errors import PointsRefused
-from etcdmeta.reference.line_protocol import Point
-from etcdmeta.reference.storage import Row
 
 MAX_WRITE_BYTES = 25_000_000
-MAX_ROWS_BYTES = 500_000_000
-BATCH_BYTES = 1_000_000
-"""Of rows. An owner must store a batch within the router's ``send_timeout``, or it counts as silent."""
-
-_Int64 = Annotated[int, Field(ge=-(2**63), lt=2**63)]
-_ROWS = TypeAdapter[list[Row]](Annotated[list[tuple[_Int64, str, str, _Int64, str]], FailFast()])
 
 
 def decompress(body: bytes, encoding: str) -> bytes:
@@ -32,24 +19,3 @@ def decompress(body: bytes, encoding: str) -> bytes:
     if len(body) > MAX_WRITE_BYTES:
         raise PointsRefused("the body is too large", rule=f"at most {MAX_WRITE_BYTES:,} bytes", remedy="split it")
     return body
-
-
-def collect_batches(lines: Iterable[Point]) -> list[list[Point]]:
-    """Each row repeats its series, so a small body can have more rows than an owner takes."""
-    batches, total, limit = [list[Point]()], 0, BATCH_BYTES
-    for point in lines:
-        if total >= limit:
-            batches.append([])
-            limit = total + BATCH_BYTES
-        batches[-1].append(point)
-        total += (len(json.dumps(point.series)) + 60) * len(point.fields)
-    if total > MAX_ROWS_BYTES // 2:
-        raise PointsRefused("the write has too many fields for the length of its series", remedy="split it")
-    return batches
-
-
-def parse_rows(body: bytes) -> list[Row]:
-    try:
-        return _ROWS.validate_json(body, strict=True)
-    except ValueError:
-        raise PointsRefused("invalid rows", rule="a JSON list of [time, series, field, received, value]") from None

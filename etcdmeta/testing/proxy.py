@@ -134,6 +134,10 @@ class Proxy:
         """Delay everything that the server sends until `heal`."""
         self._set_faults(_Faults(hold=("from_server",)))
 
+    def hold_requests(self) -> None:
+        """Delay everything that clients send until `heal`. What the server sends by itself still arrives."""
+        self._set_faults(_Faults(hold=("to_server",)))
+
     def drop_answers(self) -> None:
         """Discard everything that the server sends, even the end of the connection. Requests still arrive."""
         self._set_faults(_Faults(drop=("from_server",)))

@@ -6,16 +6,14 @@ to see that the campaign notices. `patch` fails if what it replaces was renamed.
 
 import asyncio
 import random
-import runpy
 import sys
-from functools import partial
 from unittest.mock import patch
 
-from etcdmeta import agent, errors
+from etcdmeta import errors
 from etcdmeta.model.routing import Route
-from etcdmeta.reference.node import Transfer
-from etcdmeta.reference.storage import Storage
-from etcdmeta.replication import gate
+from etcdmeta.node.transfer import RowTransfer
+from etcdmeta.reference import main
+from etcdmeta.replication import Destination, gate
 from etcdmeta.replication.write import Write
 from etcdmeta.services.catching_up import CatchingUp
 
@@ -54,12 +52,13 @@ def admit_old_tokens():
 
 def replace_the_file():
     async def copy(original, transfer, job):
-        incoming, name = Storage(transfer.storage.folder / "incoming"), f"{job.shard.id}.sqlite"
-        incoming.merge(job.shard.id, [])
-        await original(Transfer(incoming), job)
-        (incoming.folder / name).replace(transfer.storage.folder / name)
+        source = Destination(job.source.node_id, job.source.host, job.ticket)
+        rows = [row async for page in transfer._peers.export(source) for row in page]
+        await asyncio.sleep(random.uniform(0, 2))
+        await transfer._shards.drop(job.shard.id)
+        await transfer._shards.merge(job.shard.id, rows)
 
-    wrap(Transfer, "copy", copy)
+    wrap(RowTransfer, "_copy", copy)
 
 
 def return_without_copy():
@@ -67,7 +66,7 @@ def return_without_copy():
         if not any(owner.attempt == job.attempt and owner.is_catching_up for owner in job.shard.owners):
             await original(transfer, job)
 
-    wrap(Transfer, "copy", copy)
+    wrap(RowTransfer, "copy", copy)
 
 
 def never_return():
@@ -84,10 +83,9 @@ REMOVALS = {
 }
 
 if __name__ == "__main__":
-    # An agent that follows etcd's member list would find a way around its proxies.
-    patch.object(agent, "AgentConfig", partial(agent.AgentConfig, sync=False)).start()
-    wrap(Transfer, "copy", copy_slowly)
+    sys.argv.append("--no-sync")  # an agent that follows etcd's member list might find a way around its proxies
+    wrap(RowTransfer, "copy", copy_slowly)
     if sys.argv[1] == "--without":
         REMOVALS[sys.argv[2]]()
         del sys.argv[1:3]
-    runpy.run_module("etcdmeta.reference", run_name="__main__")
+    main()

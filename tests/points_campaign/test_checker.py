@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 
 from etcdmeta.demo import census
+from etcdmeta.node import Row
 from etcdmeta.reference.storage import Storage
 from tests.points_campaign.checker import DATABASE, Checker, find_unsettled
 
@@ -25,7 +26,9 @@ def checker(meta_store, tmp_path):
 
 
 def put(checker, node, times, value="1i", shard=1):
-    Storage(checker.folders[node]).merge(shard, [(time, "m,host=a", "n", 0, value) for time in times])
+    storage = Storage(checker.folders[node])
+    storage.create(shard)
+    storage.merge(shard, [Row(time, "m,host=a", "n", 0, value) for time in times])
 
 
 @pytest.mark.parametrize(

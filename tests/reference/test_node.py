@@ -1,25 +1,17 @@
 """Reference nodes as processes, with InfluxDB's own clients."""
 
-import asyncio
 import json
 import os
 import subprocess
 import time
 import urllib.request
-from contextlib import nullcontext
 from gzip import compress
-from unittest.mock import AsyncMock, Mock
 
 import pytest
-from aiohttp.test_utils import make_mocked_request
 from influxdb import InfluxDBClient
 
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded.ports import PortLease
-from etcdmeta.reference.bodies import collect_batches
-from etcdmeta.reference.line_protocol import parse
-from etcdmeta.reference.node import Node
-from etcdmeta.reference.storage import Storage
 from tests.influxdb_server.conftest import influxd  # noqa: F401
 
 pytestmark = pytest.mark.xdist_group("reference")
@@ -101,17 +93,8 @@ def test_large_writes_are_sent_in_batches(cluster):
     request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE large WITH DURATION 1d")
     now = time.time_ns()
     lines = "".join(f"m,long={'x' * 10_000} v={n}i {now + n}\n" for n in range(250))
-    assert [len(batch) for batch in collect_batches(parse(lines.encode(), "ns", now))] == [100, 100, 50]
     status, text = request(f"{one}/write?db=large&min_copies=2", lines.encode())
     assert (status, text[:10]) == (503, "250 of 250")
     status, text = request(f"{one}/write?db=large", f"expired v=1 1\n{lines}expired v=1 2".encode())
     assert (status, text[:8]) == (400, "2 of 252")
     assert request(f"{one}/read?db=large") == (200, lines)
-
-
-def test_a_receiver_may_disconnect(tmp_path):
-    asked = make_mocked_request("GET", "/shard/export")
-    asked.writer.write = AsyncMock(side_effect=ConnectionResetError)
-    node = Node(Mock(), Mock(), Storage(tmp_path), Mock())
-    assert asyncio.run(node.stream(asked, nullcontext(1))).prepared
-    asked.writer.write.assert_awaited_once()

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import ssl
 import zlib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import IO
 
 import aiohttp
@@ -31,8 +32,9 @@ _START_BYTES = 256
 class DataForwarder:
     """The connections to the database. Use it only on one event loop."""
 
-    def __init__(self, url: str, headers: Mapping[str, str]) -> None:
-        """``headers`` are added to each response."""
+    def __init__(self, url: str, headers: Mapping[str, str], tls: Callable[[], ssl.SSLContext | None]) -> None:
+        """``headers`` are added to each response. ``tls`` returns the context for HTTPS, None for the system's."""
+        self._tls = tls
         self._url = url.rstrip("/")
         self._headers = headers
         self._session: aiohttp.ClientSession | None = None
@@ -64,7 +66,12 @@ class DataForwarder:
         response = web.StreamResponse(headers=self._headers)
         try:
             async with self._session.post(
-                self._url + request.path, params=parameters, data=data, headers=headers, allow_redirects=False
+                self._url + request.path,
+                params=parameters,
+                data=data,
+                headers=headers,
+                allow_redirects=False,
+                ssl=self._tls() or True,
             ) as answer:
                 start = await self._read_start(answer)
                 response.set_status(answer.status)

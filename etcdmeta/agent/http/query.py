@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
@@ -71,13 +72,18 @@ class InfluxApi:
     """The routes of InfluxDB's API for one agent."""
 
     def __init__(
-        self, store: Callable[[], MetaStore], info: AgentInfo, authenticator: Authenticator, data_url: str | None
+        self,
+        store: Callable[[], MetaStore],
+        info: AgentInfo,
+        authenticator: Authenticator,
+        data_url: str | None,
+        data_tls: Callable[[], ssl.SSLContext | None],
     ) -> None:
         """``store`` returns the agent's store, or raises `Unavailable` while the agent starts."""
         self._store = store
         self._info = info
         self._authenticator = authenticator
-        self._forwarder = None if data_url is None else DataForwarder(data_url, _HEADERS)
+        self._forwarder = None if data_url is None else DataForwarder(data_url, _HEADERS, data_tls)
         self._running = asyncio.Semaphore(MAX_RUNNING_QUERIES)
         self._open: set[asyncio.Task[object]] = set()
 

@@ -64,7 +64,7 @@ _STATUSES = (
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-class _ServerLog(logging.LoggerAdapter[logging.Logger]):
+class ServerLog(logging.LoggerAdapter[logging.Logger]):
     """Keeps malformed requests out of the log: aiohttp quotes them, and they may contain a password."""
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
@@ -95,7 +95,7 @@ class HttpServer:
         app.add_routes(routes)
         self._runner = web.AppRunner(
             app,
-            logger=_ServerLog(log),
+            logger=ServerLog(log),
             max_line_size=MAX_URL_BYTES,
             access_log=None,
             auto_decompress=False,  # see `etcdmeta.agent.http.body`

@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -15,6 +16,9 @@ from etcdmeta.cli.runtime.app import command_group, subcommand
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.runtime.settings import parse_seconds
 from etcdmeta.errors import ConfigurationInvalid
+
+if TYPE_CHECKING:
+    from etcdmeta.agent import AgentConfig
 
 app = command_group("agent")
 
@@ -174,12 +178,27 @@ def run(session: CliSession, options: AgentOptions) -> None:
 
     The agent joins the cluster, reports that the node is live, and serves the metadata to other processes.
     """
-    from etcdmeta.agent import Agent, AgentConfig, Rules, ServerTls
-    from etcdmeta.agent.config import REPAIR_SERVICE, parse_services
-    from etcdmeta.agent.logs import logging_to
+    from etcdmeta.agent import Agent
     from etcdmeta.agent.process import run as run_process
-    from etcdmeta.model.labels import parse_labels
     from etcdmeta.page import page_routes
+
+    with logging_to_stderr(session):
+        run_process(Agent(configure_agent(session, options), routes=page_routes))
+
+
+def logging_to_stderr(session: CliSession) -> AbstractContextManager[None]:
+    """The log of an agent, in the format and with the level that the global options select."""
+    from etcdmeta.agent.logs import logging_to
+
+    level = logging.WARNING if session.quiet else logging.DEBUG if session.verbosity else logging.INFO
+    return logging_to(session.stderr, format=session.settings.get("log-format") or "text", level=level)
+
+
+def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:
+    """Combine the flags, the environment and the configuration file. Raises ConfigurationInvalid."""
+    from etcdmeta.agent import AgentConfig, Rules, ServerTls
+    from etcdmeta.agent.config import REPAIR_SERVICE, parse_services
+    from etcdmeta.model.labels import parse_labels
 
     settings = session.settings
     if options.delegate:
@@ -196,42 +215,39 @@ def run(session: CliSession, options: AgentOptions) -> None:
         )
     password = None if options.delegate else session.read_etcd_password()
     metrics_host, _, metrics_port = (options.metrics or "").rpartition(":")
-    level = logging.WARNING if session.quiet else logging.DEBUG if session.verbosity else logging.INFO
-    with logging_to(session.stderr, format=settings.get("log-format") or "text", level=level):
-        services = parse_services(options.services or "all")
-        config = AgentConfig(
-            data_dir=Path(options.data_dir or ""),
-            host=options.host or "",
-            listen=options.listen or "127.0.0.1:8188",
-            advertise=options.advertise,
-            join=agents,
-            endpoints=endpoints,
-            cluster=settings.cluster,
-            labels=parse_labels(options.label or ()),
-            ttl=parse_seconds(options.ttl or "10s", "--ttl"),
-            max_age=None if options.max_age is None else parse_seconds(options.max_age, "--max-age"),
-            metrics_listen=f"{metrics_host or '127.0.0.1'}:{metrics_port}" if options.metrics else None,
-            services=tuple(dict.fromkeys((*services, REPAIR_SERVICE))) if options.auto_repair else services,
-            http_auth=options.http_auth,
-            data_url=options.data_url,
-            login_grace=_parse_login_grace(options.login_grace or "1h"),
-            database_check=options.database_check,
-            delegate=options.delegate,
-            tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca),
-            insecure=options.insecure,
-            rules=Rules.parse(
-                read=options.allow_read or (), execute=options.allow_execute or (), join=options.allow_join or ()
-            ),
-            user=None if options.delegate else settings.user,
-            password=password[1] if password else None,
-            cacert=settings.get("cacert"),
-            cert=settings.get("cert"),
-            key=settings.get("key"),
-            timeout=settings.timeout or CONNECT_SECONDS,
-            sync=settings.sync,
-            reconnect_delay=parse_seconds(options.reconnect_delay or "1s", "--reconnect-delay"),
-        )
-        run_process(Agent(config, routes=page_routes))
+    services = parse_services(options.services or "all")
+    return AgentConfig(
+        data_dir=Path(options.data_dir or ""),
+        host=options.host or "",
+        listen=options.listen or "127.0.0.1:8188",
+        advertise=options.advertise,
+        join=agents,
+        endpoints=endpoints,
+        cluster=settings.cluster,
+        labels=parse_labels(options.label or ()),
+        ttl=parse_seconds(options.ttl or "10s", "--ttl"),
+        max_age=None if options.max_age is None else parse_seconds(options.max_age, "--max-age"),
+        metrics_listen=f"{metrics_host or '127.0.0.1'}:{metrics_port}" if options.metrics else None,
+        services=tuple(dict.fromkeys((*services, REPAIR_SERVICE))) if options.auto_repair else services,
+        http_auth=options.http_auth,
+        data_url=options.data_url,
+        login_grace=_parse_login_grace(options.login_grace or "1h"),
+        database_check=options.database_check,
+        delegate=options.delegate,
+        tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca),
+        insecure=options.insecure,
+        rules=Rules.parse(
+            read=options.allow_read or (), execute=options.allow_execute or (), join=options.allow_join or ()
+        ),
+        user=None if options.delegate else settings.user,
+        password=password[1] if password else None,
+        cacert=settings.get("cacert"),
+        cert=settings.get("cert"),
+        key=settings.get("key"),
+        timeout=settings.timeout or CONNECT_SECONDS,
+        sync=settings.sync,
+        reconnect_delay=parse_seconds(options.reconnect_delay or "1s", "--reconnect-delay"),
+    )
 
 
 def _parse_login_grace(text: str) -> float:

@@ -1,0 +1,151 @@
+"""The command line of the reference node, on any storage: the options of ``etcdmeta agent run``, and a few more."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+from aiohttp import web
+
+from etcdmeta.agent import AgentConfig
+from etcdmeta.agent.datadir import IDENTITY_FILE
+from etcdmeta.agent.process import run as run_process
+from etcdmeta.cli.commands.agent import AgentOptions, configure_agent, logging_to_stderr
+from etcdmeta.cli.main import Program, main
+from etcdmeta.cli.runtime.app import single_command, subcommand
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
+from etcdmeta.model.durations import SECOND, Duration
+from etcdmeta.node import DatabaseNode, ShardStorage
+from etcdmeta.quoting import quote_word
+
+_EPILOG = """
+The node takes the options and the configuration file of `etcdmeta agent run`, including --endpoints, --cluster, --user,
+--cacert, --cert, --key and --config. These differ:
+
+\b
+  --data-dir  has the folders agent and shards
+  --host      is also where the node listens, for /write, /read and other nodes
+  --listen    is a free port on loopback by default
+  --data-url  is the node itself by default
+  --join      as a flag implies --delegate, unless --user, --services or
+              --auto-repair is given
+  --ttl       also takes seconds without a unit
+
+`etcdmeta help reference` describes the node."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeOptions:
+    """The options that an agent does not have."""
+
+    grace: Annotated[
+        str,
+        typer.Option(metavar="DURATION", help="How long the files of a moved shard stay; seconds without a unit."),
+    ] = "1d"
+    shard_files: Annotated[
+        Literal["intact", "lost"] | None,
+        typer.Option(help="What became of the shards. Only for a start after the gate's file was lost."),
+    ] = None
+    http: Annotated[str | None, typer.Option(metavar="[HOST:]PORT", help="The same as --metrics.")] = None
+
+
+def run_node_program(
+    make_storage: Callable[[Path], ShardStorage], routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]]
+) -> int:
+    """Runs a node with the arguments of this process, and returns the exit code."""
+    app = single_command()
+
+    @subcommand(app, "node", epilog=_EPILOG)
+    def run(session: CliSession, agent_options: AgentOptions, options: NodeOptions) -> None:
+        """Run a database node with its agent, until SIGTERM or Ctrl-C."""
+        with logging_to_stderr(session):
+            grace = _parse_grace(options.grace)
+            config = configure_agent(session, _adapt_options(session, agent_options, options))
+            folder = config.data_dir
+            assert folder is not None  # the option is required
+            config = _adapt_config(config, folder)
+            storage = make_storage(folder / "shards")
+            node = DatabaseNode(config, storage, routes=routes, grace=grace, shard_files=options.shard_files)
+            _run_node(session, node)
+
+    command = typer.main.get_command(app)
+    command.context_settings["help_option_names"] = ["-h", "--help"]
+    return main(program=Program(_find_program_name(), command))
+
+
+def _run_node(session: CliSession, node: DatabaseNode) -> None:
+    def announce() -> None:
+        session.stdout.write(f"node {node.node_id} is ready at {_own_url(node.config)}\n")
+        session.stdout.flush()
+
+    try:
+        run_process(node, announce)
+    except EtcdMetaError as error:
+        # The gate names the argument of Python, which is a flag here.
+        error.message = error.message.replace("shard_files=", "--shard-files ")
+        error.remedy = error.remedy and error.remedy.replace("shard_files=", "--shard-files ")
+        raise
+
+
+def _adapt_options(session: CliSession, given: AgentOptions, node: NodeOptions) -> AgentOptions:
+    """Gives the flags of release 0.2.0 the meaning that they had there. The epilog lists the differences."""
+    asks_for_etcd = "user" in session.flags or given.services not in (None, "none") or given.auto_repair
+    implies_delegate = bool(given.join) and not asks_for_etcd and not given.delegate
+    if implies_delegate and not str(session.flags.get("endpoints")).startswith("agent"):
+        session.flags.pop("endpoints", None)
+    if "endpoints" in session.flags:
+        session.flags["endpoints"] = ",".join(session.flags["endpoints"].replace(",", " ").split())
+    http = f"0.0.0.0{node.http}" if node.http is not None and node.http.startswith(":") else node.http
+    has_listen_in_file = "listen" in session.settings.file.agent
+    return replace(
+        given,
+        delegate=given.delegate or implies_delegate,
+        join=[address for text in given.join or () for address in text.split()],
+        listen=given.listen or (None if has_listen_in_file else "127.0.0.1:0"),
+        metrics=given.metrics or http,
+        ttl=given.ttl and _add_unit(given.ttl),
+    )
+
+
+def _adapt_config(config: AgentConfig, folder: Path) -> AgentConfig:
+    # If `etcdmeta agent run` has used the folder, the node keeps that identity.
+    agent_folder = folder / "agent"
+    if (folder / IDENTITY_FILE).exists() and not agent_folder.exists():
+        agent_folder = folder
+    data_url = config.data_url or (_own_url(config) if config.metrics_listen else None)
+    return replace(config, data_dir=agent_folder, data_url=data_url)
+
+
+def _own_url(config: AgentConfig) -> str:
+    return f"{'https' if config.has_mutual_tls else 'http'}://{config.host}"
+
+
+def _add_unit(duration: str) -> str:
+    try:
+        return f"{round(float(duration) * SECOND)}ns"
+    except (ValueError, OverflowError):
+        return duration
+
+
+def _parse_grace(text: str) -> float:
+    if text.strip().lower() in ("inf", "infinity"):
+        return math.inf
+    if text.startswith("-"):
+        raise ConfigurationInvalid(
+            f"invalid value for --grace: {text}", value=text, rule="it is at least 0", remedy="for example --grace 1d"
+        )
+    return Duration.parse(_add_unit(text)) / SECOND
+
+
+def _find_program_name() -> str:
+    """What to type to run this program."""
+    module = sys.modules["__main__"].__spec__
+    if module is None:
+        return f"python {quote_word(sys.argv[0])}"
+    return f"python -m {module.name.removesuffix('.__main__')}"

@@ -1,0 +1,94 @@
+"""Decides who may use a node's port if it has mutual TLS. The handshake has already checked the authority."""
+
+from __future__ import annotations
+
+import ipaddress
+import ssl
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from aiohttp import web
+
+from etcdmeta.agent.authorization import Right, Rules, matches
+from etcdmeta.agent.config import parse_host_port
+from etcdmeta.agent.tls import MutualTls, ServerCertificates
+from etcdmeta.errors import ConfigurationInvalid, PermissionDenied, Unavailable
+from etcdmeta.store import MetaStore
+
+_HANDSHAKE_ROUNDS = 3
+
+
+class PortAccess:
+    """Nodes may use everything. Other clients may use only the author's routes, as the agent's rules allow."""
+
+    def __init__(self, certificates: ServerCertificates, rules: Rules, store: Callable[[], MetaStore]) -> None:
+        self._certificates = certificates
+        self._rules = rules
+        self._store = store
+
+    def check(self, request: web.Request, *, is_for_nodes: bool) -> None:
+        """Raises `PermissionDenied`, and `Unavailable` if the node has no metadata yet."""
+        connection: ssl.SSLObject | None = request.get_extra_info("ssl_object")
+        if connection is None:
+            raise Unavailable("the client has disconnected")
+        names = _find_names(connection)
+        right = Right.READ if request.method in ("GET", "HEAD") else Right.EXECUTE
+        if not is_for_nodes and self._rules.allows(right, names):
+            return
+        if self._is_own(connection) or self._is_node(names):
+            return
+        shown = repr(names[0]) if names else "a certificate without a name"
+        needed = Right.JOIN if is_for_nodes else right
+        raise PermissionDenied(
+            f"{shown} may not use {request.method} {request.path} at this node",
+            value=shown,
+            rule="it is only for the nodes of the cluster" if is_for_nodes else f"it needs the right to {right.value}",
+            remedy=f"use another certificate, or start the nodes with --allow-{needed.value} and a pattern for it",
+        )
+
+    def _is_own(self, connection: ssl.SSLObject) -> bool:
+        certificate = ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True) or b"")
+        return self._certificates.is_own(certificate.encode())
+
+    def _is_node(self, names: Sequence[str]) -> bool:
+        """The rules for joining say which certificates belong to nodes. Without them, the hosts of the members do."""
+        if self._rules.join:
+            return self._rules.allows(Right.JOIN, names)
+        hosts = {node.host.rpartition(":")[0].strip("[]") for node in self._store().latest().nodes()}
+        return any(matches(name, host) for name in names if name != "*" for host in hosts)
+
+
+def _find_names(connection: ssl.SSLObject) -> list[str]:
+    """The common name and the alternative names in the client's certificate."""
+    certificate: dict[str, Any] = connection.getpeercert() or {}
+    names = [value for part in certificate.get("subject", ()) for kind, value in part if kind == "commonName"]
+    for kind, value in certificate.get("subjectAltName", ()):
+        if kind == "IP Address":
+            names.append(str(ipaddress.ip_address(value.strip())))  # OpenSSL does not shorten IPv6 addresses
+        elif isinstance(value, str):
+            names.append(value)
+    return names
+
+
+def check_own_certificate(tls: MutualTls, host: str) -> None:
+    """Raises `ConfigurationInvalid` if another node with the same files could not connect to this one.
+
+    Such a node would join and get shards, and then be marked at every write. So it shakes hands with itself, in memory.
+    """
+    name, _ = parse_host_port(host)
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = tls.client.wrap_bio(to_client, to_server, server_hostname=name)
+    server = tls.server.wrap_bio(to_server, to_client, server_side=True)
+    try:
+        for side in (client, server) * _HANDSHAKE_ROUNDS:
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLError as error:
+        why = getattr(error, "verify_message", None) or error.reason
+        raise ConfigurationInvalid(
+            f"other nodes would not accept the certificate of {host}: {why}",
+            value=host,
+            rule="it names the host of --host, is valid for servers and clients, and is signed by --tls-client-ca",
+            remedy="create it as `etcdmeta help production` shows, or use a name of the certificate in --host",
+        ) from None

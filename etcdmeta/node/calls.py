@@ -1,0 +1,91 @@
+"""`LoopCalls`: lets any thread, and any other event loop, run coroutines on the node's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncGenerator, Coroutine
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from etcdmeta.errors import InvalidInput, StoreClosed
+
+T = TypeVar("T")
+
+
+class LoopCalls:
+    """Create it on the node's event loop. Each call ends, at the latest with `close`."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.current_thread()
+        self._lock = threading.Lock()
+        self._running: set[Future[Any]] = set()
+        self._is_closed = False
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Blocks until the coroutine has ended. Raises its errors, and `StoreClosed`."""
+        if threading.current_thread() is self._loop_thread:
+            work.close()
+            raise InvalidInput(
+                "a blocking method of the node was called on its own event loop",
+                rule="the loop could not do the work while it is blocked",
+                remedy="use write_async or read_async there",
+            )
+        future = self._submit(work)
+        try:
+            return future.result()
+        except CancelledError:
+            raise _stopped() from None
+        finally:
+            future.cancel()  # for KeyboardInterrupt
+
+    async def call_async(self, work: Coroutine[Any, Any, T]) -> T:
+        """Like `call`, for any event loop."""
+        try:
+            return await asyncio.wrap_future(self._submit(work))
+        except asyncio.CancelledError:
+            caller = asyncio.current_task()
+            if caller is None or caller.cancelling():
+                raise
+            raise _stopped() from None
+
+    def close_later(self, generator: AsyncGenerator[Any, None]) -> None:
+        """Closes a generator of the node's loop. Never blocks, because the garbage collector may cause this call."""
+
+        async def close() -> None:
+            with suppress(RuntimeError):  # it is still running, in a cancelled call that is about to end it
+                await generator.aclose()
+
+        with suppress(RuntimeError):  # the loop has ended, and has closed its generators
+            self._loop.call_soon_threadsafe(lambda: asyncio.run_coroutine_threadsafe(close(), self._loop))
+
+    async def close(self, timeout: float) -> None:
+        """Refuses further calls. The running ones have ``timeout`` seconds to end, and are cancelled then."""
+        with self._lock:
+            self._is_closed = True
+            running = list(self._running)
+        if running:
+            ended = asyncio.gather(*map(asyncio.wrap_future, running), return_exceptions=True)
+            await asyncio.wait([ended], timeout=timeout)
+        for future in running:
+            future.cancel()
+
+    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        with self._lock:
+            if self._is_closed:
+                work.close()
+                raise _stopped()
+            future = asyncio.run_coroutine_threadsafe(work, self._loop)
+            self._running.add(future)
+        future.add_done_callback(self._forget)
+        return future
+
+    def _forget(self, future: Future[Any]) -> None:
+        with self._lock:
+            self._running.discard(future)
+
+
+def _stopped() -> StoreClosed:
+    return StoreClosed("the node is stopping", remedy="repeat the request at another node")

@@ -1,0 +1,273 @@
+"""`DatabaseNode`: an agent, and everything else that a storage needs to be a node of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
+from contextlib import AsyncExitStack, suppress
+from typing import NamedTuple, Self
+
+from aiohttp import web
+
+from etcdmeta.agent.agent import Agent
+from etcdmeta.agent.config import AgentConfig, parse_host_port
+from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.errors import ConfigurationInvalid, Unavailable
+from etcdmeta.model.names import is_loopback
+from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
+from etcdmeta.node.access import PortAccess, check_own_certificate
+from etcdmeta.node.calls import LoopCalls
+from etcdmeta.node.owner import GuardedShards, Pages
+from etcdmeta.node.peers import Peers
+from etcdmeta.node.reading import RowReader, TimeRange
+from etcdmeta.node.rows import DataPoint, Row
+from etcdmeta.node.server import NodeServer
+from etcdmeta.node.shards import LocalShards
+from etcdmeta.node.storage import ShardStorage
+from etcdmeta.node.transfer import RowTransfer
+from etcdmeta.node.writing import PointPart, PointWriter, make_rows
+from etcdmeta.page import page_routes
+from etcdmeta.replication import AsyncRouter, Destination, Gate
+from etcdmeta.replication.gate_start import ShardFiles
+from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
+from etcdmeta.services.copying import DEFAULT_GRACE_SECONDS, DROP_INTERVAL_SECONDS, Copying
+from etcdmeta.store.async_store import AsyncMetaStore
+
+log = logging.getLogger("etcdmeta.node")
+
+_START_WAIT_SECONDS = 1.0
+"""How long a request waits for a node that is starting. It is less than the time after which a router marks it."""
+_DRAIN_SECONDS = 1.0
+"""How long running writes, and then copies, may take during the shutdown."""
+_MIN_DROP_INTERVAL_SECONDS = 0.1
+
+
+class _Serving(NamedTuple):
+    """The parts that exist once the node has joined."""
+
+    shards: GuardedShards
+    writer: PointWriter
+    reader: RowReader
+    calls: LoopCalls
+
+
+class DatabaseNode(Agent):
+    """A node of a clustered database that keeps its rows in ``storage``.
+
+    It is an `Agent` that also serves the status page, replicates writes, reads from any owner, moves shards and catches
+    up after missed writes. Start it like an agent: in ``with`` or ``async with``, with `start` and `stop`, or with
+    `run` on your own event loop. Then any thread and any event loop may write and read.
+
+    - ``config``: it needs ``data_dir`` and ``host``. The node listens at ``host``, or at that port of all addresses if
+      the agent listens on all. With a client authority in ``tls``, the port requires mutual TLS.
+    - ``routes``: returns your own routes for that port. They run on the node's event loop, and may raise any
+      `EtcdMetaError`. Their request bodies are not decompressed.
+    - ``grace``: seconds until a shard is dropped that the node no longer owns.
+    - ``shard_files``: only after `GateFileLost`. See `Gate`.
+
+    The start raises the errors of `Agent` and of `Gate`.
+    """
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        storage: ShardStorage,
+        *,
+        routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]] | None = None,
+        grace: float = DEFAULT_GRACE_SECONDS,
+        shard_files: ShardFiles | None = None,
+    ) -> None:
+        _check_arguments(config, storage, grace)
+        super().__init__(config, routes=page_routes)
+        self._storage = storage
+        self._own_routes = routes
+        self._grace = grace
+        self._shard_files = shard_files
+        self._parts = AsyncExitStack()
+        """What has been started. It ends in the opposite order."""
+        self._serving: _Serving | None = None
+        self._has_started = asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        try:
+            await run_in_daemon_thread(self.start)
+        except asyncio.CancelledError:
+            self.end()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await run_in_daemon_thread(self.stop)
+
+    # --- Writes and reads
+
+    def write(
+        self,
+        database: str,
+        points: Iterable[DataPoint],
+        *,
+        policy: str = "",
+        min_copies: int = 1,
+        timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+    ) -> None:
+        """Store points. When this returns, every owner that serves their shards has them, now and later.
+
+        - ``policy``: empty for the default policy.
+        - ``min_copies``: how many serving owners must have the points. Others that fail are marked, and catch up later.
+        - ``timeout``: seconds for each batch of about 1 MB.
+
+        Raises `PointsRefused` for an invalid point, and stores nothing then. Raises `NotAcknowledged` with the points
+        that are not safe. Raises `Unavailable` before the start, and `StoreClosed` once the node is stopping.
+        """
+        serving = self._require_serving()
+        serving.calls.call(serving.writer.write(database, policy, list(points), min_copies, timeout))
+
+    async def write_async(
+        self,
+        database: str,
+        points: Iterable[DataPoint],
+        *,
+        policy: str = "",
+        min_copies: int = 1,
+        timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+    ) -> None:
+        """`write` for asyncio. If the task is cancelled, none of its points are acknowledged."""
+        serving = self._require_serving()
+        await serving.calls.call_async(serving.writer.write(database, policy, list(points), min_copies, timeout))
+
+    def read(
+        self, database: str, start: AnyTime = MIN_TIME, end: AnyTime = MAX_TIME, *, policy: str = ""
+    ) -> Generator[Row, None, None]:
+        """Yields the rows with ``start <= time < end`` in the order of their keys, each key once.
+
+        They include every point that was acknowledged before the iteration began. If an owner fails, another one
+        continues. Only a few thousand rows of each shard are in memory.
+
+        The iteration raises `ShardUnavailable` if no owner of a shard answers, also after it has yielded rows. It
+        raises `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`, and `Unavailable` without etcd.
+        """
+        serving = self._require_serving()
+        pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)))
+        try:
+            while page := serving.calls.call(_next_page(pages)):
+                yield from page
+        finally:
+            serving.calls.close_later(pages)
+
+    async def read_async(
+        self, database: str, start: AnyTime = MIN_TIME, end: AnyTime = MAX_TIME, *, policy: str = ""
+    ) -> AsyncGenerator[Row, None]:
+        """`read` for asyncio: ``async for row in node.read_async(…)``."""
+        serving = self._require_serving()
+        pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)))
+        try:
+            while page := await serving.calls.call_async(_next_page(pages)):
+                for row in page:
+                    yield row
+        finally:
+            serving.calls.close_later(pages)
+
+    def _require_serving(self) -> _Serving:
+        if self._serving is None:
+            raise Unavailable("the node has not started yet", remedy="wait until it is ready, or use another node")
+        return self._serving
+
+    async def _wait_for_shards(self) -> GuardedShards:
+        """Other nodes write to this one as soon as it is live, which is a moment before its gate is open."""
+        if self._serving is None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_started.wait(), _START_WAIT_SECONDS)
+        return self._require_serving().shards
+
+    # --- The start and the shutdown
+
+    async def _start(self) -> None:
+        # The port comes first, so that a node which nobody could reach does not join the cluster.
+        certificates = await self._open_port()
+        await super()._start()
+        await self._start_serving(certificates)
+
+    async def _open_port(self) -> ServerCertificates | None:
+        """Returns the certificates, if the nodes use mutual TLS."""
+        config, certificates, access = self.config, None, None
+        host, port = parse_host_port(config.host)
+        if config.listens_on_all_addresses:
+            host, _ = parse_host_port(config.listen)
+        if config.has_mutual_tls:
+            certificates = self._load_certificates()
+            check_own_certificate(certificates.mutual_tls(), config.host)
+            access = PortAccess(certificates, config.rules, lambda: self.store)
+        elif not is_loopback(host):
+            log.warning("INSECURE: everybody who can connect to %s can read and write all points", config.host)
+        routes = () if self._own_routes is None else self._own_routes(self)
+        server = NodeServer(self._wait_for_shards, routes, certificates, access)
+        await server.start(host, port)
+        self._parts.push_async_callback(server.stop)
+        return certificates
+
+    async def _start_serving(self, certificates: ServerCertificates | None) -> None:
+        store, node_id, parts = self.store, self.node_id, self._parts
+        shards = LocalShards(self._storage)
+        parts.callback(shards.close)
+        gate = await run_in_daemon_thread(
+            Gate, store, node_id, self._storage.folder / "gate", shard_files=self._shard_files
+        )
+        parts.callback(gate.close)
+        guarded = GuardedShards(gate, shards)
+        peers = Peers(node_id, guarded, certificates)
+        parts.push_async_callback(peers.close)
+
+        look_every = min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace))
+        transfer = RowTransfer(shards, peers)
+        copying = Copying(
+            store, node_id, transfer, gate=gate, fence=self.fence, grace=self._grace, look_every=look_every
+        )
+        copying.start()
+        parts.push_async_callback(run_in_daemon_thread, copying.stop, _DRAIN_SECONDS)
+
+        async def send(to: Destination, points: Sequence[PointPart]) -> None:
+            await peers.write(to, make_rows(points))
+
+        router = AsyncRouter[PointPart](AsyncMetaStore(store), send, local_node=node_id)
+        calls = LoopCalls()
+        parts.push_async_callback(calls.close, _DRAIN_SECONDS)
+        self._serving = _Serving(guarded, PointWriter(router), RowReader(router, peers), calls)
+        self._has_started.set()
+
+    async def _shut_down(self) -> None:
+        # The agent ends last, because running writes need its store, and its lease keeps the node live for them.
+        self.health.is_ready = False
+        try:
+            await self._parts.aclose()
+        finally:
+            await super()._shut_down()
+
+
+async def _next_page(pages: Pages) -> list[Row]:
+    """Empty at the end."""
+    return await anext(pages, [])
+
+
+def _check_arguments(config: AgentConfig, storage: ShardStorage, grace: float) -> None:
+    if config.data_dir is None:
+        raise ConfigurationInvalid(
+            "a database node needs a data directory",
+            rule="its agent keeps the identity of the node there",
+            remedy="pass data_dir and host to AgentConfig",
+        )
+    if not hasattr(storage, "folder"):
+        raise ConfigurationInvalid(
+            f"the storage is a {type(storage).__name__} without a folder",
+            value=type(storage).__name__,
+            rule="it is an object of a subclass of ShardStorage, whose constructor calls super().__init__(folder)",
+            remedy="pass MyStorage(folder)",
+        )
+    if not grace >= 0:
+        raise ConfigurationInvalid(
+            f"invalid grace: {grace} s",
+            value=grace,
+            rule="it is at least 0",
+            remedy="leave it out to keep the files of moved shards for a day",
+        )

@@ -1,0 +1,131 @@
+"""`Peers`: sends requests to the owners of shards."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import aclosing, asynccontextmanager, contextmanager
+from http import HTTPStatus
+
+from aiohttp import (
+    ClientConnectorCertificateError,
+    ClientError,
+    ClientResponse,
+    ClientSession,
+    ClientTimeout,
+    DummyCookieJar,
+    TCPConnector,
+)
+
+from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node import wire
+from etcdmeta.node.owner import GuardedShards, Pages
+from etcdmeta.node.rows import Row, find_misplaced, key_before
+from etcdmeta.replication import Destination, remote_error
+
+_SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
+_MAX_ERROR_BYTES = 4096
+
+
+class Peers:
+    """Reaches other nodes over the wire, and this node directly. Belongs to one event loop.
+
+    Whichever node is asked, the methods raise only what `remote_error` returns. ``certificates``: for mutual TLS.
+    """
+
+    def __init__(self, node_id: int, own: GuardedShards, certificates: ServerCertificates | None) -> None:
+        self._node_id = node_id
+        self._own = own
+        self._certificates = certificates
+        self._session = ClientSession(connector=TCPConnector(limit=0), timeout=_SILENCE, cookie_jar=DummyCookieJar())
+
+    async def close(self) -> None:
+        await self._session.close()
+
+    async def write(self, to: Destination, rows: Sequence[Row]) -> None:
+        """Returns when the rows are durable on that owner."""
+        if to.node_id == self._node_id:
+            with _as_remote_errors():
+                await self._own.write(to.ticket, rows)
+        else:
+            async with self._request("POST", to, wire.WRITE_PATH, body=wire.encode_rows(rows)):
+                pass
+
+    def read(self, owner: Destination, start: int, end: int) -> Pages:
+        if owner.node_id == self._node_id:
+            return self._read_own(owner, start, end)
+        return self._read_remote(owner, start, end)
+
+    def export(self, source: Destination) -> Pages:
+        """All rows of a shard, for a copy. A copy needs no order, so that is not checked."""
+        return self._download(source, wire.EXPORT_PATH, MIN_TIME, MAX_TIME)
+
+    async def _read_own(self, owner: Destination, start: int, end: int) -> Pages:
+        with _as_remote_errors():
+            async with aclosing(self._own.read(owner.ticket, start, end)) as pages:
+                async for page in pages:
+                    yield page
+
+    async def _read_remote(self, owner: Destination, start: int, end: int) -> Pages:
+        after = key_before(start)
+        async with aclosing(self._download(owner, wire.READ_PATH, start, end)) as pages:
+            async for page in pages:
+                if find_misplaced(page, after, end) is not None:
+                    raise ShardUnavailable(f"{owner.host} sent rows that are out of order, or outside of the range")
+                after = page[-1].key
+                yield page
+
+    async def _download(self, owner: Destination, path: str, start: int, end: int) -> Pages:
+        async with self._request("GET", owner, path, query=f"&start={start}&end={end}") as response:
+            while page := await wire.receive_page(response.content):
+                try:
+                    rows = wire.decode_rows(page)
+                except PointsRefused:
+                    raise ShardUnavailable(f"{owner.host} sent invalid rows") from None
+                if rows:
+                    yield rows
+
+    @asynccontextmanager
+    async def _request(
+        self, method: str, to: Destination, path: str, *, query: str = "", body: bytes | None = None
+    ) -> AsyncIterator[ClientResponse]:
+        context = None if self._certificates is None else self._certificates.mutual_tls().client
+        url = f"{'http' if context is None else 'https'}://{to.host}{path}?ticket={to.ticket}{query}"
+        headers = {} if body is None else {"Content-Type": "application/json"}
+        try:
+            async with self._session.request(
+                method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False
+            ) as response:
+                if response.status not in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
+                    text = wire.decode_error_text(await response.content.read(_MAX_ERROR_BYTES))
+                    reason = response.headers.get(wire.REASON_HEADER, "")
+                    raise remote_error(reason, text or f"{to.host} answered {response.status} {reason}")
+                yield response
+        except (ClientError, OSError, EOFError) as error:
+            raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
+
+
+@contextmanager
+def _as_remote_errors() -> Iterator[None]:
+    """The router must judge this node like any other. A closed gate, for example, is a reason to mark it."""
+    try:
+        yield
+    except EtcdMetaError as error:
+        raise remote_error(error.reason, str(error)) from error
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ClientConnectorCertificateError):
+        return f"its certificate is not accepted ({getattr(error.certificate_error, 'verify_message', 'invalid')})"
+    if isinstance(error, ssl.SSLError):
+        return "the TLS handshake failed; all nodes need the same authority in --tls-client-ca"
+    if isinstance(error, TimeoutError):
+        return "it is silent"
+    if isinstance(error, EOFError):
+        return "the answer is cut off"
+    if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
+        return os.strerror(error.errno).lower()
+    return type(error).__name__

@@ -1,0 +1,158 @@
+"""`NodeServer`: the node's port, with the endpoints for other nodes and the author's own routes."""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import aclosing, suppress
+from http import HTTPStatus
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from etcdmeta.agent.http.server import ServerLog
+from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, PermissionDenied
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node import wire
+from etcdmeta.node.access import PortAccess
+from etcdmeta.node.owner import GuardedShards, Pages
+from etcdmeta.replication import Ticket
+
+log = logging.getLogger("etcdmeta.node")
+
+_MAX_ROUTE_BODY_BYTES = 25_000_000
+"""What ``request.read()`` accepts in the author's routes. InfluxDB has the same limit."""
+_SHUTDOWN_TIMEOUT_SECONDS = 0.5
+_NODE_PATHS = (wire.WRITE_PATH, wire.READ_PATH, wire.EXPORT_PATH)
+
+
+class NodeServer:
+    """Serves on the event loop on which it is started.
+
+    ``wait_for_shards`` returns the node's shards, or raises `Unavailable` if the node does not serve. With
+    ``certificates`` and ``access``, each client must show a certificate.
+    """
+
+    def __init__(
+        self,
+        wait_for_shards: Callable[[], Awaitable[GuardedShards]],
+        routes: Iterable[web.AbstractRouteDef],
+        certificates: ServerCertificates | None,
+        access: PortAccess | None,
+    ) -> None:
+        self._wait_for_shards = wait_for_shards
+        self._certificates = certificates
+        self._access = access
+        application = web.Application(middlewares=[self._check_request], client_max_size=_MAX_ROUTE_BODY_BYTES)
+        application.router.add_post(wire.WRITE_PATH, self._write)
+        application.router.add_get(wire.READ_PATH, self._read, allow_head=False)
+        application.router.add_get(wire.EXPORT_PATH, self._export, allow_head=False)
+        application.add_routes(routes)
+        self._runner = web.AppRunner(
+            application,
+            logger=ServerLog(log),
+            access_log=None,
+            auto_decompress=False,  # aiohttp would take a gzip stream that was cut off for the whole
+            shutdown_timeout=_SHUTDOWN_TIMEOUT_SECONDS,
+        )
+
+    async def start(self, host: str, port: int) -> None:
+        """Starts to listen. An empty host means all addresses. Raises `ConfigurationInvalid`."""
+        await self._runner.setup()
+        try:
+            await web.TCPSite(self._runner, host or None, port, ssl_context=self._make_tls_context()).start()
+        except OSError as error:
+            await self._runner.cleanup()
+            why = os.strerror(error.errno) if error.errno is not None and error.errno > 0 else error.strerror
+            raise ConfigurationInvalid(
+                f"cannot listen at {host}:{port}: {why}",
+                value=f"{host}:{port}",
+                rule="the node's host is an address of this machine, with a free port",
+                remedy="stop the process that uses the port, or choose another address with --host",
+            ) from error
+
+    async def stop(self) -> None:
+        """Closes the port and all connections."""
+        await self._runner.cleanup()
+
+    def _make_tls_context(self) -> ssl.SSLContext | None:
+        certificates = self._certificates
+        if certificates is None:
+            return None
+
+        def use_current_files(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+            connection.context = certificates.mutual_tls().server
+
+        context = certificates.mutual_tls().server
+        context.sni_callback = use_current_files  # called at each handshake
+        return context
+
+    @web.middleware
+    async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            # By the route, because a path can be spelled in several ways.
+            resource = request.match_info.route.resource
+            is_for_nodes = resource is not None and resource.canonical in _NODE_PATHS
+            if self._access is not None:
+                try:
+                    self._access.check(request, is_for_nodes=is_for_nodes)
+                except PermissionDenied as error:
+                    return wire.encode_error(error, HTTPStatus.FORBIDDEN)
+            await self._wait_for_shards()
+            return await handler(request)
+        except EtcdMetaError as error:
+            return wire.encode_error(error)
+
+    async def _write(self, request: web.Request) -> web.Response:
+        rows = wire.decode_rows(await request.clone(client_max_size=wire.MAX_BODY_BYTES).read())
+        shards = await self._wait_for_shards()
+        await shards.write(_get_ticket(request), rows)
+        return web.Response(status=HTTPStatus.NO_CONTENT)
+
+    async def _read(self, request: web.Request) -> web.StreamResponse:
+        shards = await self._wait_for_shards()
+        return await _stream(request, shards.read(_get_ticket(request), *get_time_range(request)))
+
+    async def _export(self, request: web.Request) -> web.StreamResponse:
+        shards = await self._wait_for_shards()
+        return await _stream(request, shards.export(_get_ticket(request), *get_time_range(request)))
+
+
+async def _stream(request: web.Request, pages: Pages) -> web.StreamResponse:
+    response = web.StreamResponse()
+    async with aclosing(pages):
+        page = await anext(pages, None)  # before the status, so that a refusal can still be reported
+        # After a later error the stream lacks its end, and the receiver turns to another owner. The storage's errors
+        # are in the log already.
+        with suppress(ConnectionError, EtcdMetaError):
+            await response.prepare(request)
+            while page is not None:
+                await response.write(wire.encode_page(page))
+                page = await anext(pages, None)
+            await response.write(wire.END_OF_PAGES)
+    return response
+
+
+def _get_ticket(request: web.Request) -> Ticket:
+    return Ticket.parse(request.query.get("ticket", ""))
+
+
+def get_time_range(request: web.Request) -> tuple[int, int]:
+    """The parameters ``start`` and ``end``; by default all times. Raises `InvalidInput`."""
+    return _get_time(request, "start", MIN_TIME), _get_time(request, "end", MAX_TIME)
+
+
+def _get_time(request: web.Request, name: str, default: int) -> int:
+    text = request.query.get(name)
+    try:
+        return max(MIN_TIME, min(int(text or default), MAX_TIME))
+    except ValueError:
+        raise InvalidInput(
+            f"invalid value for {name}: {text!r}",
+            value=text,
+            rule="a time is an integer of nanoseconds since 1970",
+            remedy=f"for example {name}=1767225600000000000; leave it out for all times",
+        ) from None
