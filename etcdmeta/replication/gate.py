@@ -84,6 +84,7 @@ class Gate:
         self._inside: dict[int, list[tuple[_Use, Ticket]]] = {}
         self._threads = ThreadPoolExecutor(_MAX_WAITING_THREADS, thread_name_prefix="etcdmeta-gate")
         self._is_closed = False
+        self._is_file_failing = False
 
     def close(self) -> None:
         """Refuse all further requests. The file is released when the running ones have ended."""
@@ -220,7 +221,11 @@ class Gate:
         try:
             self._raise_floor(snapshot, timeout)
         except ConfigurationInvalid as error:
-            log.warning("%s", error.message)
+            if not self._is_file_failing:  # otherwise each read would add a line to the log
+                log.warning("%s", error.message)
+            self._is_file_failing = True
+        else:
+            self._is_file_failing = False
 
     def _save_floor(self, snapshot: Snapshot) -> None:
         self._check_open()

@@ -109,7 +109,7 @@ class _ObservedJob(CopyJob):
     has_read_ticket = False
 
     def __getattribute__(self, name: str) -> Any:
-        if name in ("ticket", "__dict__"):
+        if name in ("ticket", "__dict__", "__reduce_ex__"):  # `vars` and `copy.copy` take the ticket with the rest
             self.has_read_ticket = True
         return super().__getattribute__(name)
 

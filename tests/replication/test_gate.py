@@ -1,5 +1,10 @@
 """What a gate lets in, also after restarts, lost files and restores."""
 
+import asyncio
+import gc
+import warnings
+from contextlib import ExitStack
+
 import pytest
 
 from etcdmeta import errors
@@ -63,7 +68,69 @@ def test_requests_that_exclude_each_other(db):
     assert enter(gate.admit(ticket())) == 1
 
 
-@pytest.mark.parametrize("event", ["export", "drop", "lost file", "new epoch", None])
+def test_request_that_is_never_entered_warns(db):
+    (node,) = db.create(nodes=1, replicas=1)
+    for use in (node.gate.admit, node.gate.read, node.gate.export):
+        with pytest.warns(RuntimeWarning, match="never entered") as caught:
+            use(db.ticket(1))
+        assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_request_that_is_entered_or_refused_does_not_warn(db):
+    (node,) = db.create(nodes=1, replicas=1)
+    gate, ticket = node.gate, db.ticket(1)
+
+    async def enter_async():
+        async with gate.admit(ticket):
+            pass
+
+    gc.collect()  # what other tests have left must not warn below
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", RuntimeWarning)
+        enter(gate.admit(ticket))
+        asyncio.run(enter_async())
+        with ExitStack() as stack:
+            stack.enter_context(gate.read(ticket))
+        for refused in ("no ticket", ticket._replace(node_id=99)):
+            with pytest.raises((errors.InvalidInput, errors.StaleRoute)):
+                enter(gate.admit(refused))
+        gc.collect()
+    assert [warning.message for warning in caught if warning.category is RuntimeWarning] == []
+
+
+def test_read_that_may_be_an_export_waits_for_older_writes(db):
+    one, two = db.create(nodes=2, replicas=2)
+    db.add_node()
+    one.open_gate(timeout=0.3)
+    old = db.ticket(1)
+    with one.gate.admit(old), two.gate.admit(db.ticket(2)):
+        db.store.begin_copy(1, 1, 3)
+        one.store.read_consistent()
+        with pytest.raises(errors.WaitTimedOut):
+            enter(one.gate.read(db.ticket(1)))
+        assert enter(one.gate.read(old)) == 1  # its sender does not know the copy
+        assert enter(two.gate.read(db.ticket(2))) == 1  # it is not the source
+        db.store.finish_copy(1, 3, 1)
+        one.store.read_consistent()
+        assert enter(one.gate.read(db.ticket(1))) == 1
+
+
+def test_source_of_a_copy_answers_reads_although_it_cannot_write_its_file(db, monkeypatch, caplog):
+    (node,) = db.create(nodes=1, replicas=1)
+    db.store.begin_copy(1, 1, db.add_node().id)
+
+    def fill_disk(*_):
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr("etcdmeta.replication.gate_file.replace_file", fill_disk)
+    for _ in range(3):
+        assert enter(node.gate.read(db.ticket(1))) == 1
+    assert caplog.text.count("No space left") == 1
+    with pytest.raises(errors.ConfigurationInvalid, match="No space left"):
+        enter(node.gate.export(db.ticket(1)))
+
+
+@pytest.mark.parametrize("event", ["export", "read for an export", "drop", "lost file", "new epoch", None])
 def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, etcd_cluster, proxy_factory):
     (node,) = db.create(nodes=1, replicas=1)
     old = db.ticket(1)
@@ -71,6 +138,8 @@ def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, etcd_cl
     db.store.begin_copy(1, 1, db.add_node().id)
     if event == "export":
         enter(node.gate.export(db.ticket(1)))
+    elif event == "read for an export":
+        enter(node.gate.read(db.ticket(1)))
     elif event == "drop":
         db.store.finish_copy(1, 2, 1)
         node.store.remove_owner(1, 1)
