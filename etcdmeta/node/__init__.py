@@ -5,8 +5,8 @@ You write a `ShardStorage`, which keeps rows on one machine. `DatabaseNode` does
 
 In reading order: `rows` and `storage` are what an author sees, and `node` joins the other modules. `writing` and
 `reading` serve the node's own callers. `owner` answers the requests for its shards, with `shards` as the only caller of
-the storage. `peers` and `server` are the two ends of the `wire`, `access` says who may use it, and `transfer` copies
-shards over it.
+the storage, in its `threads`. `peers` and `server` are the two ends of the `wire`, `access` says who may use it, and
+`transfer` copies shards over it.
 """
 
 from etcdmeta.node.node import DatabaseNode

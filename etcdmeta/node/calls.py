@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Coroutine, Iterator
 from concurrent.futures import CancelledError, Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from etcdmeta.errors import InvalidInput, StoreClosed
@@ -22,6 +22,9 @@ class LoopCalls:
         self._loop_thread = threading.current_thread()
         self._lock = threading.Lock()
         self._running: set[Future[Any]] = set()
+        self._generators: set[AsyncGenerator[Any, None]] = set()
+        self._closing: set[asyncio.Task[None]] = set()
+        """Keeps references to the tasks that close generators, as asyncio requires."""
         self._is_closed = False
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
@@ -37,7 +40,7 @@ class LoopCalls:
         try:
             return future.result()
         except CancelledError:
-            raise _stopped() from None
+            raise make_stopping_error() from None
         finally:
             future.cancel()  # for KeyboardInterrupt
 
@@ -49,17 +52,20 @@ class LoopCalls:
             caller = asyncio.current_task()
             if caller is None or caller.cancelling():
                 raise
-            raise _stopped() from None
+            raise make_stopping_error() from None
 
-    def close_later(self, generator: AsyncGenerator[Any, None]) -> None:
-        """Closes a generator of the node's loop. Never blocks, because the garbage collector may cause this call."""
+    @contextmanager
+    def closing(self, generator: AsyncGenerator[Any, None]) -> Iterator[None]:
+        """Closes a generator on the node's loop after the block, or with `close` if that comes first.
 
-        async def close() -> None:
-            with suppress(RuntimeError):  # it is still running, in a cancelled call that is about to end it
-                await generator.aclose()
-
-        with suppress(RuntimeError):  # the loop has ended, and has closed its generators
-            self._loop.call_soon_threadsafe(lambda: asyncio.run_coroutine_threadsafe(close(), self._loop))
+        Leaving the block never waits and takes no lock, because the garbage collector may cause it.
+        """
+        self._generators.add(generator)
+        try:
+            yield
+        finally:
+            with suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(self._begin_to_close, generator)
 
     async def close(self, timeout: float) -> None:
         """Refuses further calls. The running ones have ``timeout`` seconds to end, and are cancelled then."""
@@ -71,12 +77,23 @@ class LoopCalls:
             await asyncio.wait([ended], timeout=timeout)
         for future in running:
             future.cancel()
+        # A read that its caller has paused would keep the gate's file locked, and so prevent the next start.
+        for generator in self._generators.copy():
+            self._begin_to_close(generator)
+        await asyncio.gather(*self._closing)
+
+    def _begin_to_close(self, generator: AsyncGenerator[Any, None]) -> None:
+        if generator in self._generators:
+            self._generators.remove(generator)
+            task = self._loop.create_task(_close_generator(generator))
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         with self._lock:
             if self._is_closed:
                 work.close()
-                raise _stopped()
+                raise make_stopping_error()
             future = asyncio.run_coroutine_threadsafe(work, self._loop)
             self._running.add(future)
         future.add_done_callback(self._forget)
@@ -87,5 +104,10 @@ class LoopCalls:
             self._running.discard(future)
 
 
-def _stopped() -> StoreClosed:
+async def _close_generator(generator: AsyncGenerator[Any, None]) -> None:
+    with suppress(RuntimeError):  # it is still running, in a cancelled call that is about to end it
+        await generator.aclose()
+
+
+def make_stopping_error() -> StoreClosed:
     return StoreClosed("the node is stopping", remedy="repeat the request at another node")

@@ -18,7 +18,7 @@ from etcdmeta.errors import ConfigurationInvalid, Unavailable
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.access import PortAccess, check_own_certificate
-from etcdmeta.node.calls import LoopCalls
+from etcdmeta.node.calls import LoopCalls, make_stopping_error
 from etcdmeta.node.owner import GuardedShards, Pages
 from etcdmeta.node.peers import Peers
 from etcdmeta.node.reading import RowReader, TimeRange
@@ -41,6 +41,8 @@ _START_WAIT_SECONDS = 1.0
 """How long a request waits for a node that is starting. It is less than the time after which a router marks it."""
 _DRAIN_SECONDS = 1.0
 """How long running writes, and then copies, may take during the shutdown."""
+_STORAGE_DRAIN_SECONDS = 0.5
+"""How long the shutdown then waits for calls of the storage."""
 _MIN_DROP_INTERVAL_SECONDS = 0.1
 
 
@@ -87,7 +89,9 @@ class DatabaseNode(Agent):
         self._shard_files = shard_files
         self._parts = AsyncExitStack()
         """What has been started. It ends in the opposite order."""
+        self._gate: Gate | None = None
         self._serving: _Serving | None = None
+        self._is_stopping = False
         self._has_started = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -150,11 +154,9 @@ class DatabaseNode(Agent):
         """
         serving = self._require_serving()
         pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)))
-        try:
+        with serving.calls.closing(pages):
             while page := serving.calls.call(_next_page(pages)):
                 yield from page
-        finally:
-            serving.calls.close_later(pages)
 
     async def read_async(
         self, database: str, start: AnyTime = MIN_TIME, end: AnyTime = MAX_TIME, *, policy: str = ""
@@ -162,17 +164,18 @@ class DatabaseNode(Agent):
         """`read` for asyncio: ``async for row in node.read_async(…)``."""
         serving = self._require_serving()
         pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)))
-        try:
+        with serving.calls.closing(pages):
             while page := await serving.calls.call_async(_next_page(pages)):
                 for row in page:
                     yield row
-        finally:
-            serving.calls.close_later(pages)
 
     def _require_serving(self) -> _Serving:
-        if self._serving is None:
-            raise Unavailable("the node has not started yet", remedy="wait until it is ready, or use another node")
-        return self._serving
+        serving = self._serving  # read once, because the shutdown clears it in another thread
+        if serving is not None:
+            return serving
+        if self._is_stopping:
+            raise make_stopping_error()
+        raise Unavailable("the node has not started yet", remedy="wait until it is ready, or use another node")
 
     async def _wait_for_shards(self) -> GuardedShards:
         """Other nodes write to this one as soon as it is live, which is a moment before its gate is open."""
@@ -184,10 +187,12 @@ class DatabaseNode(Agent):
     # --- The start and the shutdown
 
     async def _start(self) -> None:
+        shards = LocalShards(self._storage)
+        self._parts.push_async_callback(self._close_storage, shards)
         # The port comes first, so that a node which nobody could reach does not join the cluster.
         certificates = await self._open_port()
         await super()._start()
-        await self._start_serving(certificates)
+        await self._start_serving(shards, certificates)
 
     async def _open_port(self) -> ServerCertificates | None:
         """Returns the certificates, if the nodes use mutual TLS."""
@@ -197,7 +202,7 @@ class DatabaseNode(Agent):
             host, _ = parse_host_port(config.listen)
         if config.has_mutual_tls:
             certificates = self._load_certificates()
-            check_own_certificate(certificates.mutual_tls(), config.host)
+            check_own_certificate(certificates.mutual_tls(), config.host, config.rules)
             access = PortAccess(certificates, config.rules, lambda: self.store)
         elif not is_loopback(host):
             log.warning("INSECURE: everybody who can connect to %s can read and write all points", config.host)
@@ -207,14 +212,10 @@ class DatabaseNode(Agent):
         self._parts.push_async_callback(server.stop)
         return certificates
 
-    async def _start_serving(self, certificates: ServerCertificates | None) -> None:
+    async def _start_serving(self, shards: LocalShards, certificates: ServerCertificates | None) -> None:
         store, node_id, parts = self.store, self.node_id, self._parts
-        shards = LocalShards(self._storage)
-        parts.callback(shards.close)
-        gate = await run_in_daemon_thread(
-            Gate, store, node_id, self._storage.folder / "gate", shard_files=self._shard_files
-        )
-        parts.callback(gate.close)
+        gate_file = self._storage.folder / "gate"
+        gate = self._gate = await run_in_daemon_thread(Gate, store, node_id, gate_file, shard_files=self._shard_files)
         guarded = GuardedShards(gate, shards)
         peers = Peers(node_id, guarded, certificates)
         parts.push_async_callback(peers.close)
@@ -231,18 +232,36 @@ class DatabaseNode(Agent):
             await peers.write(to, make_rows(points))
 
         router = AsyncRouter[PointPart](AsyncMetaStore(store), send, local_node=node_id)
+        writer = PointWriter(router)
+        parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, _DRAIN_SECONDS)
-        self._serving = _Serving(guarded, PointWriter(router), RowReader(router, peers), calls)
+        self._serving = _Serving(guarded, writer, RowReader(router, peers), calls)
         self._has_started.set()
 
     async def _shut_down(self) -> None:
         # The agent ends last, because running writes need its store, and its lease keeps the node live for them.
         self.health.is_ready = False
+        self._is_stopping = True
         try:
             await self._parts.aclose()
         finally:
+            self._serving = None  # the threads of the router end when nothing refers to it
             await super()._shut_down()
+
+    async def _close_storage(self, shards: LocalShards) -> None:
+        """The gate's file stays locked while a call of the storage hangs.
+
+        Otherwise the next node in this folder could acknowledge points that a late ``drop`` of this one deletes.
+        """
+
+        def close_gate_when_idle() -> None:
+            shards.join()
+            if self._gate is not None:
+                self._gate.close()
+
+        shards.close()
+        await self._run_with_timeout("a call of the storage", close_gate_when_idle, _STORAGE_DRAIN_SECONDS)
 
 
 async def _next_page(pages: Pages) -> list[Row]:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from etcdmeta.errors import EtcdMetaError, ShardUnavailable, StaleRoute
+from etcdmeta.errors import EtcdMetaError, ShardUnavailable, StaleRoute, Unavailable
 from etcdmeta.node.owner import Pages
 from etcdmeta.node.peers import Peers
 from etcdmeta.node.rows import Row, key_before
@@ -48,7 +48,7 @@ class RowReader:
     async def _read_shard(self, shard: ShardRead, wanted: TimeRange) -> Pages:
         """If an owner fails, the next one continues after the last row."""
         after, owners = key_before(wanted.start), list(shard.owners)
-        problems, has_looked_again = [], False
+        failures: dict[Destination, EtcdMetaError] = {}
         while owners:
             owner = owners.pop(0)
             try:
@@ -59,19 +59,29 @@ class RowReader:
                             yield rows
                 return
             except EtcdMetaError as error:
-                problems.append(f"node {owner.node_id}: {error.message}")
-                if isinstance(error, StaleRoute) and not has_looked_again:  # the shard has moved since the read began
-                    has_looked_again = True
-                    owners = await self._find_owners(shard.shard.id, wanted)
+                failures[owner] = error
+            if not owners:
+                owners = await self._find_new_owners(shard, wanted, failures)
+        problems = {owner.node_id: f"node {owner.node_id}: {error.message}" for owner, error in failures.items()}
         raise ShardUnavailable(
-            f"cannot read shard {shard.shard.id}: {'; '.join(problems)}",
+            f"cannot read shard {shard.shard.id}: {'; '.join(problems.values())}",
             value=shard.shard.id,
             remedy=f"read again; `etcdmeta shard explain {shard.shard.id}` shows the owners",
         )
 
-    async def _find_owners(self, shard_id: int, wanted: TimeRange) -> list[Destination]:
-        shards = await self._router.shards_between(*wanted)
-        return [owner for shard in shards if shard.shard.id == shard_id for owner in shard.owners]
+    async def _find_new_owners(
+        self, shard: ShardRead, wanted: TimeRange, failures: Mapping[Destination, EtcdMetaError]
+    ) -> list[Destination]:
+        """The shard may have moved since the read began, and its former owners may have stopped."""
+        # The router refuses a range in which any shard lacks an owner, and earlier groups no longer matter.
+        of_group = wanted._replace(start=max(wanted.start, shard.group.start), end=min(wanted.end, shard.group.end))
+        try:
+            current = await self._router.shards_between(*of_group)
+        except Unavailable:
+            return []  # the failures of the owners explain more
+        broken = {owner.node_id for owner, error in failures.items() if not isinstance(error, StaleRoute)}
+        owners = [owner for found in current if found.shard.id == shard.shard.id for owner in found.owners]
+        return [owner for owner in owners if owner not in failures and owner.node_id not in broken]
 
 
 def _by_overlapping_groups(shards: Sequence[ShardRead]) -> Iterator[list[ShardRead]]:

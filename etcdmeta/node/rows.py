@@ -36,7 +36,7 @@ class Row(NamedTuple):
 
     - ``series``: the measurement and the sorted tags, as in InfluxDB's line protocol: ``cpu,host=a``.
     - ``checksum``: an unsigned integer of 32 bits, which the node sets before it stores the row. It checks it whenever
-      the storage returns the row. None in a row that was stored without one.
+      the storage returns the row. None in a row that was stored without one, and in the rows of `DatabaseNode.read`.
     """
 
     time: int
@@ -53,7 +53,8 @@ class Row(NamedTuple):
 
 def compute_checksum(row: Row) -> int:
     """The CRC-32 of everything else in the row. Storages keep the result, so this must never change."""
-    return zlib.crc32(f"{row.time}\0{row.series}\0{row.field}\0{row.version}\0{row.value}".encode())
+    # A format string would give the name of an enum's member, where a storage keeps its text.
+    return zlib.crc32("\0".join((str(row.time), row.series, row.field, str(row.version), row.value)).encode())
 
 
 def key_before(time: int) -> RowKey:

@@ -14,7 +14,7 @@ from aiohttp.typedefs import Handler
 
 from etcdmeta.agent.http.server import ServerLog
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, PermissionDenied
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, PermissionDenied, Unavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import wire
 from etcdmeta.node.access import PortAccess
@@ -104,12 +104,22 @@ class NodeServer:
             await self._wait_for_shards()
             return await handler(request)
         except EtcdMetaError as error:
+            if request.writer.output_size > 0 and request.transport is not None:
+                # A second answer would become a part of the first one. The client must see that it is cut off.
+                log.warning(
+                    "the answer to %s %s is cut off: %s", request.method, request.rel_url.raw_path, error.message
+                )
+                request.transport.close()
             return wire.encode_error(error)
 
     async def _write(self, request: web.Request) -> web.Response:
-        rows = wire.decode_rows(await request.clone(client_max_size=wire.MAX_BODY_BYTES).read())
+        ticket = _get_ticket(request)
+        try:
+            body = await request.clone(client_max_size=wire.MAX_BODY_BYTES).read()
+        except ConnectionError:  # a router that gives up does this, and aiohttp would log a traceback
+            raise Unavailable("the sender has disconnected") from None
         shards = await self._wait_for_shards()
-        await shards.write(_get_ticket(request), rows)
+        await shards.write(ticket, wire.decode_rows(body))
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _read(self, request: web.Request) -> web.StreamResponse:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import time
 from collections.abc import AsyncGenerator, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from contextlib import suppress
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
 from etcdmeta.node.rows import Row, RowKey, compute_checksum, find_misplaced, key_before
 from etcdmeta.node.storage import ShardStorage
+from etcdmeta.node.threads import StorageThreads
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -19,6 +22,8 @@ T = TypeVar("T")
 
 PAGE_ROWS = 2000
 _MAX_THREADS = 32
+_LOG_INTERVAL_SECONDS = 60.0
+"""How often the same kind of failure is logged, whichever shards it concerns."""
 
 
 class LocalShards:
@@ -26,15 +31,22 @@ class LocalShards:
 
     def __init__(self, storage: ShardStorage) -> None:
         self._storage = storage
-        self._threads = ThreadPoolExecutor(_MAX_THREADS, thread_name_prefix="etcdmeta-storage")
+        self._threads = StorageThreads(_MAX_THREADS)
+        self._closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
         self._created: set[int] = set()
         """The shards that this process has seen. If the files of one vanish, it must fail instead of being empty."""
-        self._last_problem = ""
+        self._next_log_times: dict[tuple[str, type], float] = {}
+        """By the method of the storage and the type of its error."""
 
     def close(self) -> None:
-        """Calls of the storage that are running continue."""
-        self._threads.shutdown(wait=False)
+        """All methods fail from now on, also those that are waiting. Calls of the storage that are running continue."""
+        self._closed.set_result(None)
+        self._threads.close()
+
+    def join(self) -> None:
+        """Blocks until no call of the storage is running. Any thread may call this after `close`."""
+        self._threads.join()
 
     async def create(self, shard_id: int) -> None:
         """Create the shard, also if its files have vanished. This is for a copy, which then brings all its rows."""
@@ -59,7 +71,8 @@ class LocalShards:
             self._create_at_first_use(shard_id)
             rows = [Row(*row) for row in self._storage.scan(shard_id, after, end, PAGE_ROWS)]
             _check_page(shard_id, rows, after, end)
-            return rows
+            # The wire has no checksums, and a row must look the same whichever owner has answered.
+            return [row if row.checksum is None else Row(*row[:-1]) for row in rows]
 
         while rows := await self._call(shard_id, "scan", scan):
             after = rows[-1].key
@@ -73,7 +86,7 @@ class LocalShards:
         await self._call(shard_id, "drop", drop)
 
     async def list_ids(self) -> list[int]:
-        return await self._run("shards()", lambda: [int(shard_id) for shard_id in self._storage.shards()])
+        return await self._run("shards", None, lambda: [int(shard_id) for shard_id in self._storage.shards()])
 
     def _create_at_first_use(self, shard_id: int) -> None:
         if shard_id not in self._created:
@@ -85,40 +98,65 @@ class LocalShards:
 
     async def _call(self, shard_id: int, method: str, work: Callable[[], T]) -> T:
         async with self._locks.setdefault(shard_id, asyncio.Lock()):
-            return await self._run(f"{method}() of shard {shard_id}", work)
+            return await self._run(method, shard_id, work)
 
-    async def _run(self, what: str, work: Callable[[], T]) -> T:
-        submitted = self._threads.submit(self._explain_errors, what, work)
-        result = asyncio.wrap_future(submitted)
+    async def _run(self, method: str, shard_id: int | None, work: Callable[[], T]) -> T:
+        if self._closed.done():
+            raise _stopping()
+        call = self._threads.submit(lambda: self._explain_errors(method, shard_id, work))
+        result = asyncio.wrap_future(call)
         try:
-            return await asyncio.shield(result)
+            await self._wait_unless_closed(result)
         except asyncio.CancelledError:
-            # A thread cannot be interrupted. Until it ends, the caller must keep the shard's lock and stay in the gate.
-            if not submitted.cancel():
-                await asyncio.shield(asyncio.gather(result, return_exceptions=True))
+            call.cancel()
+            # A thread cannot be interrupted. Until it ends, the caller must keep the shard's lock and stay in the gate,
+            # however often it is cancelled.
+            while not (result.done() or self._closed.done()):
+                with suppress(asyncio.CancelledError):
+                    await self._wait_unless_closed(result)
             raise
+        finally:
+            result.cancel()  # otherwise asyncio would log an error that nobody has waited for
+        if result.cancelled():
+            raise _stopping()
+        return result.result()
 
-    def _explain_errors(self, what: str, work: Callable[[], T]) -> T:
+    async def _wait_unless_closed(self, result: asyncio.Future[Any]) -> None:
+        await asyncio.wait((result, self._closed), return_when=asyncio.FIRST_COMPLETED)
+
+    def _explain_errors(self, method: str, shard_id: int | None, work: Callable[[], T]) -> T:
         try:
             return work()
         except PointsRefused:
             raise
-        except Exception as error:  # the author's code may raise anything
-            problem = f"the storage failed in {what}: {_describe(error)}"
-            if problem != self._last_problem:  # a failing disk must not flood the log
-                self._last_problem = problem
+        except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
+            where = f"{method}()" if shard_id is None else f"{method}() of shard {shard_id}"
+            problem = f"the storage failed in {where}: {_describe(error)}"
+            if self._is_log_due(method, error):
                 log.exception("%s", problem, exc_info=not isinstance(error, EtcdMetaError))
             if isinstance(error, ShardUnavailable):
                 raise
             raise ShardUnavailable(problem, remedy="the log of its node has the details") from error
 
+    def _is_log_due(self, method: str, error: BaseException) -> bool:
+        """A failing disk must not flood the log."""
+        kind, now = (method, type(error)), time.monotonic()
+        if now < self._next_log_times.get(kind, now):
+            return False
+        self._next_log_times[kind] = now + _LOG_INTERVAL_SECONDS
+        return True
 
-def _describe(error: Exception) -> str:
+
+def _stopping() -> ShardUnavailable:
+    return ShardUnavailable("the node is stopping", remedy="use another owner")
+
+
+def _describe(error: BaseException) -> str:
     """Leaves out foreign texts, which may contain secrets. Clients and all readers of the metadata see the result."""
     if isinstance(error, EtcdMetaError):
         return str(error)
-    if isinstance(error, OSError) and error.strerror:
-        return error.strerror
+    if isinstance(error, OSError) and isinstance(error.errno, int) and error.errno > 0:
+        return os.strerror(error.errno)
     return type(error).__name__
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from etcdmeta.errors import EtcdMetaError, NotAcknowledged, PointsRefused
+from etcdmeta.errors import EtcdMetaError, InvalidInput, NotAcknowledged, NotFound, PointsRefused
 from etcdmeta.model.routing import series_key
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.rows import DataPoint, Row
@@ -16,7 +17,7 @@ from etcdmeta.replication import AsyncRouter
 BATCH_BYTES = 1_000_000
 """Of rows on the wire. An owner must store a batch within the router's ``send_timeout``, or it counts as silent."""
 MAX_POINT_BYTES = 64_000_000
-"""Even if JSON must escape each character, a row of this size stays below the limit of the wire."""
+"""Of the texts in a point's rows. Even if JSON must escape each character, they stay below the limit of the wire."""
 _ROW_OVERHEAD_BYTES = 60
 
 
@@ -42,6 +43,11 @@ class PointWriter:
     def __init__(self, router: AsyncRouter[PointPart]) -> None:
         self._router = router
         self._next_version = 0
+        # The loop's default threads may all be inside `DatabaseNode.write`, and waiting for this work.
+        self._threads = ThreadPoolExecutor(thread_name_prefix="etcdmeta-batches")
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False)
 
     async def write(
         self, database: str, policy: str, points: Sequence[DataPoint], min_copies: int, timeout: float
@@ -49,7 +55,7 @@ class PointWriter:
         """See `DatabaseNode.write`."""
         first_version = self._reserve_versions(len(points))
         # In a thread, because the event loop must keep answering other nodes, or they mark this one.
-        batches = await asyncio.to_thread(_make_batches, points, first_version)
+        batches = await asyncio.wrap_future(self._threads.submit(make_batches, points, first_version))
         causes: dict[int, EtcdMetaError] = {}
         for done, batch in enumerate(batches, 1):
             try:
@@ -57,10 +63,11 @@ class PointWriter:
             except NotAcknowledged as error:
                 causes |= {part.position: cause for parts, cause in error.failures for part in parts}
                 if error.is_retryable:  # each further batch would use up its timeout, too
-                    causes |= {part.position: error for rest in batches[done:] for part in rest}
+                    cause = next(cause for _, cause in error.failures if not isinstance(cause, InvalidInput | NotFound))
+                    causes = {part.position: cause for rest in batches[done:] for part in rest} | causes
                     break
         if causes:
-            raise _not_acknowledged(points, causes)
+            raise _not_acknowledged(points, causes) from causes[min(causes)]
 
     def _reserve_versions(self, count: int) -> int:
         """Returns the first. They increase from point to point, also if the clock is set back while the node runs."""
@@ -69,7 +76,7 @@ class PointWriter:
         return first
 
 
-def _make_batches(points: Sequence[DataPoint], first_version: int) -> list[list[PointPart]]:
+def make_batches(points: Sequence[DataPoint], first_version: int) -> list[list[PointPart]]:
     """Raises `PointsRefused` for the first invalid point, before anything is sent."""
     batches, size = [list[PointPart]()], 0
     series_keys: dict[tuple[str, ...], str] = {}
@@ -113,15 +120,17 @@ def _check_point(point: DataPoint, number: int) -> None:
     if not isinstance(point, DataPoint):
         raise refusal(f"is a {type(point).__name__}", "each point is a DataPoint", "convert it")
     try:
-        texts = point.measurement, *point.tags, *point.tags.values(), *point.fields, *point.fields.values()
-        size = len("".join(texts).encode())
+        series_size = len("".join((point.measurement, *point.tags, *point.tags.values())).encode())
+        fields_size = len("".join((*point.fields, *point.fields.values())).encode())
     except (TypeError, AttributeError, UnicodeEncodeError):
         rule = "tags and fields are mappings, and all names and values are strings of valid Unicode"
         raise refusal("has a name or value that is not text", rule, "convert it, for example with str()") from None
     if not point.measurement or not point.fields:
         raise refusal("has no measurement or no field", "a point needs both", "add it, or leave out the point")
+    size = series_size * len(point.fields) + fields_size
     if size > MAX_POINT_BYTES:
-        raise refusal(f"has {size:,} bytes", f"at most {MAX_POINT_BYTES:,}", "split it into several points")
+        rule = f"at most {MAX_POINT_BYTES:,}; the measurement and the tags count once for each field"
+        raise refusal(f"has {size:,} bytes", rule, "split it into several points, or shorten its tags")
     if type(point.time) is not int or not MIN_TIME <= point.time < MAX_TIME:
         rule = "a time is an integer of nanoseconds since 1970, between the years 1677 and 2262"
         raise refusal(f"has the time {point.time!r}", rule, "use time.time_ns(), or check the unit")
@@ -133,6 +142,6 @@ def _check_point(point: DataPoint, number: int) -> None:
 def _not_acknowledged(points: Sequence[DataPoint], causes: Mapping[int, EtcdMetaError]) -> NotAcknowledged:
     """The error for the caller's own points. ``causes``: by their positions."""
     failures: dict[EtcdMetaError, list[DataPoint]] = {}
-    for position, cause in causes.items():
-        failures.setdefault(cause, []).append(points[position])
+    for position in sorted(causes):
+        failures.setdefault(causes[position], []).append(points[position])
     return NotAcknowledged.from_failures([(failed, cause) for cause, failed in failures.items()], len(points))
