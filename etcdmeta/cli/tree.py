@@ -56,7 +56,9 @@ COMMANDS: tuple[TopLevelCommand, ...] = (
         ("cluster", "recover", "cluster_hold"),
     ),
     TopLevelCommand(
-        "node", "Database nodes: join, label, drain, replace, remove.", ("node", "node_drain", "node_maintenance")
+        "node",
+        "Database nodes: join, label, drain, replace, remove, test.",
+        ("node", "node_drain", "node_maintenance", "node_test"),
     ),
     TopLevelCommand("agent", "The agent that runs beside each database node.", ("agent", "agent_status")),
     TopLevelCommand("db", "Databases."),

@@ -24,6 +24,10 @@ class Answer(NamedTuple):
     status: int | None
     text: str
 
+    @property
+    def is_success(self) -> bool:
+        return self.status in (HTTPStatus.OK, HTTPStatus.NO_CONTENT)
+
     def __str__(self) -> str:
         return self.text if self.status is None else f"{self.status} {self.text}".strip()
 

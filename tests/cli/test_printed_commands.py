@@ -148,6 +148,7 @@ SAMPLES = {
     "source|spare": "2",
     "verb": "show",
     "goal": "ok",
+    r"scenario\.page": "languages",
     "changes": "zone=a",
     "polic|names": "1.autogen",
     "host|address|agent": "127.0.0.1:1",

@@ -16,7 +16,7 @@ from tests.docs.pages import COLUMNS, ROOT, read_blocks
 
 PAGE = ROOT / "etcdmeta" / "docs" / "commands.md"
 MARKER = "<!-- Generated from here on: scripts/gen-command-docs -->"
-NOT_RUN = {"demo", "etcd run", "agent run", "node leave", "cluster recover", "cluster merge"}
+NOT_RUN = {"demo", "etcd run", "agent run", "node leave", "node test", "cluster recover", "cluster merge"}
 """Examples that run until they are stopped, or need another process. They have tests of their own."""
 
 

@@ -1,12 +1,13 @@
 """A database node that knows only the .proto files and etcdmeta/docs/languages.md. It must not import etcdmeta.
 
-Between nodes it speaks the HTTP of the reference node, so that both kinds can share a cluster. A point is a tuple of
-time, measurement and tags; a row is what the reference node stores.
+Between nodes it speaks the wire of etcdmeta/docs/wire.md, so that it can share a cluster with reference nodes. A row is
+a list of time, series, field, version and value. `program.py` runs it as a process, with /write and /read for clients.
 """
 
 import fcntl
 import json
 import os
+import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,8 @@ from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import resources
-from urllib.parse import parse_qs, urlsplit
+from typing import NamedTuple
+from urllib.parse import parse_qsl, urlsplit
 
 import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool
@@ -22,6 +24,8 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_tools import protoc
 
 SECONDS = 30
+SEND_SECONDS = 5
+"""An owner that does not answer a write within this time is marked."""
 PAUSE = 0.05
 KEPT_CLASSES = []
 
@@ -31,6 +35,19 @@ class Refusal(Exception):
 
 
 FAILURES = (Refusal, OSError, HTTPException, grpc.RpcError)
+STATUSES = {"INVALID_INPUT": 400, "POINTS_REFUSED": 400, "DATABASE_NOT_FOUND": 404}
+"""All other reasons have the status 503."""
+
+
+class Point(NamedTuple):
+    """It has one field."""
+
+    time: int
+    measurement: str
+    tags: dict
+    field: str = "v"
+    value: str = "1"
+    version: int = 0
 
 
 # --- Connect
@@ -125,7 +142,7 @@ def series_hash(key):
 
 
 class Node:
-    def __init__(self, service, agent, host, folder, *, shard_files="UNKNOWN"):
+    def __init__(self, service, agent, host, folder, *, shard_files="UNKNOWN", handler=None):
         self.folder, self.map, self.running = folder, None, []
         self.lock, self.disk, self.stopped = threading.Condition(), threading.Lock(), threading.Event()
         self.channel = grpc.insecure_channel(agent)
@@ -139,7 +156,7 @@ class Node:
         self.floor = json.loads((folder / "floor").read_text())
         self.id = self.floor["node_id"]
         address, _, port = host.rpartition(":")
-        self.server = ThreadingHTTPServer((address, int(port)), PeerHandler)
+        self.server = ThreadingHTTPServer((address, int(port)), handler or PeerHandler)
         self.server.node, self.server.daemon_threads = self, False
         self.threads = ThreadPoolExecutor(3)
         self.loops = [self.threads.submit(self.repeat, self.watch_map)]
@@ -182,27 +199,39 @@ class Node:
 
     # --- The router
 
-    def write(self, database, point):
+    def write(self, database, *points):
         deadline, refused = time.monotonic() + SECONDS, set()
-        while not self.write_round(used := self.map, database, point, refused):
+        while points := self.write_round(used := self.map, database, points, refused):
             if time.monotonic() > deadline:
-                raise TimeoutError("the point is not acknowledged")
+                raise Refusal("NOT_ACKNOWLEDGED")
             with self.lock:
                 self.lock.wait_for(lambda: self.map is not used, PAUSE)
 
-    def write_round(self, used, database, point, refused):
-        """Whether the point is acknowledged."""
-        at, key = point[0], series_key(*point[1:])
-        group = next((g for g in used.default_groups(database)[1] if g.start <= at < g.write_end), None)
-        if group is None:
-            self.call_and_wait("CreateGroup", database=database, time=at)
-            return False
-        shard = group.shards[series_hash(key) % len(group.shards)]
+    def write_round(self, used, database, points, refused):
+        """Returns the points that are not acknowledged yet."""
+        groups, by_shard = used.default_groups(database)[1], {}
+        for point in points:
+            group = next((g for g in groups if g.start <= point.time < g.write_end), None)
+            if group is None:
+                self.call_and_wait("CreateGroup", database=database, time=point.time)
+                return points
+            index = series_hash(series_key(point.measurement, point.tags)) % len(group.shards)
+            by_shard.setdefault((group.id, index), []).append(point)
+        remaining = []
+        for (group_id, index), its_points in by_shard.items():
+            group = used.groups[group_id]
+            if not self.write_shard(used, group, group.shards[index], its_points, refused):
+                remaining += its_points
+        return remaining
+
+    def write_shard(self, used, group, shard, points, refused):
+        """Whether the points are acknowledged."""
+        rows = [(p.time, series_key(p.measurement, p.tags).decode(), p.field, p.version, p.value) for p in points]
         serving, failed = [], []
-        for owner in (owner for owner in shard.owners if owner.takes_writes):
+        for owner in self.write_set(shard):
             ticket = used.ticket(group, shard, owner.node_id)
             try:
-                ask(used.nodes[owner.node_id].host, "write", ticket, json.dumps([(at, key.decode(), "v", 0, "1")]))
+                ask(used.nodes[owner.node_id].host, "write", ticket, json.dumps(rows))
                 serving += [owner.node_id] if owner.serves else []
             except FAILURES as error:
                 if str(error) in ("CLUSTER_RESTORED", "POINTS_REFUSED"):
@@ -214,27 +243,32 @@ class Node:
                     self.call_and_wait("CurrentVersion")
                     refused.add(ticket)
                 elif serving:
-                    mark = {"shard_id": shard.id, "attempt": owner.attempt, "stored_on": serving[0]}
-                    self.call_and_wait("MarkOwner", node_id=owner.node_id, marks=[mark], reason="missed writes")
+                    self.mark(shard, owner, serving[0])
         return bool(serving) and not failed
+
+    def write_set(self, shard):
+        return [owner for owner in shard.owners if owner.takes_writes]
+
+    def mark(self, shard, owner, stored_on):
+        mark = {"shard_id": shard.id, "attempt": owner.attempt, "stored_on": stored_on}
+        self.call_and_wait("MarkOwner", node_id=owner.node_id, marks=[mark], reason="missed writes")
 
     def read(self, database):
         """The rows of all times."""
         self.call_and_wait("CurrentVersion")
-        policy, groups = (used := self.map).default_groups(database)
-        if policy is None or policy.incomplete:
-            raise Refusal("SHARD_UNAVAILABLE")
-        return [row for group in groups for shard in group.shards for row in read_shard(used, group, shard)]
+        return read_database(self.map, database)
 
     # --- The gate
 
     @contextmanager
     def gate(self, use, ticket):
+        if not re.fullmatch(r"[0-9]{1,20}(\.[0-9]{1,20}){5}", ticket):
+            raise Refusal("INVALID_INPUT")
         cluster_id, epoch, node_id, shard_id, token, revision = map(int, ticket.split("."))
         request, deadline = (use, shard_id, epoch, token), time.monotonic() + SECONDS
         while True:
             if time.monotonic() > deadline:
-                raise TimeoutError("the gate stays closed")
+                raise Refusal("WAIT_TIMED_OUT")
             with self.lock:
                 version, floor = self.map.version, self.floor
                 if self.map.problem:
@@ -321,12 +355,15 @@ class Node:
             stream.cancel()
 
     def copy(self, task, cancelled):
-        body = ask(task.copy.source_host, "export", task.copy.ticket)
+        body = self.fetch(task.copy)
         with suppress(grpc.RpcError):
             self.call("ReportProgress", task_id=task.id, bytes_done=len(body))
         if cancelled.is_set():
             raise Refusal("COPY_CANCELLED")
         self.merge(task.copy.shard_id, decode_pages(body))
+
+    def fetch(self, copy):
+        return ask(copy.source_host, "export", copy.ticket)
 
     # --- Storage: one JSON file for each shard
 
@@ -339,7 +376,7 @@ class Node:
 
     def merge(self, shard_id, rows):
         with self.disk:
-            self.replace_file(f"{shard_id}.shard", list({*map(tuple, self.rows(shard_id) + rows)}))
+            self.replace_file(f"{shard_id}.shard", keep_newest(self.rows(shard_id) + rows))
 
     def replace_file(self, name, value):
         with (new := self.folder / f"{name}.new").open("w") as file:
@@ -355,6 +392,23 @@ def must_wait(request, other):
     return shard_id == other_shard and ("drop" in (use, other_use) or (use == "export" and is_older_write))
 
 
+def read_database(used, database):
+    policy, groups = used.default_groups(database)
+    if policy is None:
+        raise Refusal("DATABASE_NOT_FOUND")
+    if policy.incomplete:
+        raise Refusal("SHARD_UNAVAILABLE")
+    return keep_newest(row for group in groups for shard in group.shards for row in read_shard(used, group, shard))
+
+
+def keep_newest(rows):
+    """For each key the row with the greatest version and value, in the order of the keys."""
+    newest = {}
+    for at, series, field, version, value in sorted(map(tuple, rows)):
+        newest[at, series, field] = [at, series, field, version, value]
+    return list(newest.values())
+
+
 def read_shard(used, group, shard):
     for owner in shard.owners:
         if owner.serves and not (node := used.nodes[owner.node_id]).down:
@@ -367,7 +421,7 @@ def read_shard(used, group, shard):
 
 
 def ask(host, use, ticket, body=None):
-    with closing(HTTPConnection(host, timeout=SECONDS)) as connection:
+    with closing(HTTPConnection(host, timeout=SEND_SECONDS if use == "write" else SECONDS)) as connection:
         connection.request("POST" if body else "GET", f"/shard/{use}?ticket={ticket}", body)
         response = connection.getresponse()
         if response.status not in (200, 204):
@@ -388,22 +442,27 @@ def decode_pages(body):
 
 class PeerHandler(BaseHTTPRequestHandler):
     def do_GET(self):
-        node, url, answer, reason = self.server.node, urlsplit(self.path), b"", ""
-        use, body = url.path.removeprefix("/shard/"), self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        url, body = urlsplit(self.path), self.rfile.read(int(self.headers.get("Content-Length", 0)))
         try:
-            with node.gate(use, parse_qs(url.query)["ticket"][0]) as shard_id:
-                if use == "write":
-                    node.merge(shard_id, json.loads(body))
-                else:
-                    page = json.dumps(node.rows(shard_id)).encode()
-                    answer = len(page).to_bytes(8) + page + bytes(8)
+            answer, reason = self.answer(url.path, dict(parse_qsl(url.query)), body), ""
         except FAILURES as error:
-            reason = str(error) if isinstance(error, Refusal) else type(error).__name__
-        self.send_response_only(503 if reason else 200)
-        self.send_header("X-Reason", reason)
-        self.send_header("Content-Length", str(len(answer)))
-        self.end_headers()
-        self.wfile.write(answer)
+            answer, reason = b"", str(error) if isinstance(error, Refusal) else "UNAVAILABLE"
+        with suppress(ConnectionError):
+            self.send_response_only(STATUSES.get(reason, 503) if reason else 200 if self.command == "GET" else 204)
+            self.send_header("X-Reason", reason)
+            self.send_header("Content-Length", str(len(answer)))
+            self.end_headers()
+            self.wfile.write(answer)
 
     def do_POST(self):
         self.do_GET()
+
+    def answer(self, path, query, body):
+        node, use = self.server.node, path.removeprefix("/shard/")
+        with node.gate(use, query.get("ticket", "")) as shard_id:
+            if use == "write":
+                node.merge(shard_id, json.loads(body))
+                return b""
+            start, end = int(query.get("start", -(2**63))), int(query.get("end", 2**63))
+            page = json.dumps([[at, *rest] for at, *rest in node.rows(shard_id) if start <= at < end]).encode()
+            return len(page).to_bytes(8) + page + bytes(8)

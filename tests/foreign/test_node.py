@@ -40,7 +40,7 @@ def start_node(service, stack):
 
 
 def point(number):
-    return NOW, "cpu", {"n": str(number)}
+    return foreign.Point(NOW, "cpu", {"n": str(number)})
 
 
 def numbers(rows):
@@ -133,7 +133,7 @@ def test_it_routes_points_and_takes_over_a_hot_shard(etcd_cluster, etcd_store, s
             lagging = target.map
             store.begin_copy(shard.id, source.id, target.id)
             assert target.has_fetched.wait(foreign.SECONDS)
-            assert not target.write_round(lagging, b"metrics", point(0), set())
+            assert target.write_round(lagging, b"metrics", [point(0)], set()) == [point(0)]
             store.wait_for(lambda snapshot, node=target: snapshot.progress(shard.id, node.id).bytes_done)
             wait_for_more()
             target.may_finish.set()
@@ -152,7 +152,7 @@ def test_it_puts_points_where_the_library_looks_for_them(etcd_store, start_agent
             etcd_store.truncate_shard_groups(NOW)
             nodes[1].call_and_wait("CurrentVersion")
         nodes[1].write(b"metrics", point(number))
-        route = etcd_store.read_consistent().route("metrics", "", *point(number))
+        route = etcd_store.read_consistent().route("metrics", "", NOW, "cpu", point(number).tags)
         assert len(route.group.shards) == 3
         assert number in numbers(nodes[route.owners[0].node_id].rows(route.shard.id))
     assert numbers(nodes[2].read(b"metrics")) == set(range(12))

@@ -1,0 +1,72 @@
+"""What a test of a node has found."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+_POINTS_SHOWN = 3
+
+RuleStatus = Literal["passed", "failed", "not run"]
+
+
+class RuleBroken(Exception):
+    """Ends a scenario. ``points``: the acknowledged ones that are missing or wrong, in line protocol."""
+
+    def __init__(self, problem: str, points: Sequence[str] = ()) -> None:
+        super().__init__(problem)
+        self.problem = problem
+        self.points = tuple(points)
+
+
+@dataclass(frozen=True, slots=True)
+class RuleResult:
+    """The outcome of one scenario.
+
+    - ``name``: for ``only``. ``rule``: what the node must do. ``manual``: the command and heading that explain it.
+    - ``seconds``: None if it was not run, because an earlier rule is broken.
+    - ``steps``: what the test did. ``problem``: what went wrong then, otherwise empty.
+    - ``points``: the acknowledged points that are missing or have an old value, in line protocol.
+    """
+
+    name: str
+    rule: str
+    manual: str
+    status: RuleStatus
+    seconds: float | None = None
+    steps: tuple[str, ...] = ()
+    problem: str = ""
+    points: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class NodeTestResult:
+    """``logs``: after a failure, the folder with the logs and files of all nodes. Otherwise it is deleted, and None."""
+
+    rules: tuple[RuleResult, ...]
+    logs: Path | None
+
+    @property
+    def failure(self) -> RuleResult | None:
+        """The broken rule. The test ends there, because one mistake often breaks later rules, too."""
+        return next((result for result in self.rules if result.status == "failed"), None)
+
+    @property
+    def passed(self) -> bool:
+        return self.failure is None
+
+    def __str__(self) -> str:
+        """The verdict; after a failure with all that is needed to find the cause."""
+        failure = self.failure
+        if failure is None:
+            return f"The node passed {len(self.rules)} rule{'s' * (len(self.rules) != 1)}."
+        lines = [f"The node breaks the rule {failure.name!r}: {failure.rule}", ""]
+        lines += [f"{number:>2}. {step}" for number, step in enumerate(failure.steps, 1)]
+        lines += ["", f"Problem: {failure.problem}"]
+        lines += [f"  {point}" for point in failure.points[:_POINTS_SHOWN]]
+        if len(failure.points) > _POINTS_SHOWN:
+            lines.append(f"  and {len(failure.points) - _POINTS_SHOWN:,} more")
+        lines += [f"Manual: {failure.manual}", f"Logs: {self.logs}"]
+        return "\n".join(lines)

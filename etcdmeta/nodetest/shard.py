@@ -1,0 +1,202 @@
+"""`CountedShard`: the shard of one scenario, and the points that were acknowledged for it."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterable, Sequence
+from concurrent.futures import Future
+from typing import NamedTuple
+
+from etcdmeta.demo.writer import Answer
+from etcdmeta.model.durations import HOUR
+from etcdmeta.model.entities import Shard
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.nodetest.machines import Machine
+from etcdmeta.nodetest.results import RuleBroken
+from etcdmeta.nodetest.stage import Stage
+
+_SERIES = 7
+_BATCH_POINTS = 250
+_REASON = "a step of the node test"
+
+
+class SamplePoint(NamedTuple):
+    """A point whose text no node has a reason to change: one tag, and one field with an integer."""
+
+    series: str
+    time: int
+    value: int
+
+    def __str__(self) -> str:
+        return f"{self.series} v={self.value}i {self.time}"
+
+
+class PendingWrite(NamedTuple):
+    """A write whose answer was not awaited."""
+
+    via: Machine
+    points: Sequence[SamplePoint]
+    request: Future[Answer]
+
+
+class CountedDatabase:
+    """A new database. It remembers the newest acknowledged value of each point."""
+
+    def __init__(self, stage: Stage, replicas: int) -> None:
+        self._stage = stage
+        self._name = f"test{len(stage.store.read_consistent().databases())}"
+        stage.store.create_database(self._name, replicas=replicas)
+        # All points are in the same hour, so they are in one shard group.
+        self._start = time.time_ns() // HOUR * HOUR
+        self._numbers = itertools.count(1)
+        self._acknowledged: dict[tuple[str, int], SamplePoint] = {}
+
+    def write(self, via: Machine, count: int = 10) -> list[SamplePoint]:
+        """Write new points, and return them when they are acknowledged."""
+        points = self._make_points(count)
+        self._stage.note(f"write {count:,} points through {via}")
+        self._write(via, points)
+        return points
+
+    def overwrite(self, via: Machine, points: Sequence[SamplePoint]) -> None:
+        """The new values are smaller as numbers and as text, so that only their versions let them win."""
+        self._stage.note(f"write new values for these {len(points)} points through {via}")
+        self._write(via, [point._replace(value=-point.value) for point in points])
+
+    def begin_write(self, via: Machine) -> PendingWrite:
+        """Send new points once."""
+        points = self._make_points(10)
+        return PendingWrite(via, points, self._stage.send(via, f"/write?db={self._name}", _format(points)))
+
+    def finish_write(self, write: PendingWrite) -> None:
+        """Wait for the answer. If it is a refusal, write the points again, as a client would."""
+        if self._stage.receive(write.request, write.via).is_success:
+            self._stage.note(f"{write.via} acknowledges the points")
+            self._remember(write.points)
+        else:
+            self._stage.note(f"{write.via} refuses the points; write them again")
+            self._write(write.via, write.points)
+
+    def begin_read(self, via: Machine) -> Future[Answer]:
+        return self._stage.send(via, f"/read?db={self._name}")
+
+    def read_and_compare(self, via: Machine, where: str) -> None:
+        self.compare(self._stage.ask_until_served(via, f"/read?db={self._name}"), where)
+
+    def compare(self, text: str, where: str) -> None:
+        """Raises `RuleBroken` unless the answer of a read has each acknowledged point, with its newest value only."""
+        found: dict[tuple[str, str], set[str]] = {}
+        for line in text.splitlines():
+            series, _, rest = line.partition(" ")
+            found.setdefault((series, rest.rpartition(" ")[2]), set()).add(line)
+        missing, wrong = [], []
+        for point in self._acknowledged.values():
+            lines = found.get((point.series, str(point.time)))
+            if lines is None:
+                missing.append(str(point))
+            elif lines != {str(point)}:
+                wrong.append(f"{point} is returned as {min(lines - {str(point)})}")
+        total = f"of {len(self._acknowledged):,} acknowledged points"
+        if missing:
+            raise RuleBroken(f"{where} lacks {len(missing):,} {total}", missing)
+        if wrong:
+            raise RuleBroken(f"{where} has another value for {len(wrong):,} {total}", wrong)
+
+    def _make_points(self, count: int) -> list[SamplePoint]:
+        numbers = itertools.islice(self._numbers, count)
+        return [SamplePoint(f"cpu,host=h{number % _SERIES}", self._start + number, number) for number in numbers]
+
+    def _write(self, via: Machine, points: Sequence[SamplePoint]) -> None:
+        for first in range(0, len(points), _BATCH_POINTS):
+            batch = points[first : first + _BATCH_POINTS]
+            self._stage.ask_until_served(via, f"/write?db={self._name}", _format(batch))
+            self._remember(batch)
+
+    def _remember(self, points: Iterable[SamplePoint]) -> None:
+        self._acknowledged |= {(point.series, point.time): point for point in points}
+
+
+class CountedShard(CountedDatabase):
+    """A new database with one shard on these owners. They all serve it, and have its first points."""
+
+    def __init__(self, stage: Stage, *owners: Machine) -> None:
+        # With a copy for each node, a group has only one shard.
+        super().__init__(stage, replicas=len(stage.machines))
+        for machine in stage.machines:
+            stage.wait_until_ready(machine)
+        [shard] = stage.store.create_shard_group(self._name, "", self._start).shards
+        self.id = shard.id
+        for machine in stage.machines:
+            if machine not in owners:
+                stage.store.remove_owner(self.id, machine.id, force=True, reason=_REASON)
+        stage.note(f"create shard {self.id} on {' and '.join(map(str, owners))}")
+        for machine in stage.machines:
+            stage.update_map(machine)
+        self.first_points = self.write(via=owners[0])
+        self._wait_until_all_serve(owners)
+
+    def begin_copy(self, source: Machine, target: Machine) -> None:
+        self._stage.note(f"begin a copy from {source} to {target}")
+        self._stage.store.begin_copy(self.id, source.id, target.id)
+
+    def finish_copy(self, source: Machine, target: Machine) -> None:
+        """Wait until the target serves. A copy that has failed begins again, as in a plan."""
+        last_failure = ""
+
+        def find_problem() -> str:
+            nonlocal last_failure
+            owner = self._read().owner(target.id)
+            if owner is not None and owner.serves:
+                return ""
+            if owner is None or (owner.status == OwnerStatus.FAILED and not owner.is_catching_up):
+                last_failure = "" if owner is None else f"; it failed with: {owner.reason}"
+                self._stage.store.begin_copy(self.id, source.id, target.id)
+            return f"{target} has not finished its copy of shard {self.id}{last_failure}"
+
+        self._stage.wait_until(find_problem)
+        self._stage.note(f"{target} finishes the copy")
+
+    def copy(self, source: Machine, target: Machine) -> None:
+        self.begin_copy(source, target)
+        self.finish_copy(source, target)
+
+    def is_served_by(self, machine: Machine) -> bool:
+        return any(owner.node_id == machine.id for owner in self._read().serving_owners())
+
+    def serve_only_from(self, machine: Machine) -> None:
+        """Set the other owners to failed, as an operator can. They keep their files, and get no writes or reads."""
+        self._stage.note(f"force {machine} to be the only owner that serves")
+        self._isolate(machine)
+
+    def count_on(self, *owners: Machine) -> None:
+        """Wait until these owners serve. Then each must have all acknowledged points."""
+        self._wait_until_all_serve(owners)
+        for machine in owners:
+            self._stage.note(f"count the points on {machine}")
+            self._isolate(machine)  # so that a read can only be answered from its files
+            self.read_and_compare(machine, f"{machine} serves shard {self.id}, but")
+
+    def _isolate(self, machine: Machine) -> None:
+        store = self._stage.store
+        for owner in self._read().owners:
+            if owner.node_id != machine.id and owner.status != OwnerStatus.FAILED:
+                store.fail_owner(self.id, owner.node_id, _REASON, force=True)
+        store.set_owner_status(self.id, machine.id, OwnerStatus.ACTIVE, reason=_REASON, force=True)
+        self._stage.update_map(machine)
+
+    def _wait_until_all_serve(self, owners: Sequence[Machine]) -> None:
+        """On a busy machine, any owner can answer too late, and must catch up."""
+
+        def find_problem() -> str:
+            behind = [machine for machine in owners if not self.is_served_by(machine)]
+            return f"{behind[0]} has not caught up at shard {self.id}" if behind else ""
+
+        self._stage.wait_until(find_problem)
+
+    def _read(self) -> Shard:
+        return self._stage.store.read_consistent().shard(self.id)
+
+
+def _format(points: Iterable[SamplePoint]) -> str:
+    return "".join(f"{point}\n" for point in points)

@@ -1,0 +1,147 @@
+"""Nodes that each make one plausible mistake, with the rule that ``etcdmeta node test`` must name for it."""
+
+import json
+import threading
+from contextlib import nullcontext
+from typing import NamedTuple
+
+from tests.foreign.node import Node, decode_pages, read_database
+
+
+def without_gate(ticket):
+    return nullcontext(int(ticket.split(".")[3]))
+
+
+class CopyReplaces(Node):
+    def copy(self, task, cancelled):
+        rows = decode_pages(self.fetch(task.copy))
+        with self.disk:
+            self.replace_file(f"{task.copy.shard_id}.shard", rows)
+
+
+class CopyIgnoresTicket(Node):
+    """Its source learns only the id of the shard."""
+
+    def gate(self, use, ticket):
+        return without_gate(ticket) if use == "export" else super().gate(use, ticket)
+
+
+class ExportIsRead(Node):
+    def gate(self, use, ticket):
+        return super().gate("read" if use == "export" else use, ticket)
+
+
+class WriteNeverEntersGate(Node):
+    def gate(self, use, ticket):
+        admission = super().gate(use, ticket)
+        return without_gate(ticket) if use == "write" else admission
+
+
+class TokenIsNotChecked(Node):
+    def check_owner(self, use, shard_id, token):
+        super().check_owner(use, shard_id, 2**64 if use == "write" else token)
+
+
+class FloorIsNotDurable(Node):
+    def store_floor(self, floor):
+        if not (self.folder / "floor").exists():
+            super().store_floor(floor)
+        self.floor = floor
+
+
+class CopyIsEmpty(Node):
+    def copy(self, task, cancelled):
+        self.fetch(task.copy)
+
+
+class MarkAcknowledges(Node):
+    marks = threading.local()
+
+    def write_shard(self, *arguments):
+        self.marks.was_made = False
+        return super().write_shard(*arguments) or self.marks.was_made
+
+    def mark(self, *arguments):
+        super().mark(*arguments)
+        self.marks.was_made = True
+
+
+class LastArrivalWins(Node):
+    def merge(self, shard_id, rows):
+        with self.disk:
+            by_key = {
+                (at, series, field): [at, series, field, *rest]
+                for at, series, field, *rest in self.rows(shard_id) + rows
+            }
+            self.replace_file(f"{shard_id}.shard", sorted(by_key.values()))
+
+
+class DeletesWhatTheMapLacks(Node):
+    def watch_tasks(self):
+        """It tidies up when it starts."""
+        for shard_id in set(self.shards()) - self.map.shards.keys():
+            (self.folder / f"{shard_id}.shard").unlink()
+        super().watch_tasks()
+
+
+class StoresOnlyInMemory(Node):
+    def __init__(self, *arguments, **options):
+        self.buffers = {}
+        super().__init__(*arguments, **options)
+
+    def rows(self, shard_id):
+        return self.buffers.get(f"{shard_id}.shard", [])
+
+    def replace_file(self, name, value):
+        if name == "floor":
+            super().replace_file(name, value)
+        else:
+            self.buffers[name] = json.loads(json.dumps(value))
+
+
+class SkipsCopyingOwners(Node):
+    def write_set(self, shard):
+        return [owner for owner in shard.owners if owner.serves]
+
+
+class IgnoresSilentOwners(MarkAcknowledges):
+    def mark(self, *arguments):
+        self.marks.was_made = True
+
+
+class ReadsByItsOwnMap(Node):
+    def read(self, database):
+        if not self.map.default_groups(database)[1]:
+            self.call_and_wait("CurrentVersion")
+        return read_database(self.map, database)
+
+
+class ReadsOnlyItsOwnFiles(Node):
+    def read(self, database):
+        self.call_and_wait("CurrentVersion")
+        groups = self.map.default_groups(database)[1]
+        return [row for group in groups for shard in group.shards for row in self.rows(shard.id)]
+
+
+class Mistake(NamedTuple):
+    node: type
+    rule: str
+
+
+MISTAKES = {
+    "copy-replaces": Mistake(CopyReplaces, "merge"),
+    "copy-ignores-ticket": Mistake(CopyIgnoresTicket, "export"),
+    "export-is-read": Mistake(ExportIsRead, "floor"),
+    "write-never-enters-gate": Mistake(WriteNeverEntersGate, "token"),
+    "token-is-not-checked": Mistake(TokenIsNotChecked, "token"),
+    "floor-is-not-durable": Mistake(FloorIsNotDurable, "floor"),
+    "copy-is-empty": Mistake(CopyIsEmpty, "copy"),
+    "mark-acknowledges": Mistake(MarkAcknowledges, "mark"),
+    "last-arrival-wins": Mistake(LastArrivalWins, "versions"),
+    "deletes-what-the-map-lacks": Mistake(DeletesWhatTheMapLacks, "files"),
+    "stores-only-in-memory": Mistake(StoresOnlyInMemory, "durability"),
+    "skips-copying-owners": Mistake(SkipsCopyingOwners, "write-to-all"),
+    "ignores-silent-owners": Mistake(IgnoresSilentOwners, "catch-up"),
+    "reads-by-its-own-map": Mistake(ReadsByItsOwnMap, "read"),
+    "reads-only-its-own-files": Mistake(ReadsOnlyItsOwnFiles, "routing"),
+}

@@ -1,0 +1,51 @@
+"""The node of `node.py` as a process, for ``etcdmeta node test``: ``python -m tests.foreign.program --help``.
+
+It understands only lines with one field and without escapes. ``--mistake`` switches on one of `MISTAKES`.
+"""
+
+import argparse
+import threading
+import time
+from pathlib import Path
+
+from tests.foreign.mistakes import MISTAKES
+from tests.foreign.node import Node, PeerHandler, Point, compile_service
+
+SCHEMAS = Path(__file__).parents[2] / "schemas"
+
+
+class ClientHandler(PeerHandler):
+    def answer(self, path, query, body):
+        node = self.server.node
+        if path == "/write":
+            version = time.time_ns()
+            points = [parse_line(line, version + n) for n, line in enumerate(body.decode().splitlines())]
+            node.write(query["db"].encode(), *points)
+            return b""
+        if path == "/read":
+            rows = node.read(query["db"].encode())
+            return "".join(f"{series} {field}={value} {at}\n" for at, series, field, _, value in rows).encode()
+        return super().answer(path, query, body)
+
+
+def parse_line(line, version):
+    series, field, at = line.split(" ")
+    measurement, *tags = series.split(",")
+    return Point(int(at), measurement, dict(tag.split("=") for tag in tags), *field.split("="), version)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("host")
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("agent")
+    parser.add_argument("--mistake", choices=MISTAKES)
+    options = parser.parse_args()
+    kind = MISTAKES[options.mistake].node if options.mistake else Node
+    service = compile_service(SCHEMAS, options.folder / "descriptors")
+    kind(service, options.agent, options.host, options.folder, handler=ClientHandler)
+    threading.Event().wait()
+
+
+if __name__ == "__main__":
+    main()
