@@ -17,12 +17,13 @@ import pytest
 from google.rpc import error_details_pb2
 
 import etcdmeta
-from etcdmeta import MetaStore, admin, agent, embedded, errors, replication, testing
+from etcdmeta import MetaStore, admin, agent, embedded, errors, node, replication, testing
 from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.settings import CliSettings
 from etcdmeta.embedded import Cluster
+from etcdmeta.embedded.ports import PortLease
 from etcdmeta.report.printed_commands import has_command
 from etcdmeta.rpc import commands as rpc_commands
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
@@ -65,10 +66,16 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 @pytest.mark.parametrize("block", find_blocks("python"), ids=lambda block: block.name)
 def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str) -> None:
     text = block.text.replace("localhost:2379", ",".join(etcd_cluster.endpoints)).replace('"prod"', f'"{etcd_prefix}"')
+    # tests/nodetest runs the example that is a server.
+    name = "server" if "main(MyStorage)" in text else "__main__"
     with ExitStack() as stack:
+        if "127.0.0.1:8088" in text:
+            lease = PortLease("127.0.0.1", 1)
+            stack.callback(lease.release)
+            text = text.replace("127.0.0.1:8088", f"127.0.0.1:{lease.ports[0]}")
         if block.page == page("admin"):  # it is about a cluster that runs
             stack.enter_context(simulated_copies(stack.enter_context(small_cluster(None, etcd_cluster, etcd_prefix))))
-        exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": "__main__"})
+        exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": name})
 
 
 @pytest.mark.long
@@ -243,7 +250,7 @@ def test_named_parts_of_the_library_exist() -> None:
         for name in re.findall(r"`((?:etcd|meta|proxy|local)_\w+)`", text):
             assert hasattr(plugin, name) or hasattr(testing, name), name
         for name in re.findall(r"`([A-Z][a-z]\w+)`", text):
-            places = (errors, etcdmeta, agent, embedded, copying, replication, error_details_pb2)
+            places = (errors, etcdmeta, agent, embedded, copying, node, replication, error_details_pb2)
             assert name in calls | ALERTS or any(hasattr(place, name) for place in places), f"{path.name}: {name}"
 
 

@@ -1,0 +1,72 @@
+"""`etcdmeta node test` passes correct nodes, and names the rule that a mistake breaks."""
+
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from etcdmeta.nodetest import run_node_test
+from etcdmeta.nodetest.scenarios import SCENARIOS
+from tests.docs.pages import ROOT, read_blocks
+from tests.foreign.mistakes import MISTAKES
+
+DOCS = ROOT / "etcdmeta" / "docs"
+EMBEDDED = ["--host", "{host}", "--data-dir", "{folder}", "--endpoints", "{etcd}"]
+FOREIGN = [sys.executable, "-m", "tests.foreign.program", "{host}", "{folder}", "{agent}"]
+TIMEOUT = 290
+"""More than the default, for busy machines."""
+
+
+@pytest.fixture(autouse=True)
+def in_the_repository(monkeypatch):
+    monkeypatch.chdir(ROOT)
+
+
+def assert_passes(command):
+    result = run_node_test(command, timeout=TIMEOUT)
+    assert result.passed, str(result)
+    assert [rule.status for rule in result.rules] == ["passed"] * len(SCENARIOS)
+    assert result.logs is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param([sys.executable, "-m", "etcdmeta.reference", *EMBEDDED], id="reference"),
+        pytest.param([sys.executable, "-m", "tests.node.lmdb_node", *EMBEDDED], id="lmdb"),
+        pytest.param(FOREIGN, id="foreign"),
+    ],
+)
+def test_a_correct_node_passes(command):
+    assert_passes(command)
+
+
+@pytest.mark.long
+def test_the_node_of_the_manual_passes(tmp_path):
+    (tmp_path / "my_node.py").write_text(next(read_blocks(DOCS / "storage.md")).text)
+    assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", MISTAKES)
+def test_a_mistake_breaks_its_rule(name):
+    rule = MISTAKES[name].rule
+    result = run_node_test([*FOREIGN, "--mistake", name], only=[rule], timeout=360)
+    assert not result.passed
+    shutil.rmtree(result.logs)
+    assert result.failure.name == rule
+    assert result.failure.points, f"the test must show lost points, not this: {result.failure.problem}"
+
+
+def test_each_rule_has_a_mistake_that_proves_it():
+    assert {mistake.rule for mistake in MISTAKES.values()} == {scenario.name for scenario in SCENARIOS}
+
+
+def test_the_manual_has_each_rule():
+    listed = re.findall(r"^\| `([a-z-]+)` \|", (DOCS / "node-test.md").read_text(), re.MULTILINE)
+    assert listed == [scenario.name for scenario in SCENARIOS]
+    for scenario in SCENARIOS:
+        assert f"## {scenario.heading}\n" in Path(DOCS, f"{scenario.page}.md").read_text()
