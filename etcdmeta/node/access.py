@@ -56,7 +56,16 @@ class PortAccess:
         if self._rules.join:
             return self._rules.allows(Right.JOIN, names)
         hosts = {node.host.rpartition(":")[0].strip("[]") for node in self._store().latest().nodes()}
-        return any(matches(name, host) for name in names if name != "*" for host in hosts)
+        return any(_names_host(name, host) for name in names for host in hosts)
+
+
+def _names_host(name: str, host: str) -> bool:
+    """Whether a name in a certificate stands for a host. As in TLS, a wildcard is the whole first label of a name."""
+    with suppress(ValueError):
+        return name == str(ipaddress.ip_address(host))
+    domain = name.removeprefix("*.")
+    is_wildcard = domain != name and "." in domain and "*" not in domain
+    return matches(name, host) if is_wildcard else name.lower() == host.lower()
 
 
 def _find_names(connection: ssl.SSLObject) -> list[str]:
@@ -71,10 +80,11 @@ def _find_names(connection: ssl.SSLObject) -> list[str]:
     return names
 
 
-def check_own_certificate(tls: MutualTls, host: str) -> None:
-    """Raises `ConfigurationInvalid` if another node with the same files could not connect to this one.
+def check_own_certificate(tls: MutualTls, host: str, rules: Rules) -> None:
+    """Raises `ConfigurationInvalid` if another node with the same files and rules would not accept this one.
 
-    Such a node would join and get shards, and then be marked at every write. So it shakes hands with itself, in memory.
+    Such a node would join and get shards. Then the others would mark it at every write, or it would mark them, because
+    they refuse its writes. So it shakes hands with itself, in memory.
     """
     name, _ = parse_host_port(host)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -92,3 +102,11 @@ def check_own_certificate(tls: MutualTls, host: str) -> None:
             rule="it names the host of --host, is valid for servers and clients, and is signed by --tls-client-ca",
             remedy="create it as `etcdmeta help production` shows, or use a name of the certificate in --host",
         ) from None
+    names = _find_names(server)
+    if rules.join and not rules.allows(Right.JOIN, names):
+        raise ConfigurationInvalid(
+            f"other nodes would not accept the certificate of {host}: none of its names matches --allow-join",
+            value=", ".join(dict.fromkeys(names)),
+            rule="with --allow-join, nodes take rows only from certificates that match it",
+            remedy=f"add {name} to --allow-join on all nodes, or use a certificate that matches",
+        )
