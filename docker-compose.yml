@@ -1,22 +1,30 @@
-# Three etcd members and three agents on this machine, for trying out. The data is kept in volumes. Use three machines
-# and TLS in production: here nothing is encrypted, and everybody who can connect to a port may do everything. The ports
-# are published only on loopback.
+# Three etcd members and three database nodes on this machine, for trying out. The services agent-1 to agent-3 each run
+# a reference node with its agent. The data is kept in volumes. Use three machines and TLS in production: here nothing
+# is encrypted, and everybody who can connect to a port may do everything. The ports are published only on loopback.
 #
 #   docker compose up -d            (Compose v1: docker-compose up -d; etcd alone: … up -d etcd-1 etcd-2 etcd-3)
 #   etcdmeta --endpoints localhost:2379,localhost:22379,localhost:32379 health
 #   etcdmeta agent status localhost:8188 localhost:28188 localhost:38188
+#
+# When `docker compose ps` shows the nodes as healthy, create a database, write to one node and read from another:
+#
+#   docker compose exec agent-1 etcdmeta db create weather --replicas 2
+#   curl -i 'http://localhost:18088/write?db=weather' --data-binary 'air,city=Oslo temperature=3.5'
+#   curl 'http://localhost:28088/read?db=weather'
 #
 # The status page is at http://localhost:9188/ and asks for an admin's password. Create the admin:
 #
 #   docker compose exec agent-1 etcdmeta user create admin --admin
 #
 # ETCDMETA_ETCD_IMAGE       another etcd image; scripts/etcd-image builds one without access to a registry
-# ETCDMETA_AGENT_IMAGE      name of the agents' image; if it does not exist, it is built from this checkout.
+# ETCDMETA_AGENT_IMAGE      name of the nodes' image; if it does not exist, it is built from this checkout.
+#                           `docker compose build` renews it, which an image from before release 0.3.0 needs.
 #                           scripts/agent-image builds one without access to a registry
-# ETCDMETA_BASE_IMAGE       base of the agents' image, see scripts/Dockerfile
+# ETCDMETA_BASE_IMAGE       base of the nodes' image, see scripts/Dockerfile
 # ETCDMETA_ETCD_PORT_1…3    the members' client ports on loopback
+# ETCDMETA_NODE_PORT_1…3    the nodes' ports on loopback: /write and /read. The first is 18088: InfluxDB uses 8088
 # ETCDMETA_AGENT_PORT_1…3   the agents' ports on loopback
-# ETCDMETA_HTTP_PORT_1…3    the agents' HTTP ports on loopback: status page, metrics, InfluxQL
+# ETCDMETA_HTTP_PORT_1…3    the agents' HTTP ports on loopback: status page, metrics, InfluxQL, /write with a password
 
 x-etcd: &etcd
   image: ${ETCDMETA_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.14}
@@ -43,12 +51,16 @@ x-etcd-environment: &etcd-environment
   ETCD_AUTO_COMPACTION_RETENTION: 1h
 
 x-agent: &agent
-  image: ${ETCDMETA_AGENT_IMAGE:-etcdmeta-agent}
+  # Compose builds an image only if it is missing. The version in its name keeps one of an earlier release from running.
+  image: ${ETCDMETA_AGENT_IMAGE:-etcdmeta-agent:0.3.0}
   build:
     context: .
     dockerfile: scripts/Dockerfile
     args:
       BASE_IMAGE: ${ETCDMETA_BASE_IMAGE:-python:3.11-slim}
+  # The node takes the options of `etcdmeta agent run`, the image's own entry point. It keeps the identity that a bare
+  # agent has left in its volume.
+  entrypoint: [python, -m, etcdmeta.reference]
   init: true
   restart: unless-stopped
   stop_grace_period: 15s
@@ -86,12 +98,14 @@ services:
     volumes: ["etcd-3:/etcd-data"]
 
   # --insecure allows an agent to listen on other addresses than loopback without TLS. Never use it on a shared network.
+  # Like its agent, the node then listens on all addresses, so the others reach it over each network that they share.
   agent-1:
     <<: *agent
     command: [--data-dir=/var/lib/etcdmeta, "--host=agent-1:8088", "--listen=0.0.0.0:8188", "--advertise=agent-1:8188",
               "--metrics=0.0.0.0:9188", --insecure]
     networks: [access-1, agents, etcd]
-    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_1:-8188}:8188", "127.0.0.1:${ETCDMETA_HTTP_PORT_1:-9188}:9188"]
+    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_1:-8188}:8188", "127.0.0.1:${ETCDMETA_HTTP_PORT_1:-9188}:9188",
+            "127.0.0.1:${ETCDMETA_NODE_PORT_1:-18088}:8088"]
     volumes: ["agent-1:/var/lib/etcdmeta"]
 
   agent-2:
@@ -99,7 +113,8 @@ services:
     command: [--data-dir=/var/lib/etcdmeta, "--host=agent-2:8088", "--listen=0.0.0.0:8188", "--advertise=agent-2:8188",
               "--metrics=0.0.0.0:9188", --insecure]
     networks: [access-2, agents, etcd]
-    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_2:-28188}:8188", "127.0.0.1:${ETCDMETA_HTTP_PORT_2:-29188}:9188"]
+    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_2:-28188}:8188", "127.0.0.1:${ETCDMETA_HTTP_PORT_2:-29188}:9188",
+            "127.0.0.1:${ETCDMETA_NODE_PORT_2:-28088}:8088"]
     volumes: ["agent-2:/var/lib/etcdmeta"]
 
   agent-3:
@@ -107,7 +122,8 @@ services:
     command: [--data-dir=/var/lib/etcdmeta, "--host=agent-3:8088", "--listen=0.0.0.0:8188", "--advertise=agent-3:8188",
               "--metrics=0.0.0.0:9188", --insecure]
     networks: [access-3, agents, etcd]
-    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_3:-38188}:8188", "127.0.0.1:${ETCDMETA_HTTP_PORT_3:-39188}:9188"]
+    ports: ["127.0.0.1:${ETCDMETA_AGENT_PORT_3:-38188}:8188", "127.0.0.1:${ETCDMETA_HTTP_PORT_3:-39188}:9188",
+            "127.0.0.1:${ETCDMETA_NODE_PORT_3:-38088}:8088"]
     volumes: ["agent-3:/var/lib/etcdmeta"]
 
 # Disconnecting an agent from `etcd`, `agents` or both simulates a network failure. Its published port still works,

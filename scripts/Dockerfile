@@ -1,4 +1,5 @@
 # Image of the agent. Build it in the top directory: docker build --file scripts/Dockerfile --tag etcdmeta-agent .
+# It also contains the reference node, which takes the same options: docker-compose.yml selects it as the entry point.
 # Without access to a registry: run scripts/base-image, and add --build-arg BASE_IMAGE=etcdmeta-base:local.
 ARG BASE_IMAGE=python:3.11-slim
 FROM ${BASE_IMAGE}

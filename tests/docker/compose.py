@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import select
 import shutil
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -69,13 +71,14 @@ def compose_command() -> tuple[str, ...] | None:
 
 
 class Compose:
-    """Three etcd members in containers, ``etcd-1`` to ``etcd-3``, and optionally agents, ``agent-1`` to ``agent-3``."""
+    """Three etcd members in containers, ``etcd-1`` to ``etcd-3``, and optionally nodes, ``agent-1`` to ``agent-3``."""
 
     def __init__(self) -> None:
         command = compose_command()
         assert command is not None
         pages = tuple(name.replace("agent", "http") for name in AGENTS)
-        names = NAMES + AGENTS + pages
+        nodes = tuple(name.replace("agent", "node") for name in AGENTS)
+        names = NAMES + AGENTS + pages + nodes
         self._lease = PortLease("127.0.0.1", len(names))
         self.project = f"etcdmeta-test-{secrets.token_hex(4)}"
         self._lock = ProjectLock(self.project)
@@ -83,6 +86,7 @@ class Compose:
         self.endpoints = {name: addresses[name] for name in NAMES}
         self.agents = {name: addresses[name] for name in AGENTS}
         self.pages = [addresses[name] for name in pages]
+        self.nodes = {agent: addresses[name] for agent, name in zip(AGENTS, nodes, strict=True)}
         image = os.environ.get("ETCDMETA_ETCD_IMAGE", "")
         if not image:
             run("scripts/etcd-image")
@@ -106,14 +110,18 @@ class Compose:
         for name in NAMES:
             self.wait_for_health(name)
 
-    def up_agents(self) -> None:
-        """Starts the agents. Does not wait until they are ready."""
+    def up_agents(self, *names: str, bare: bool = False) -> None:
+        """Starts these nodes, and does not wait for them. ``bare``: only agents, by the image's own entry point."""
         image = os.environ.get("ETCDMETA_AGENT_IMAGE", "")
         if not image:
             run("scripts/agent-image", timeout=BUILD_SECONDS)
             image = LOCAL_AGENT_IMAGE
         self._environment["ETCDMETA_AGENT_IMAGE"] = image
-        self.compose("up", "--detach", "--no-build", *AGENTS)
+        with tempfile.NamedTemporaryFile("w", suffix=".yml") as without_nodes:
+            without_nodes.write(re.sub(r"  entrypoint: .*\n", "", (ROOT / "docker-compose.yml").read_text()))
+            without_nodes.flush()
+            options = ("--file", without_nodes.name, "--project-directory", str(ROOT)) if bare else ()
+            self.compose(*options, "up", "--detach", "--no-build", *names)
 
     def remove_agents(self) -> None:
         """Removes the agents' containers. Their volumes stay until `remove`."""

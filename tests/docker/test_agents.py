@@ -1,20 +1,21 @@
-"""The agents of docker-compose.yml during network failures and restarts."""
+"""The nodes of docker-compose.yml and their agents, also during network failures and restarts."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import re
+import shlex
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import pytest
 
+from etcdmeta.demo.writer import ask_node
 from etcdmeta.errors import OutcomeUnknown, Unavailable
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.store import FollowerState, MetaStore
-from tests.agent.client import wait_until
 from tests.docker.agents import (
     DATABASE,
     SECONDS,
@@ -28,20 +29,34 @@ from tests.docker.agents import (
 )
 from tests.docker.compose import AGENTS, NAMES, Compose, run
 from tests.docs.pages import ROOT
+from tests.store.worlds import wait_until
 
 pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("docker"), pytest.mark.timeout(600)]
 """The long timeout includes building the images."""
 
+HEADER = (ROOT / "docker-compose.yml").read_text().partition("\n\n")[0]
+INHERITED = "inherited"
+"""A database whose shards the bare agents have owned."""
+
 
 @pytest.fixture(scope="module")
 def agents(own_compose: Compose) -> Iterator[Compose]:
-    """Three agents that follow etcd. A test that breaks something must repair it."""
+    """Three nodes whose agents follow etcd. A test that breaks something must repair it.
+
+    Bare agents have used the volumes of the first two, as they do in the file of release 0.2.0. The third is new.
+    """
     compose = own_compose
     compose.add_network("side")
     try:
-        compose.up_agents()
+        compose.up_agents(*AGENTS[:2], bare=True)
+        for name in AGENTS[:2]:
+            wait_for(compose, name, follows_etcd)
+        run_in(compose, "agent-1", f"etcdmeta db create {INHERITED} --replicas 2")
+        run_in(compose, "agent-1", f"etcdmeta group create {INHERITED}.autogen --at 1970-01-01T00:00:00Z")
+        compose.up_agents(*AGENTS)
         for name in AGENTS:
             wait_for(compose, name, follows_etcd)
+            compose.wait_for_health(name)
         with open_store(compose) as store:
             store.create_database(DATABASE)
         yield compose
@@ -49,6 +64,10 @@ def agents(own_compose: Compose) -> Iterator[Compose]:
         compose.remove_agents()
         # Only now: packets to an address of a removed network would leave the machine through the default route.
         compose.remove_network("side")
+
+
+def run_in(compose: Compose, name: str, script: str) -> str:
+    return compose.compose("exec", "-T", name, "sh", "-c", script)
 
 
 @pytest.fixture
@@ -110,8 +129,8 @@ def others(name: str) -> list[str]:
 
 
 def test_the_comment_of_the_file_leads_to_the_status_page(agents):
-    name, command = re.search(r"docker compose exec (\S+) (.+)", (ROOT / "docker-compose.yml").read_text()).groups()
-    agents.compose("exec", "-T", name, "sh", "-c", f"echo secret | {command} --password-file -")
+    name, command = re.search(r"docker compose exec (\S+) (etcdmeta user .+)", HEADER).groups()
+    run_in(agents, name, f"echo secret | {command} --password-file -")
     with open_store(agents) as store:
         generation = store.read_consistent().generation
     for name, address in zip(AGENTS, agents.pages, strict=True):
@@ -120,6 +139,57 @@ def test_the_comment_of_the_file_leads_to_the_status_page(agents):
             headers = {"Authorization": "Token admin:secret", "Host": "localhost:9188"}
             with urllib.request.urlopen(urllib.request.Request(f"http://{address}{path}", headers=headers)) as response:
                 assert text in response.read()
+        assert ask_node(address, f"/write?db={INHERITED}&u=admin&p=secret", "", timeout=SECONDS).status == 204
+
+
+def test_the_comment_of_the_file_leads_to_a_stored_point(agents: Compose) -> None:
+    run_in(agents, *re.search(r"docker compose exec (\S+) (etcdmeta db .+)", HEADER).groups())
+    commands = "\n".join(re.findall(r"^#   (curl .+)", HEADER, re.MULTILINE))
+    defaults = re.findall(r"ETCDMETA_NODE_PORT_\d:-(\d+)", (ROOT / "docker-compose.yml").read_text())
+    addresses = dict(zip(defaults, agents.nodes.values(), strict=True))
+    commands = re.sub(r"localhost:(\d+)", lambda match: addresses[match[1]], commands)
+    written, read = (run(*shlex.split(line), env={"no_proxy": "*"}) for line in commands.splitlines())
+    assert written.startswith("HTTP/1.1 204")
+    assert re.fullmatch(r"air,city=Oslo temperature=3\.5 \d+\n", read)
+
+
+def ask_until(compose: Compose, name: str, status: int, path: str, body: str | None = None) -> str:
+    """Repeats a request, because owners may have to catch up after an earlier test."""
+    deadline = time.monotonic() + SECONDS
+    while (answer := ask_node(compose.nodes[name], path, body, timeout=SECONDS)).status != status:
+        assert time.monotonic() < deadline, f"{name}: {answer}\n{compose.logs(name)}"
+    return answer.text
+
+
+def write_everywhere(compose: Compose, measurement: str) -> set[str]:
+    """Writes a point through each node to both owners, and returns the lines."""
+    lines = {name: f"{measurement},through={name} v=1i 1" for name in AGENTS}
+    for name, line in lines.items():
+        ask_until(compose, name, 204, f"/write?db={INHERITED}&min_copies=2", line)
+    return set(lines.values())
+
+
+def assert_readable(compose: Compose, lines: set[str], names: Sequence[str] = AGENTS) -> None:
+    for name in names:
+        assert lines <= set(ask_until(compose, name, 200, f"/read?db={INHERITED}").splitlines())
+
+
+def test_nodes_take_over_the_identities_and_shards_of_bare_agents(agents: Compose, store: MetaStore) -> None:
+    ids = [wait_for(agents, name, follows_etcd).node_id for name in AGENTS]
+    assert (sorted(ids[:2]), ids[2]) == ([1, 2], 3)
+    assert_readable(agents, write_everywhere(agents, "taken_over"))
+    [shard] = next(iter(store.read_consistent().policy(INHERITED).groups())).shards
+    for name in AGENTS[:2]:
+        assert f"{shard.id}.sqlite" in run_in(agents, name, "ls shards").split()
+
+
+@pytest.mark.parametrize("network", ["etcd", "agents"])
+def test_nodes_reach_each_other_without_one_network(agents: Compose, network: str) -> None:
+    with network_failure(agents) as repairs:
+        disconnect(agents, repairs, "agent-1", network)
+        lines = write_everywhere(agents, f"without_{network}")
+        assert_readable(agents, lines, others("agent-1"))  # a read needs etcd
+    assert_readable(agents, lines)
 
 
 def test_three_agents_form_one_cluster_of_live_nodes(agents: Compose, store: MetaStore) -> None:
@@ -180,8 +250,10 @@ def test_an_agent_without_etcd_and_peers_serves_old_data(agents: Compose) -> Non
             assert not later.freshness.live
             assert (later.generation, later.node_id) == (first.generation, first.node_id)
             assert queries(own_store)[-1] == "before"
-            wait_until(lambda: own_store.freshness().state is FollowerState.STALE, "the client knows of the failure")
-            wait_until(lambda: own_store.freshness().age > age, "the client's data gets older, too")
+            wait_until(
+                lambda: own_store.freshness().state is FollowerState.STALE, "the client knows of the failure", SECONDS
+            )
+            wait_until(lambda: own_store.freshness().age > age, "the client's data gets older, too", SECONDS)
             with pytest.raises((Unavailable, OutcomeUnknown)):
                 create(own_store, "refused", timeout=3.0)
         own_store.wait_for(lambda current: current.database(DATABASE).find_query("not seen"), SECONDS)
@@ -224,6 +296,7 @@ def test_an_agent_that_only_reaches_an_isolated_etcd_leader(agents: Compose) -> 
 
 
 def test_rolling_restarts_with_active_clients(agents: Compose) -> None:
+    points = write_everywhere(agents, "before_restarts")
     with never_goes_back(agents), Traffic(agents) as traffic:
         traffic.wait_for_more()
         for name in NAMES:
@@ -246,3 +319,4 @@ def test_rolling_restarts_with_active_clients(agents: Compose) -> None:
             own_store.read_consistent()
             found = [query for query in queries(own_store) if query.startswith("traffic-")]
             assert sorted(found) == sorted(written)
+    assert_readable(agents, points | write_everywhere(agents, "after_restarts"))
