@@ -1,4 +1,4 @@
-"""Examples, data and agents of each release work with today's code.
+"""Examples, data, agents and nodes of each release work with today's code.
 
 ``scripts/compat`` runs this file. ``scripts/test`` does not, because it needs the history of the repository.
 """
@@ -25,6 +25,7 @@ from etcdmeta.backup.file import EPHEMERAL_PREFIXES
 from etcdmeta.commands.group_maintenance import ExpireShardGroups
 from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.consensus.etcd import EtcdStrategy
+from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.influxdb import decode
@@ -32,6 +33,7 @@ from etcdmeta.records import keys
 from etcdmeta.rpc.commands import COMMANDS, command_to_wire
 from tests.backup.sample_cluster import DAY, NOW, read_records
 from tests.cli.small_cluster import simulated_copies, small_cluster
+from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.versions import RELEASES, ROOT, SECONDS, Version
 from tests.docs.pages import read_blocks, read_steps
@@ -443,3 +445,53 @@ def test_old_agents_that_delegate(release, old, new):
     with new.agent("db-1") as newer, old.agent("db-2", "--join", newer.address, "--delegate", ready=False) as older:
         expected = "upgrade delegating agents first" if release == "7e1ce21" else "node 2 is live"
         older.wait_until(lambda: expected in older.log.read_text())
+
+
+# --- Reference nodes
+
+
+@pytest.mark.parametrize("release", [pytest.param("db753f9", marks=pytest.mark.xdist_group("db753f9"))], indirect=True)
+def test_reference_nodes_side_by_side(old, new):
+    """Each step builds on the points of the earlier ones. Earlier releases have no reference node."""
+    options = "--endpoints", new.endpoints[0], "--cluster", new.cluster, "--ttl", "60", "--grace", "3600"
+    with ExitStack() as stack:
+        older, newer = nodes = stack.enter_context(reference_nodes(2, new.directory))
+        versions = {older: old, newer: new}
+        for node in nodes:
+            versions[node].start_node(node, *options)
+        for node in nodes:
+            node.wait_until_ready()
+        store = stack.enter_context(MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS))
+        store.wait_for(lambda snapshot: all(snapshot.is_live(node.id) for node in nodes), SECONDS)
+        _, listed = new.run("db create mixed --replicas 1", "node list")
+        assert {node["version"] for node in listed.json["items"]} == {"0.2.0", etcdmeta.__version__}
+        cluster = MixedNodes(store, "mixed", nodes)
+
+        # Each node owns one shard, so half of every write and read crosses the wire. The ranges overlap.
+        cluster.write(older, make_lines(range(1800), "first"))
+        cluster.write(newer, make_lines(range(1500, 3300), "second"))
+        cluster.write(older, make_lines(range(3200, 3400), "third"))
+        cluster.check_reads()
+        shards = cluster.shards()
+        assert sorted(owner.node_id for shard in shards for owner in shard.owners) == [1, 2]
+        assert min(len(rows) for rows in cluster.read_files().values()) > 5000, "more than one page of either version"
+
+        sources = {shard.id: shard.owners[0].node_id for shard in shards}
+        new.run(*(f"shard copy {shard} --from n{source} --to n{3 - source}" for shard, source in sources.items()))
+        cluster.check_files()
+
+        for number, (absent, present) in enumerate(((newer, older), (older, newer))):
+            absent.stop()
+            cluster.write(present, make_lines(range(3350, 3450 + 50 * number), f"missed {number}"))
+            assert all(len(shard.serving_owners()) == 1 for shard in cluster.shards())
+            versions[absent].start_node(absent, *options)
+            absent.wait_until_ready()
+            cluster.check_files()
+
+        identity = older.id
+        newer.stop()  # so that all points come from the old node's files
+        new.start_node(older, *options)
+        older.wait_until_ready()
+        assert older.id == identity
+        cluster.write(older, make_lines(range(10), "upgraded"))
+        cluster.check_reads([older])

@@ -103,6 +103,13 @@ class Version:
             assert not check or result.code == 0, f"{result.line}: {result.code}\n{result.err}"
         return results
 
+    def start_node(self, node, *options):
+        """Starts this version's reference node in the place of a `ReferenceNode`. Does not wait."""
+        node.stop()
+        addresses = "--host", node.host, "--listen", node.agent
+        command = [sys.executable, "-m", "etcdmeta.reference", "--data-dir", node.folder.name, *addresses, *options]
+        node.launch(command, node.folder.parent, PYTHONPATH=str(self.path))
+
     @contextmanager
     def agent(self, name, *flags, ready=True):
         """The agent of the node ``name:8088``, with the data directory ``name``."""
