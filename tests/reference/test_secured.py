@@ -1,0 +1,233 @@
+"""Reference nodes that are set up as the production guide says, with mutual TLS and etcd's authentication."""
+
+import json
+import re
+import socket
+import ssl
+from contextlib import ExitStack
+from urllib.parse import quote
+
+import pytest
+
+from etcdmeta.demo.census import count_points, read_shard_file
+from etcdmeta.demo.writer import Writer, ask_node
+from etcdmeta.replication.tickets import make_destination
+from tests.agent.certs import Authority, write
+from tests.reference.guide import PASSWORDS, SECONDS, ask, find_block, install_site
+from tests.store.worlds import wait_until
+
+WRITE, READ = "/write?db=weather", "/read?db=weather"
+OLD_POINT = "air v=1i 1"
+
+
+@pytest.fixture
+def install(tmp_path, etcd_cluster_factory):
+    """Sets up so many machines."""
+    with ExitStack() as stack:
+        yield lambda count: stack.enter_context(install_site(tmp_path, etcd_cluster_factory(1), count))
+
+
+class SecuredWriter(Writer):
+    def __init__(self, client, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self._client = client
+
+    def _post(self, lines):
+        answer = ask(self._client, self._random.choice(self.hosts), WRITE, lines)
+        return "" if answer.status == 204 else str(answer)
+
+
+def create_database(site):
+    """Follows the guide, and waits until every agent knows the users."""
+    site.operate(find_block("--admin") + find_block("db create"))
+    for machine in site.machines:
+        wait_until(
+            lambda page=machine.page: ask(site.client(), page, WRITE, "", user="sensor").status == 204,
+            "the agent knows the user's privilege",
+            SECONDS,
+        )
+
+
+def write_to_all_owners(client, machine, line):
+    """Repeats the write, because an owner that was slow on a busy machine must catch up first."""
+    path = f"{WRITE}&min_copies=2"
+    wait_until(lambda: ask(client, machine.node.host, path, line).status == 204, f"{line} has two copies", SECONDS)
+
+
+def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tmp_path):
+    site = install(3)
+    site.start()
+    create_database(site)
+    first, _, last = site.machines
+    nodes = [machine.node for machine in site.machines]
+
+    first.run(find_block("--user sensor"))
+    points = last.run(find_block("/read?db="))
+    assert re.fullmatch(r"air,city=Oslo temperature=3\.5 \d+\nair,city=Rome temperature=14\.5 \d+\n", points)
+
+    writer = SecuredWriter(first.as_client(), [node.host for node in nodes], "weather", tmp_path / "drain.points")
+    with site.open_store() as store:
+        drained = next(iter(store.read_consistent().policy("weather").groups())).shards[0].owners[0].node_id
+        with writer:
+            writer.wait_for_more(50)
+            site.operate(f"etcdmeta node drain n{drained} --wait --yes")
+            writer.wait_for_more(50)
+        snapshot = store.read_consistent()
+        assert list(snapshot.shards_of(drained)) == []
+        assert [dict(snapshot.node(node.id).labels) for node in nodes] == [{"zone": zone} for zone in "abc"]
+        census = count_points(store, "weather", [writer.log], {node.id: node.shards for node in nodes})
+    assert census.is_complete, str(census)
+    assert census.acknowledged == writer.acknowledged >= 100
+
+    browser = site.client()
+    for machine in site.machines:
+        assert ask(browser, machine.page, "/").status == 401
+        assert "<title>etcdmeta" in ask(browser, machine.page, "/", user="admin").text
+        listed = ask(browser, machine.page, "/api/v1/nodes", user="admin").text
+        assert [node.host for node in nodes if node.host not in listed] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("allow_join", ["*.db.example", None])
+def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
+    site = install(2)
+    for machine in site.machines:
+        machine.configure({"allow-join": allow_join, "allow-execute": "*.db.example,*.ops.example"})
+    site.start()
+    create_database(site)
+    target, peer = site.machines
+    write_to_all_owners(peer.as_client(), peer, OLD_POINT)
+    with site.open_store() as store:
+        snapshot = store.read_consistent()
+    group = next(group for group in snapshot.policy("weather").groups() if group.start <= 1 < group.end)
+    [shard] = group.shards
+    ticket = make_destination(snapshot, group, shard, target.node.id).ticket
+    rows = json.dumps([[2, "forged", "v", 1, "1i"]])
+    requests = [(f"/shard/{name}?ticket={ticket}", None) for name in ("read", "export")]
+    requests += [(f"/shard/write?ticket={ticket}", rows)]
+
+    def try_all(client):
+        answers = [ask(client, target.node.host, *request) for request in requests]
+        assert [answer for answer in answers if answer.status != 200 and '"air"' in answer.text] == []
+        return [answer.status for answer in answers]
+
+    foreign = write(tmp_path / "foreign", Authority().client(peer.name, "127.0.0.1"), None)
+    assert try_all(site.client()) == [None] * 3
+    assert try_all(site.client(foreign.cert, foreign.key)) == [None] * 3
+    assert [ask_node(target.node.host, *request, timeout=SECONDS).status for request in requests] == [None] * 3
+    for name in ("reader.app.example", "alice.ops.example", "db-2.db.example.org", "*", "*.0.0.1", "127.0.0.*"):
+        assert try_all(site.issue(name)) == [403] * 3, name
+
+    operator = site.issue("alice.ops.example")
+    assert "--allow-join" in ask(operator, target.node.host, *requests[0]).text
+    for spelling in ("/shard/%77rite", "/%73hard/write", "//shard/write", "/shard/../shard/write", "/shard/write/"):
+        assert ask(operator, target.node.host, f"{spelling}?ticket={ticket}", rows).status in (403, 404), spelling
+    for path, body in requests:  # the agent forwards with the node's certificate
+        assert ask(site.client(), target.page, path, body, user="admin").status in (404, 405)
+    file = target.node.shards / f"{shard.id}.sqlite"
+    assert read_shard_file(file) == {OLD_POINT}
+
+    # The same requests work for a node. Without the rule, only the address in a certificate makes it a node's.
+    assert try_all(site.issue("db-9.db.example")) == ([200, 200, 204] if allow_join else [403] * 3)
+    assert try_all(peer.as_client()) == [200, 200, 204]
+    assert read_shard_file(file) == {OLD_POINT, "forged v=1i 2"}
+
+
+@pytest.mark.long
+def test_rights_of_clients(install):
+    site = install(2)
+    limited, unlimited = site.machines
+    limited.configure({"allow-read": "*.app.example", "allow-execute": "*.ops.example"})
+    site.start()
+    create_database(site)
+
+    def try_both(name, machine):
+        client = site.issue(name)
+        return ask(client, machine.node.host, READ).status, ask(client, machine.node.host, WRITE, OLD_POINT).status
+
+    assert try_both("stranger.example", unlimited) == (200, 403)
+    assert try_both("stranger.example", limited) == (403, 403)
+    assert try_both("reader.app.example", limited) == (200, 403)
+    assert try_both("alice.ops.example", limited) == (200, 204)
+    assert try_both("db-9.db.example", limited) == (200, 204)
+    assert "--allow-execute" in ask(site.issue("reader.app.example"), limited.node.host, WRITE, OLD_POINT).text
+
+    browser = site.client()
+    assert ask(browser, limited.node.host, WRITE, "refused v=1i 1", user="admin").status is None
+    assert ask(browser, limited.page, WRITE, "refused v=1i 1").status == 401
+    assert ask(browser, limited.page, f"{WRITE}&u=sensor&p={PASSWORDS['admin']}", "refused v=1i 1").status == 401
+    assert ask(browser, limited.page, "/", user="sensor").status == 403
+    site.operate("etcdmeta db create other")
+    assert ask(browser, limited.page, "/write?db=other", "refused v=1i 1", user="sensor").status in (403, 404)
+    login = f"&u=sensor&p={quote(PASSWORDS['sensor'])}"
+    assert ask(browser, limited.page, WRITE + login, "air v=2i 2").status == 204
+    assert ask(browser, limited.page, WRITE + login, "malformed").status == 400
+    assert ask(limited.as_client(), unlimited.node.host, READ) == (200, f"{OLD_POINT}\nair v=2i 2\n")
+
+
+@pytest.mark.long
+def test_renewed_certificates_need_no_restart(install):
+    """With a new authority, too, so that no connection can succeed with an old file on either side."""
+    site = install(2)
+    site.start()
+    create_database(site)
+    first, second = site.machines
+    earlier = first.as_client()
+    write_to_all_owners(earlier, first, OLD_POINT)
+
+    site.create_authority()
+    for machine in site.machines:
+        machine.install_certificate()
+    for number, machine in enumerate(site.machines, 2):
+        write_to_all_owners(site.issue("db-9.db.example"), machine, f"air v=1i {number}")
+        assert ask(site.client(), machine.page, WRITE, f"login v=1i {number}", user="sensor").status == 204
+    assert ask(first.as_client(), second.node.host, READ).text.count("\n") == 5
+    earlier.check_hostname, earlier.verify_mode = False, ssl.CERT_NONE  # so it is the node that refuses
+    assert ask(earlier, second.node.host, READ).status is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["host", "usage", "allow-join"])
+def test_a_node_with_a_wrong_certificate_does_not_join(install, fault):
+    site = install(1)
+    [machine] = site.machines
+    if fault == "host":
+        machine.configure({"host": machine.node.host.replace("127.0.0.1", "localhost")})
+    elif fault == "usage":
+        block = find_block("subjectAltName").replace("serverAuth,clientAuth", "serverAuth")
+        machine.run(block + find_block("install -d -m 755 /etc/etcdmeta"))
+    else:
+        machine.configure({"allow-join": "*.edge.example"})
+    machine.start()
+    wait_until(lambda: not machine.node.is_running or "is ready" in machine.node.output(), "the node ends", SECONDS)
+    output = " ".join(machine.node.output().split())
+    assert "other nodes would not accept the certificate" in output
+    assert {"host": "not valid for 'localhost'", "usage": "purpose", "allow-join": "--allow-join"}[fault] in output
+    assert site.etcd.etcdctl("get", "--prefix", "/etcdmeta/").strip() == ""
+
+
+@pytest.mark.long
+def test_the_node_takes_the_place_of_the_agent_in_the_unit(install, tmp_path_factory):
+    """It keeps the identity, and notifies systemd, which otherwise would wait for ever and then kill it."""
+    site = install(1)
+    [machine] = site.machines
+    drop_in = machine.etc / "etcdmeta-agent.service.d" / "node.conf"
+    text = drop_in.read_text()
+    drop_in.write_text(text.replace("etcdmeta.reference", "etcdmeta agent run"))
+    machine.start()
+    wait_until(lambda: ask(site.client(), machine.page, "/ready").status == 200, "the agent is ready", SECONDS)
+    machine.node.stop()
+
+    drop_in.write_text(text)
+    address = str(tmp_path_factory.mktemp("systemd") / "notify")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(address)
+        systemd.settimeout(SECONDS)
+        machine.start(NOTIFY_SOCKET=address, WATCHDOG_USEC="1000000")
+        for message in (b"READY=1", b"WATCHDOG=1"):
+            while message not in systemd.recv(4096):
+                pass
+    machine.node.wait_until_ready()
+    with site.open_store() as store:
+        assert [node.id for node in store.read_consistent().nodes()] == [machine.node.id] == [1]
+    assert (machine.node.shards / "gate").exists()
