@@ -3,7 +3,7 @@
 `etcdmeta.node.DatabaseNode` does everything between nodes. This package adds what a database must bring itself:
 
 - `storage` keeps one SQLite file for each shard.
-- `front` serves ``/write`` and ``/read`` to clients. It reads their `bodies`, which are in `line_protocol`.
+- `front` serves ``/write`` and ``/read`` to clients. It uses `line_protocol`, and writes in `batches`.
 
 `main` runs the same program on another storage.
 """

@@ -1,78 +1,245 @@
-"""InfluxDB's line protocol: ``cpu,host=a load=0.5,cores=8i 1767225600000000000``."""
+"""InfluxDB's line protocol: ``cpu,host=a load=0.5,cores=8i 1767225600000000000``.
 
+Measurements and tags lose their escapes, because the node builds the series from them. The names and values of fields
+stay as they were written, so `format_rows` needs to know nothing about types or escapes.
+"""
+
+import codecs
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, Iterator
 from typing import NamedTuple
 
 from etcdmeta.errors import PointsRefused
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node import DataPoint, Row
 
-MIN_TIME, MAX_TIME = -(2**63) + 2, 2**63 - 2
 PRECISIONS = {"n": 1, "ns": 1, "u": 10**3, "us": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
+"""The nanoseconds in each unit of time."""
+MAX_SERIES_BYTES = 1_000_000
+"""Of a measurement with its tags. A series cannot be split, and the router hashes it on the event loop."""
+MAX_POINT_FIELDS = 5000
+"""A line with more fields becomes several points, so that its fields are never all in memory."""
 
-_NAME = r"(?:\\.|[^\\,= \n])++"
-_STRING = r'"(?:\\[\s\S]|[^\\"])*+"'
-_NUMBER = r"-?[0-9]{1,19}i|[0-9]{1,20}u|-?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?[0-9]++)?"
-_VALUE = rf"{_STRING}|{_NUMBER}|true|True|TRUE|false|False|FALSE|[tTfF]"
-_TAG = re.compile(rf",({_NAME})=({_NAME})")
-_FIELD = re.compile(rf"({_NAME})=({_VALUE})")
-_LINE = re.compile(
-    rf"[ \t]*+(?:#.*|(?P<measurement>(?:\\.|[^\\, \n])++)(?P<tags>(?:,{_NAME}={_NAME})*) ++"
-    rf"(?P<fields>{_NAME}=(?:{_VALUE})(?:,{_NAME}=(?:{_VALUE}))*)(?: ++(?P<time>-?[0-9]{{1,19}}))?)?[ \t\r]*(?:\n|\Z)"
+_EXCERPT_BYTES = 40
+_GZIP_START = b"\x1f\x8b"
+
+# --- The grammar. It works on bytes, because one emoji would make a decoded body four times as large.
+#
+# For each round of a repeated group, the regex engine keeps memory with which it could go back. So each repeated group
+# here is either possessive (*+ and ++) or has a limit.
+
+_NAME = rb"(?:[^\\,= \n]++|\\.)++"
+_STRING = rb'"(?:[^\\"]++|\\[\s\S])*+"'
+_INTEGER = rb"-?[0-9]{1,100}"
+_FLOAT = rb"-?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?[0-9]++)?"
+_BOOLEAN = rb"true|True|TRUE|false|False|FALSE|[tTfF]"
+_VALUE = rb"(?:%b|%bi|(?!-)%bu|%b|%b)(?![^, \t\r\n])" % (_STRING, _INTEGER, _INTEGER, _FLOAT, _BOOLEAN)
+
+_FIELD = re.compile(rb"(%b)=(%b)" % (_NAME, _VALUE))
+_FIELDS = re.compile(rb"%b=%b(?:,%b=%b){0,%d}" % (_NAME, _VALUE, _NAME, _VALUE, MAX_POINT_FIELDS - 1))
+_BEFORE_FIELDS = re.compile(rb"[ \t]*+(?=%b=)" % _NAME)
+_TIME = re.compile(rb" [ \t]*+(%b)" % _INTEGER)
+_LINE_END = re.compile(rb"[ \t\r]*+(?:\n|\Z)")
+_COMMENT = rb"#[^\r\n]*+[ \t\r]*+(?:\n|\Z)"
+_BYTE_ORDER_MARK = rb"\xef\xbb\xbf"  # files that were joined with `cat` have it at the start of any line
+_BETWEEN_POINTS = re.compile(rb"(?:[ \t\r\n\0]++|%b|%b){1,10000}" % (_COMMENT, _BYTE_ORDER_MARK))
+_SEVERAL_POINTS_IN_A_COMMENT = re.compile(rb"#(?>.*? \w++=){2}")
+
+
+class _SeriesGrammar(NamedTuple):
+    series: re.Pattern[bytes]
+    tag: re.Pattern[bytes]
+
+
+def _make_series_grammar(escape: bytes) -> _SeriesGrammar:
+    """``escape`` matches a backslash, and what it protects."""
+    measurement = rb"(?:[^\\, \n]++|%b)++" % escape
+    name = rb"(?:[^\\,= \n]++|%b)++" % escape
+    return _SeriesGrammar(
+        series=re.compile(rb"(?P<measurement>%b)(?P<tags>(?:,%b=%b)*) " % (measurement, name, name)),
+        tag=re.compile(rb",(%b)=(%b)" % (name, name)),
+    )
+
+
+# Two backslashes before a separator have two meanings. The first one that gives a valid series counts.
+_SERIES_GRAMMARS = (
+    _make_series_grammar(rb"\\."),  # In `dir=C:\\,host=a`, they are the end of the name.
+    _make_series_grammar(rb"\\[,= ]?"),  # In `p=a\\,b`, the second one escapes the comma, as it does in InfluxDB.
 )
 
 
-class Point(NamedTuple):
-    """Routing reads the first three attributes. ``series`` and ``fields`` keep the escapes of the line."""
+def parse(body: bytes, precision: str, now: int) -> Iterator[DataPoint]:
+    """Yields the points of a body, in little memory. Lines without a time get ``now``, in nanoseconds.
 
-    time: int
-    measurement: str
-    tags: dict[str, str]
-    series: str
-    fields: dict[str, str]
-    received: int
-
-
-def parse(body: bytes, precision: str, now: int) -> Iterator[Point]:
-    """Lines without a time get ``now``. Raises `PointsRefused` with the number of the first malformed line."""
+    The iteration raises `PointsRefused` with the number of the first malformed line.
+    """
     if precision not in PRECISIONS:
-        raise PointsRefused(f"invalid precision {precision!r}", value=precision, rule=f"use {', '.join(PRECISIONS)}")
-    text, position, number = body.decode("utf-8-sig", "surrogateescape"), 0, 1
-    while position < len(text):
-        try:
-            line = _LINE.match(text, position)
-            if line is None:
-                raise ValueError("expected measurement[,tag=value...] field=value[,field=value...] [time]")
-            if line["measurement"]:
-                yield _make_point(line, PRECISIONS[precision], now, number)
-        except ValueError as error:
-            raise PointsRefused(f"unable to parse line {number}", value=number, rule=str(error)) from None
-        position, number = line.end(), number + line[0].count("\n")
+        raise PointsRefused(f"invalid precision {precision!r}", value=precision, remedy=f"use {', '.join(PRECISIONS)}")
+    return _Parser(body, PRECISIONS[precision], now).read_points()
 
 
-def format_line(series: str, fields: dict[str, str], time: int) -> str:
-    return f"{series} {','.join(map('='.join, sorted(fields.items())))} {time}\n"
+async def format_rows(rows: AsyncIterable[Row]) -> AsyncGenerator[str, None]:
+    """Yields the lines for rows that are ordered by their keys. It yields parts, because a line can have any length."""
+    previous = None
+    async for row in rows:
+        if previous is None:
+            yield f"{row.series} {row.field}={row.value}"
+        elif (row.time, row.series) == (previous.time, previous.series):
+            yield f",{row.field}={row.value}"
+        else:
+            yield f" {previous.time}\n{row.series} {row.field}={row.value}"
+        previous = row
+    if previous is not None:
+        yield f" {previous.time}\n"
 
 
-def _make_point(line: re.Match[str], unit: int, now: int, number: int) -> Point:
-    if re.search("[\udc80-\udcff]", line[0]):
-        raise ValueError("the text must be UTF-8")
-    pairs, fields = sorted(_TAG.findall(line["tags"])), dict(_FIELD.findall(line["fields"]))
-    tags = {_unescape(key): _unescape(value) for key, value in pairs}
-    time = (int(line["time"]) if line["time"] else now // unit) * unit
-    if len(tags) < len(pairs):
-        raise ValueError("a tag may appear only once")
-    if not MIN_TIME <= time < MAX_TIME or not all(map(_is_in_range, fields.values())):
-        raise ValueError("times in nanoseconds, and numbers, must fit into 64 bits")
-    series = ",".join([line["measurement"], *map("=".join, pairs)])
-    return Point(time, _unescape(line["measurement"]), tags, series, fields, now + number)  # a later line wins
+class _Parser:
+    """Reads a body from its start to its end."""
+
+    def __init__(self, body: bytes, unit: int, now: int) -> None:
+        self._body = body
+        self._unit = unit
+        self._now = now
+        self._position = 0
+        self._line_start = 0
+
+    def read_points(self) -> Iterator[DataPoint]:
+        self._check_encoding()
+        self._check_line_ends_exist()
+        while self._find_next_line():
+            try:
+                yield from self._read_line()
+            except UnicodeDecodeError:
+                raise self._refusal("the text must be UTF-8", "convert it, for example with iconv") from None
+
+    def _check_encoding(self) -> None:
+        if self._body.startswith(_GZIP_START):
+            raise self._refusal("the body is compressed", "add the header Content-Encoding: gzip")
+        if self._body.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            raise self._refusal("the text must be UTF-8, not UTF-16", "convert it, for example with iconv")
+
+    def _check_line_ends_exist(self) -> None:
+        """A file that begins with a comment and has lost its line ends would look like one long comment."""
+        if b"\n" in self._body or b"\r" in self._body:
+            return
+        if _SEVERAL_POINTS_IN_A_COMMENT.match(self._body, 0, MAX_SERIES_BYTES):
+            raise self._refusal(
+                "the body is one comment that seems to contain points",
+                "send its line ends too: curl keeps them with --data-binary, and removes them with -d",
+            )
+
+    def _find_next_line(self) -> bool:
+        """Skips empty lines, comments and indentation. Returns False at the end of the body."""
+        while self._take(_BETWEEN_POINTS):
+            pass
+        self._line_start = self._position
+        return self._position < len(self._body)
+
+    def _read_line(self) -> Iterator[DataPoint]:
+        if self._body.startswith(b"#", self._position):  # a comment that ends properly was skipped
+            raise self._refuse_carriage_return()
+        measurement, tags = self._read_series()
+        spans = self._find_fields()
+        time = self._read_time()
+        self._read_line_end()
+        for start, end in spans:
+            yield DataPoint(time, measurement, tags, self._decode_fields(start, end))
+
+    def _read_series(self) -> tuple[str, dict[str, str]]:
+        """Returns the measurement and the tags."""
+        start = self._position
+        for grammar in _SERIES_GRAMMARS:
+            series = grammar.series.match(self._body, start, start + MAX_SERIES_BYTES + len(b" "))
+            gap = series and _BEFORE_FIELDS.match(self._body, series.end())
+            if series and gap:
+                self._position = gap.end()
+                # A measurement needs no escape for `=`, so a backslash before it belongs to the name.
+                measurement = series["measurement"].decode().replace("\\,", ",").replace("\\ ", " ")
+                return measurement, self._decode_tags(grammar.tag.findall(series["tags"]))
+        raise self._explain_bad_series()
+
+    def _explain_bad_series(self) -> PointsRefused:
+        start = self._body[self._position : self._position + MAX_SERIES_BYTES + 1]
+        if len(start) > MAX_SERIES_BYTES and not re.search(rb"\n|(?<!\\) ", start):
+            return self._refusal(
+                f"a measurement with its tags has at most {MAX_SERIES_BYTES:,} bytes", "put long texts into fields"
+            )
+        return self._refusal(
+            f"expected measurement[,tag=value...] field=value[,field=value...] [time] at {self._excerpt()}",
+            "leave out empty tags, and put a backslash before each space, comma and = in a name or tag",
+        )
+
+    def _decode_tags(self, pairs: list[tuple[bytes, bytes]]) -> dict[str, str]:
+        tags = {_unescape_tag(key): _unescape_tag(value) for key, value in pairs}
+        if len(tags) < len(pairs):
+            raise self._refusal("a tag may appear only once", "remove or rename the second one")
+        return tags
+
+    def _find_fields(self) -> list[tuple[int, int]]:
+        """Returns where the fields of each point begin and end. They are decoded later, when the time is known."""
+        spans = []
+        while fields := self._take(_FIELDS):
+            spans.append(fields.span())
+            if not self._body.startswith(b",", self._position):
+                return spans
+            self._position += 1
+        raise self._refusal(
+            f"expected field=value at {self._excerpt()}", 'write values like 1.5, 2i, 3u, true or "text"'
+        )
+
+    def _decode_fields(self, start: int, end: int) -> dict[str, str]:
+        fields = {name.decode(): value.decode() for name, value in _FIELD.findall(self._body, start, end)}
+        if not all(map(_is_in_range, fields.values())):
+            raise self._refusal("a number must fit into 64 bits", "write a larger one as a float or as a string")
+        return fields
+
+    def _read_time(self) -> int:
+        given = self._take(_TIME)
+        units = int(given[1]) if given else self._now // self._unit
+        time = units * self._unit
+        if not MIN_TIME <= time < MAX_TIME:
+            raise self._refusal("a time must be between the years 1677 and 2262", "check the parameter precision")
+        return time
+
+    def _read_line_end(self) -> None:
+        if self._take(_LINE_END):
+            return
+        if re.match(rb"[ \t]*\r", self._body[self._position : self._position + _EXCERPT_BYTES]):
+            raise self._refuse_carriage_return()
+        raise self._refusal(
+            f"expected a time or the end of the line at {self._excerpt()}",
+            "separate fields with commas, and write the time as an integer after a space",
+        )
+
+    def _refuse_carriage_return(self) -> PointsRefused:
+        """A CR cannot count as the end of a line, because names may contain it."""
+        return self._refusal("a line must end with LF or CR LF, not with CR", "replace each CR with LF")
+
+    def _take(self, pattern: re.Pattern[bytes]) -> re.Match[bytes] | None:
+        """Moves past the pattern, if it matches at the current position."""
+        match = pattern.match(self._body, self._position)
+        if match:
+            self._position = match.end()
+        return match
+
+    def _excerpt(self) -> str:
+        text, _, _ = self._body[self._position : self._position + _EXCERPT_BYTES].partition(b"\n")
+        return repr(text.decode(errors="replace"))
+
+    def _refusal(self, rule: str, remedy: str) -> PointsRefused:
+        number = self._body.count(b"\n", 0, self._line_start) + 1
+        return PointsRefused(f"unable to parse line {number}", value=number, rule=rule, remedy=remedy)
+
+
+def _unescape_tag(text: bytes) -> str:
+    return text.decode().replace("\\,", ",").replace("\\ ", " ").replace("\\=", "=")
 
 
 def _is_in_range(value: str) -> bool:
-    if value[-1] in "iu":
-        return -(2**63) <= int(value[:-1]) < (2**63 if value[-1] == "i" else 2**64)
-    return value[0] in '"tTfF' or math.isfinite(float(value))
-
-
-def _unescape(text: str) -> str:
-    return re.sub(r"\\([,= ])", r"\1", text)
+    if value.endswith("i"):
+        return -(2**63) <= int(value[:-1]) < 2**63
+    if value.endswith("u"):
+        return int(value[:-1]) < 2**64
+    is_string_or_boolean = value[0] in '"tTfF'
+    return is_string_or_boolean or math.isfinite(float(value))

@@ -1,7 +1,26 @@
+import asyncio
+
 import pytest
 
 from etcdmeta.errors import PointsRefused
-from etcdmeta.reference.line_protocol import format_line, parse
+from etcdmeta.model.routing import series_key
+from etcdmeta.node import Row
+from etcdmeta.reference.line_protocol import MAX_POINT_FIELDS, MAX_SERIES_BYTES, format_rows, parse
+
+
+def format_points(points):
+    """The lines that a read would return for these points, in their order."""
+
+    async def make_rows():
+        for point in points:
+            series = series_key(point.measurement, point.tags).decode()
+            for field, value in sorted(point.fields.items()):
+                yield Row(point.time, series, field, 1, value)
+
+    async def join():
+        return "".join([text async for text in format_rows(make_rows())])
+
+    return asyncio.run(join())
 
 
 @pytest.mark.parametrize(
@@ -11,11 +30,70 @@ from etcdmeta.reference.line_protocol import format_line, parse
         ("\ufeff# note\r\n\r\n  m  v=t  -2 \r\nm v=FALSE\r\n", "s", "m v=t -2000000000\nm v=FALSE 7000000000\n"),
         ('m s="a,b=1 \\"\n# c",u=18446744073709551615u 1', "u", 'm s="a,b=1 \\"\n# c",u=18446744073709551615u 1000\n'),
         ("", "ns", ""),
+        ("m v=1 1\n\ufeff# joined\n\ufeffm v=1 2\n\rm \tv=1 \t3\n\0", "ns", "m v=1 1\nm v=1 2\nm v=1 3\n"),
+        ("# a=1 is no point\r", "ns", ""),
+        ("# m v=1 5", "ns", ""),
+        pytest.param("#\n" * 25_000 + "m v=1 1", "ns", "m v=1 1\n", id="many comments"),
     ],
 )
 def test_valid_lines(text, precision, lines):
     points = parse(text.encode(), precision, 7_000_000_001)
-    assert "".join(format_line(point.series, point.fields, point.time) for point in points) == lines
+    assert format_points(points) == lines
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        *(r"m\=x v", "m=x v", r"m\\=x v", r"m\\ v", r"m\\,t=1 v", r"m\"x v", r"m\\\ x v"),
+        *(r"m,b=c,p=a\\ v", r"m,p=a\\,z=c v", r"m,p=a\\\,b v", r"m,p\\=a v", r"m,p=a\b v", "m,t=a\rb v"),
+        *(r"m,a0=2,a\ b=1,aa=3,ä=1 v", "m,a=3,a-b=2 v", r"m v\ \,\=x", r"m v\\", r"m,p=a\\,b v", r"m,p\\=a=b\\ c v"),
+    ],
+)
+def test_series_and_field_keep_their_text(start):
+    """Stored rows have these texts. With any other, a point that is written again would not replace the old one."""
+    assert format_points(parse(f"{start}=1 5".encode(), "ns", 0)) == f"{start}=1 5\n"
+
+
+def test_second_backslash_escapes_a_comma():
+    (point,) = parse(rb"m,p=a\\,b,q=c v=1", "ns", 0)
+    assert point.tags == {"p": r"a\,b", "q": "c"}
+
+
+def test_line_with_many_fields_becomes_several_points():
+    names = [f"f{number}" for number in range(MAX_POINT_FIELDS + 1)]
+    first, second = parse(f"m,t=1 {','.join(f'{name}=1' for name in names)} 5".encode(), "ns", 0)
+    assert list(first.fields) == names[:-1]
+    assert second == first._replace(fields={names[-1]: "1"})
+    assert second.time == 5
+
+
+def test_longest_series():
+    (point,) = parse(b"m" * MAX_SERIES_BYTES + b" v=1", "ns", 0)
+    assert len(point.measurement) == MAX_SERIES_BYTES
+
+
+@pytest.mark.parametrize(
+    ("body", "advice"),
+    [
+        (b"# note\rm v=1 1\r", "replace each CR"),
+        (b"m v=1 1\rm v=2 2\r", "replace each CR"),
+        (b"m v=1\n# note\rm v=1 1\n", "replace each CR"),
+        (b"# notem v=1 1m v=2 2", "--data-binary"),
+        ("m v=1 1".encode("utf-16"), "must be UTF-8"),
+        ("m v=1 1\n".encode("utf-16-le"), "expected field=value"),
+        (b"\x1f\x8b\x08\x00", "Content-Encoding: gzip"),
+        (b'm v="\xe4"', "iconv"),
+        (b"m,city=New York v=1", "at 'm,city=New York v=1'; .* backslash before each space"),
+        (b"m v=1,w=on 5", "at 'w=on 5'; write values like"),
+        (b"m v=1 w=2", "separate fields with commas"),
+        (b"m v=1 " + b"9" * 30, "precision"),
+        (b"m v=18446744073709551616u", "as a float"),
+        pytest.param(b"m" * (MAX_SERIES_BYTES + 1) + b" v=1", "put long texts into fields", id="long series"),
+    ],
+)
+def test_refusal_names_a_way_out(body, advice):
+    with pytest.raises(PointsRefused, match=advice):
+        list(parse(body, "ns", 0))
 
 
 def test_routing_gets_names_without_escapes():

@@ -2,14 +2,21 @@
 
 import json
 import os
+import re
+import socket
 import subprocess
+import sys
 import time
 import urllib.request
+from contextlib import closing
 from gzip import compress
+from http.client import HTTPConnection, IncompleteRead
+from pathlib import Path
 
 import pytest
 from influxdb import InfluxDBClient
 
+from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded.ports import PortLease
 from tests.influxdb_server.conftest import influxd  # noqa: F401
@@ -18,11 +25,16 @@ pytestmark = pytest.mark.xdist_group("reference")
 
 
 @pytest.fixture(scope="module")
-def cluster(etcd_cluster, tmp_path_factory):
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("reference")
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd_cluster, folder):
     """The addresses of two nodes, and the HTTP port of the first one's agent."""
     lease = PortLease("127.0.0.1", 1)
     options = "--cluster", "reference", "--ttl", "60"
-    with reference_nodes(2, tmp_path_factory.mktemp("reference")) as (one, two):
+    with reference_nodes(2, folder) as (one, two):
         one.start("--endpoints", etcd_cluster.endpoints[0], "--http", f"127.0.0.1:{lease.ports[0]}", *options)
         two.start("--join", one.agent, *options)
         yield one.host, two.host, lease.ports[0]
@@ -68,23 +80,40 @@ def test_refusals_store_nothing(cluster):
     one, two, port = cluster
     request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE strict")
     for url, body, status, text in [
+        ("write?db=strict", b"m v=1 1767225600", 400, "precision=s"),  # first, while 1970 has no shard group
         ("write?db=strict", b"m v=1 1\nm v=\n", 400, "line 2"),
         ("write?db=strict&precision=d", b"m v=1 1", 400, "precision"),
         ("write?db=strict&min_copies=2", b"m v=1 1", 503, "min_copies"),
+        ("write?db=strict&min_copies=two", b"m v=1 1", 400, "invalid value for min_copies: 'two'"),
+        ("write?db=strict&min_copies=0", b"m v=1 1", 400, "at least 1"),
+        ("write?db=strict", b"# note\rm v=1 1\r", 400, "replace each CR"),
+        ("write?db=strict", (b"m" * 20_000 + b" v=1 2\n") * 200 + b"m", 400, "line 201"),
+        ("write?db=strict&rp=none", b"m v=1 1", 404, "none"),
+        ("write?db=none", b"", 404, "no database"),
+        ("read?db=none", None, 404, "no database"),
+        ("read", None, 400, "database is required"),
+        ("write?db=strict", None, 405, "use POST /write"),
+        ("read?db=strict", b"", 405, "GET /read"),
+        ("", None, 404, "--metrics"),
+        ("api/v2/write%0A", b"m v=1 1", 404, "use POST /write"),
+        ("shard/write", None, 404, "use POST /write"),
         ("write", b"m v=1 1", 400, "database is required"),
         ("write?db=none", b"m v=1 1", 404, "no database"),
         ("read?db=strict&start=soon", None, 400, "start"),
         ("shard/write", b"[]", 400, "ticket"),
-        ("shard/write", b"[" * 50_000, 400, "invalid rows"),
-        ("shard/write", b'[["soon", "m", "v", 1, "1"]]', 400, "invalid rows"),
+        ("shard/write?ticket=1.1.1.1.1.1", b"[" * 50_000, 400, "invalid rows"),
+        ("shard/write?ticket=1.1.1.1.1.1", b'[["soon", "m", "v", 1, "1"]]', 400, "invalid rows"),
         ("write?db=strict", b"m" * 100_000 + b" " + b",".join(b"f%d=1" % n for n in range(3000)), 400, "too many"),
     ]:
         answer = request(f"{two}/{url}", body)
         assert (answer[0], text in answer[1]) == (status, True), answer
     status, text = request(f"127.0.0.1:{port}/query?db=strict", b"q=SELECT v FROM m")
     assert (status, "has no SELECT" in text) == (400, True)
-    for body in (compress(b"m v=123456", 0)[:-11], compress(b"\n" * 25_000_001)):
-        assert request(f"{two}/write?db=strict", body, {"Content-Encoding": "gzip"})[0] == 400
+    assert request(f"{two}/write?db=strict", compress(b"m v=123456", 0)[:-11], {"Content-Encoding": "gzip"})[0] == 400
+    too_large = b"m v=1 1".ljust(25_000_001, b"\n")
+    for body, headers in ((too_large, {}), (compress(too_large, 1), {"Content-Encoding": "gzip"})):
+        status, text = request(f"{two}/write?db=strict", body, headers)
+        assert (status, "at most 25,000,000 bytes" in text, "split it" in text) == (413, True, True)
     assert request(f"{one}/read?db=strict&end={10**30}") == (200, "")
 
 
@@ -98,3 +127,66 @@ def test_large_writes_are_sent_in_batches(cluster):
     status, text = request(f"{one}/write?db=large", f"expired v=1 1\n{lines}expired v=1 2".encode())
     assert (status, text[:8]) == (400, "2 of 252")
     assert request(f"{one}/read?db=large") == (200, lines)
+
+
+@pytest.mark.parametrize("encoding", ["gzip", "x-gzip"])
+def test_later_value_wins(cluster, encoding):
+    one, two, port = cluster
+    request(f"127.0.0.1:{port}/query", f'q=CREATE DATABASE "{encoding}"'.encode())
+    filler = f"filler,long={'x' * 100_000} v=1 -1\n"
+    body = compress(f"m,b=1,a=1 v=9,w=9 5\n{filler * 12}m,a=1,b=1 v=3,v=2 5\n".encode())
+    assert request(f"{one}/write?db={encoding}", body, {"Content-Encoding": encoding}) == (204, "")
+    assert request(f"{two}/read?db={encoding}&start=0") == (200, "m,a=1,b=1 v=2,w=9 5\n")
+
+
+def test_read_that_fails_is_never_taken_for_complete(cluster, folder, etcd_cluster):
+    one, _, port = cluster
+    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE cut")
+    lines = "".join(f'm v="{"x" * 100_000}" {n}\n' for n in range(11))
+    late = 1767225600 * 10**9
+    assert request(f"{one}/write?db=cut", f"{lines}m v=1 {late}".encode())[0] == 204
+    with closing(HTTPConnection(one, timeout=60)) as connection:
+        connection.request("HEAD", "/read?db=cut")
+        assert connection.getresponse().read() == b""
+        connection.request("GET", "/read?db=cut")
+        assert connection.getresponse().read().decode() == f"{lines}m v=1 {late}\n"
+
+    with MetaStore.open(etcd_cluster.endpoints[0], cluster="reference") as store:
+        shard = store.snapshot().route("cut", "", late, "m", {}).shard
+    for file in folder.glob(f"*/shards/{shard.id}.sqlite"):
+        file.unlink()
+    status, text = request(f"{one}/read?db=cut&start=5")
+    assert (status, f"cannot read shard {shard.id}" in text) == (503, True)
+    with pytest.raises((ConnectionResetError, IncompleteRead)):
+        request(f"{one}/read?db=cut")
+    host, _, node_port = one.partition(":")
+    with socket.create_connection((host, int(node_port)), timeout=60) as old_client, old_client.makefile("rb") as file:
+        old_client.sendall(b"GET /read?db=cut HTTP/1.0\r\n\r\n")
+        with pytest.raises(ConnectionResetError):
+            file.read()
+
+
+def find_peak_megabytes(node):
+    status = Path(f"/proc/{node._process.pid}/status").read_text()
+    return int(re.search(r"VmHWM:\s*(\d+) kB", status)[1]) // 1000
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_large_bodies_need_little_memory(etcd_cluster, etcd_prefix, tmp_path):
+    fields = b",".join(b"f%06d=1" % n for n in range(400_000))
+    with reference_nodes(1, tmp_path) as (node,):
+        node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60")
+        with MetaStore.open(etcd_cluster.endpoints[0], cluster=etcd_prefix) as store:
+            store.create_database("d")
+        before = find_peak_megabytes(node)
+        for body, status in [
+            (b"m " + b"v=1," * 2_000_000 + b"v=1 1", 204),
+            (b"m " + fields + b" 2", 204),
+            (b"m" * 100_000 + b" " + fields[: 700 * 10 - 1] + b" 3", 204),
+            (b"m," + fields * 5 + b" v=1 1", 400),
+            (b"m v=1\n" * 500_000 + b"malformed", 400),
+        ]:
+            assert request(f"{node.host}/write?db=d", body)[0] == status
+        assert request(f"{node.host}/read?db=d&end=3") == (200, f"m v=1 1\nm {fields.decode()} 2\n")
+        assert find_peak_megabytes(node) - before < 120
