@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Annotated, Literal
 
 import typer
@@ -52,7 +53,9 @@ class NodeOptions:
         Literal["intact", "lost"] | None,
         typer.Option(help="What became of the shards. Only for a start after the gate's file was lost."),
     ] = None
-    http: Annotated[str | None, typer.Option(metavar="[HOST:]PORT", help="The same as --metrics.")] = None
+    http: Annotated[
+        str | None, typer.Option(metavar="[HOST:]PORT", help="As --metrics, but :PORT is on all addresses.")
+    ] = None
 
 
 def run_node_program(
@@ -64,19 +67,36 @@ def run_node_program(
     @subcommand(app, "node", epilog=_EPILOG)
     def run(session: CliSession, agent_options: AgentOptions, options: NodeOptions) -> None:
         """Run a database node with its agent, until SIGTERM or Ctrl-C."""
+        # This comes first, because the session reads its flags only once, at the first use of its settings.
+        agent_options = _adapt_options(session, agent_options, options)
         with logging_to_stderr(session):
             grace = _parse_grace(options.grace)
-            config = configure_agent(session, _adapt_options(session, agent_options, options))
+            config = configure_agent(session, agent_options)
             folder = config.data_dir
             assert folder is not None  # the option is required
             config = _adapt_config(config, folder)
-            storage = make_storage(folder / "shards")
+            storage = _open_storage(make_storage, folder / "shards")
             node = DatabaseNode(config, storage, routes=routes, grace=grace, shard_files=options.shard_files)
             _run_node(session, node)
 
     command = typer.main.get_command(app)
     command.context_settings["help_option_names"] = ["-h", "--help"]
     return main(program=Program(_find_program_name(), command))
+
+
+def _open_storage(make_storage: Callable[[Path], ShardStorage], folder: Path) -> ShardStorage:
+    """Checks the folder now, so that a node which could store nothing does not join the cluster."""
+    try:
+        storage = make_storage(folder)
+        with TemporaryFile(dir=storage.folder):
+            return storage
+    except OSError as error:
+        raise ConfigurationInvalid(
+            f"cannot keep shards in {folder}: {error.strerror or error}",
+            value=str(folder),
+            rule="it is a folder in which the node's user may write",
+            remedy="choose another --data-dir, or change the owner of this one",
+        ) from error
 
 
 def _run_node(session: CliSession, node: DatabaseNode) -> None:
@@ -95,22 +115,32 @@ def _run_node(session: CliSession, node: DatabaseNode) -> None:
 
 def _adapt_options(session: CliSession, given: AgentOptions, node: NodeOptions) -> AgentOptions:
     """Gives the flags of release 0.2.0 the meaning that they had there. The epilog lists the differences."""
-    asks_for_etcd = "user" in session.flags or given.services not in (None, "none") or given.auto_repair
-    implies_delegate = bool(given.join) and not asks_for_etcd and not given.delegate
-    if implies_delegate and not str(session.flags.get("endpoints")).startswith("agent"):
-        session.flags.pop("endpoints", None)
-    if "endpoints" in session.flags:
-        session.flags["endpoints"] = ",".join(session.flags["endpoints"].replace(",", " ").split())
-    http = f"0.0.0.0{node.http}" if node.http is not None and node.http.startswith(":") else node.http
+    implies_delegate = _implies_delegate(session, given)
+    endpoints = session.flags.pop("endpoints", None)
+    if endpoints is not None and (not implies_delegate or endpoints.startswith("agent")):
+        session.flags["endpoints"] = ",".join(endpoints.replace(",", " ").split())
     has_listen_in_file = "listen" in session.settings.file.agent
     return replace(
         given,
         delegate=given.delegate or implies_delegate,
         join=[address for text in given.join or () for address in text.split()],
         listen=given.listen or (None if has_listen_in_file else "127.0.0.1:0"),
-        metrics=given.metrics or http,
+        metrics=given.metrics or _adapt_http(node.http),
         ttl=given.ttl and _add_unit(given.ttl),
     )
+
+
+def _implies_delegate(session: CliSession, given: AgentOptions) -> bool:
+    """Whether ``--join`` is given without a flag that needs a connection to etcd."""
+    asks_for_etcd = "user" in session.flags or given.services not in (None, "none") or given.auto_repair
+    return bool(given.join) and not asks_for_etcd and not given.delegate
+
+
+def _adapt_http(address: str | None) -> str | None:
+    """``--http :8086`` means all addresses, whereas ``--metrics :8086`` means loopback."""
+    if address is not None and address.startswith(":"):
+        return f"0.0.0.0{address}"
+    return address
 
 
 def _adapt_config(config: AgentConfig, folder: Path) -> AgentConfig:
@@ -127,6 +157,9 @@ def _own_url(config: AgentConfig) -> str:
 
 
 def _add_unit(duration: str) -> str:
+    """A number without a unit means seconds."""
+    if duration.isdecimal():
+        return f"{duration}s"
     try:
         return f"{round(float(duration) * SECOND)}ns"
     except (ValueError, OverflowError):
@@ -134,13 +167,16 @@ def _add_unit(duration: str) -> str:
 
 
 def _parse_grace(text: str) -> float:
-    if text.strip().lower() in ("inf", "infinity"):
-        return math.inf
-    if text.startswith("-"):
+    """Returns seconds."""
+    try:
+        seconds = float(text)  # also "inf"
+    except ValueError:
+        return Duration.parse(text) / SECOND
+    if math.isnan(seconds) or seconds < 0:
         raise ConfigurationInvalid(
             f"invalid value for --grace: {text}", value=text, rule="it is at least 0", remedy="for example --grace 1d"
         )
-    return Duration.parse(_add_unit(text)) / SECOND
+    return seconds
 
 
 def _find_program_name() -> str:

@@ -1,0 +1,160 @@
+"""The options of ``python -m etcdmeta.reference``, and the starts that it refuses."""
+
+import math
+import os
+import subprocess
+import sys
+import urllib.request
+
+import pytest
+
+from etcdmeta import MetaStore
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.cli import node_program
+from etcdmeta.cli.main import run
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.embedded.ports import PortLease
+from etcdmeta.reference.front import make_routes
+from etcdmeta.reference.storage import Storage
+
+REQUIRED = "--data-dir", "db", "--host", "127.0.0.1:8088"
+
+
+@pytest.fixture
+def program(monkeypatch, tmp_path):
+    """Runs the command line in this process, but starts no node. Returns the exit code and the node's arguments."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(node_program, "DatabaseNode", lambda config, storage, **more: (config, storage, more))
+
+    def call(*arguments):
+        nodes = []
+
+        def main(program):
+            session = CliSession({"ETCDMETA_CONFIG": os.devnull}, stdout=sys.stdout, stderr=sys.stderr)
+            return run(session, list(arguments), program)
+
+        monkeypatch.setattr(node_program, "_run_node", lambda _, node: nodes.append(node))
+        monkeypatch.setattr(node_program, "main", main)
+        return node_program.run_node_program(Storage, make_routes), *nodes
+
+    return call
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ((), {"listen": "127.0.0.1:0", "ttl": 10, "delegate": False, "metrics_listen": None, "data_url": None}),
+        (("--ttl", "60"), {"ttl": 60}),
+        (("--ttl", "2.5"), {"ttl": 2.5}),
+        (("--ttl", "1m"), {"ttl": 60}),
+        (("--http", "127.0.0.1:8086"), {"metrics_listen": "127.0.0.1:8086", "data_url": "http://127.0.0.1:8088"}),
+        (("--http", ":8086"), {"metrics_listen": "0.0.0.0:8086"}),
+        (("--metrics", "8086"), {"metrics_listen": "127.0.0.1:8086", "data_url": "http://127.0.0.1:8088"}),
+        (("--endpoints", "a:1, b:2 c:3"), {"endpoints": ("a:1", "b:2", "c:3")}),
+        (("--join", "a:1,b:2 c:3"), {"join": ("a:1", "b:2", "c:3"), "endpoints": (), "delegate": True}),
+        (("--join", "a:1", "--endpoints", "b:2"), {"join": ("a:1",), "endpoints": (), "delegate": True}),
+        (("--join", "a:1", "--services", "plans"), {"delegate": False, "services": ("plans",)}),
+    ],
+)
+def test_flags_configure_the_agent(program, arguments, expected):
+    code, (config, _, _) = program(*REQUIRED, *arguments)
+    assert (code, {name: getattr(config, name) for name in expected}) == (0, expected)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("1", 1), ("0", 0), ("0.5", 0.5), ("1h", 3600), ("inf", math.inf), ("INF", math.inf)]
+)
+def test_grace(program, text, seconds):
+    _, (_, _, more) = program(*REQUIRED, "--grace", text)
+    assert more["grace"] == seconds
+
+
+def test_folders_and_defaults(program):
+    _, (config, storage, more) = program(*REQUIRED, "--shard-files", "lost")
+    assert (str(config.data_dir), str(storage.folder)) == ("db/agent", "db/shards")
+    assert (more["grace"], more["shard_files"]) == (86400, "lost")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (("--grace", "-1"), "at least 0"),
+        (("--grace", "nan"), "at least 0"),
+        (("--grace", "soon"), "'soon' is not a duration"),
+        (("--ttl", "0"), "--ttl"),
+        (("--host", "nowhere"), "the port is missing"),
+        (("--shard-files", "some"), "'intact', 'lost'"),
+        (("--data-dir", "odd/shards"), "choose another --data-dir"),
+        (("--data-dir", "odd"), "choose another --data-dir"),
+    ],
+)
+def test_invalid_option_names_a_way_out(program, tmp_path, capsys, arguments, text):
+    (tmp_path / "odd").mkdir()
+    (tmp_path / "odd" / "shards").touch()
+    assert program(*REQUIRED, *arguments) == (2,)
+    printed = capsys.readouterr().err
+    assert (text in printed, "remedy:" in printed) == (True, True), printed
+
+
+def test_help_fits_80_columns(program, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    assert program("--help") == (0,)
+    printed = capsys.readouterr().out
+    assert "--shard-files" in printed
+    assert [line for line in printed.splitlines() if len(line) > 80] == []
+
+
+def test_node_takes_over_from_an_agent(etcd_cluster, etcd_prefix, tmp_path):
+    """It keeps the identity, takes its options from the agent's file, and serves the status page."""
+    endpoint = etcd_cluster.endpoints[0]
+    lease = PortLease("127.0.0.1", 1)
+    with reference_nodes(1, tmp_path) as (node,), MetaStore.open(endpoint, cluster=etcd_prefix) as store:
+        config = AgentConfig(
+            data_dir=node.folder, host=node.host, listen="127.0.0.1:0", endpoints=(endpoint,), cluster=etcd_prefix
+        )
+        with Agent(config) as agent:
+            node_id = agent.node_id
+        file = tmp_path / "config.toml"
+        file.write_text(
+            f'[agent]\ndata-dir = "{node.folder}"\nhost = "{node.host}"\nlisten = "{node.agent}"\n'
+            f'label = ["zone=a"]\nmetrics = "{lease.ports[0]}"\nttl = "60s"\n'
+        )
+        options = "--config", str(file), "--endpoints", endpoint, "--cluster", etcd_prefix
+        node.launch([sys.executable, "-m", "etcdmeta.reference", *options])
+        node.wait_until_ready()
+
+        (member,) = store.read_consistent().nodes()
+        assert (node.id, member.id, dict(member.labels)) == (node_id, node_id, {"zone": "a"})
+        assert not (node.folder / "agent").exists()
+        assert f"serving at {node.agent}" in node.output()
+        with urllib.request.urlopen(f"http://127.0.0.1:{lease.ports[0]}/", timeout=60) as page:
+            assert page.headers.get_content_type() == "text/html"
+        node.stop()
+    lease.release()
+
+
+@pytest.mark.long
+def test_refused_start_explains_itself(etcd_cluster, etcd_prefix, tmp_path):
+    options = "--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix
+
+    def check_refusal(folder, host, code, remedy):
+        command = [sys.executable, "-m", "etcdmeta.reference", "--data-dir", folder, "--host", host, "-q", *options]
+        environment = {"ETCDMETA_CONFIG": os.devnull}
+        ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=120)
+        assert (ended.returncode, remedy in ended.stderr) == (code, True), ended.stderr
+        assert "Traceback" not in ended.stderr
+
+    with reference_nodes(2, tmp_path) as (node, other):
+        node.start(*options)
+        with MetaStore.open(etcd_cluster.endpoints[0], cluster=etcd_prefix) as store:
+            store.create_database("d")
+        urllib.request.urlopen(f"http://{node.host}/write?db=d", b"m v=1 1", timeout=60).close()
+        check_refusal(other.folder, node.host, 2, "choose another address with --host")
+        check_refusal(node.folder, other.host, 4, "give this one its own --data-dir")
+        node.stop()
+        (node.shards / "gate").unlink()
+        check_refusal(node.folder, node.host, 4, "start once with --shard-files ")
+        node.start(*options, "--shard-files", "intact")
+        with urllib.request.urlopen(f"http://{node.host}/read?db=d", timeout=60) as response:
+            assert response.read() == b"m v=1 1\n"
