@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import ssl
+import struct
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from http import HTTPStatus
@@ -104,12 +106,9 @@ class NodeServer:
             await self._wait_for_shards()
             return await handler(request)
         except EtcdMetaError as error:
-            if request.writer.output_size > 0 and request.transport is not None:
-                # A second answer would become a part of the first one. The client must see that it is cut off.
-                log.warning(
-                    "the answer to %s %s is cut off: %s", request.method, request.rel_url.raw_path, error.message
-                )
-                request.transport.close()
+            if request.writer.output_size > 0:  # a second answer would become a part of the first one
+                log.warning("the answer to %s is cut off: %s", request.rel_url.raw_path, error.message)
+                _reset_connection(request)
             return wire.encode_error(error)
 
     async def _write(self, request: web.Request) -> web.Response:
@@ -144,6 +143,16 @@ async def _stream(request: web.Request, pages: Pages) -> web.StreamResponse:
                 page = await anext(pages, None)
             await response.write(wire.END_OF_PAGES)
     return response
+
+
+def _reset_connection(request: web.Request) -> None:
+    """In HTTP/1.0, which many proxies speak, a connection that closes normally marks the end of a complete answer."""
+    transport = request.transport
+    if transport is None or transport.is_closing():
+        return
+    close_with_reset = struct.pack("ii", 1, 0)
+    transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, close_with_reset)
+    transport.abort()
 
 
 def _get_ticket(request: web.Request) -> Ticket:

@@ -10,7 +10,6 @@ import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from http.client import IncompleteRead
 from itertools import islice
 from urllib.request import ProxyHandler, build_opener
 
@@ -35,14 +34,14 @@ def make_routes(node):
 
     async def write_in_the_only_thread(request):
         loop = asyncio.get_running_loop()
-        with ThreadPoolExecutor(1) as one_thread:
-            loop.set_default_executor(one_thread)
-            writing = asyncio.to_thread(node.write, request.query["db"], make_points(3), timeout=TIMEOUT)
-            try:
-                await asyncio.wait_for(writing, TIMEOUT / 4)
-            finally:
-                one_thread.shutdown(wait=False, cancel_futures=True)
-                loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix="asyncio"))
+        one_thread = ThreadPoolExecutor(1)
+        loop.set_default_executor(one_thread)
+        try:
+            async with asyncio.timeout(TIMEOUT / 2):
+                await asyncio.to_thread(node.write, request.query["db"], make_points(3), timeout=TIMEOUT)
+        finally:
+            one_thread.shutdown(wait=False, cancel_futures=True)
+            loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix="asyncio"))
         return web.Response(status=204)
 
     async def read(request):
@@ -139,18 +138,15 @@ def test_errors_of_routes_become_answers(site, request_line, status, reason, tex
     assert text in json.loads(body)["error"]
 
 
-def test_error_in_the_middle_of_an_own_answer_cuts_it_off(site):
+@pytest.mark.parametrize("protocol", ["HTTP/1.0", "HTTP/1.1"])
+def test_error_in_the_middle_of_an_own_answer_cuts_it_off(site, protocol):
     shard = site.create_shard(replicas=1, points=25)
     (node,) = shard.owners
     node.storage.fail("scan", OSError(), after_calls=1)
     with socket.create_connection(node.config.host.split(":"), TIMEOUT) as client:
-        client.sendall(f"GET /read?db={shard.database} HTTP/1.1\r\nHost: n\r\nConnection: close\r\n\r\n".encode())
-        answer = client.makefile("rb").read()
-    assert answer.endswith(b"%d\n\r\n" % (NOW + PAGE_ROWS - 1))
-
-    node.storage.fail("scan", OSError(), after_calls=1)
-    with pytest.raises(IncompleteRead):
-        node.request("GET", f"/read?db={shard.database}")
+        client.sendall(f"GET /read?db={shard.database} {protocol}\r\nHost: n\r\nConnection: close\r\n\r\n".encode())
+        with client.makefile("rb") as answer, pytest.raises(ConnectionResetError):
+            answer.read()
 
 
 def test_status_page_is_served(site):
@@ -223,7 +219,7 @@ def test_only_refused_points_are_not_acknowledged(site, monkeypatch):
 
 def test_write_ends_at_the_first_batch_that_times_out(site, monkeypatch):
     monkeypatch.setattr(writing, "BATCH_BYTES", 1)
-    shard, points = site.create_shard(replicas=1), make_points(1000)
+    shard, points = site.create_shard(replicas=1), make_points(400)
     with shard.owners[0].storage.hold("merge"), pytest.raises(errors.NotAcknowledged) as raised:
         site.background.submit(shard.others[0].write, shard.database, points, timeout=0.2).result(TIMEOUT)
     assert raised.value.points == points

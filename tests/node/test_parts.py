@@ -110,7 +110,9 @@ def test_status_says_whether_to_repeat(error, status):
     assert wire.decode_error_text(response.body) == str(error)
 
 
-@pytest.mark.parametrize(("body", "text"), [(b"Bad \xff", "Bad \ufffd"), (b"[]", "[]"), (b"x" * 999, "x" * 200)])
+@pytest.mark.parametrize(
+    ("body", "text"), [(b"Bad \xff", "Bad \ufffd"), (b"[]", "[]"), pytest.param(b"x" * 999, "x" * 200, id="long")]
+)
 def test_error_of_another_program(body, text):
     assert wire.decode_error_text(body) == text
 
