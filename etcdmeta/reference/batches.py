@@ -19,17 +19,15 @@ MAX_ROWS_BYTES = 250_000_000
 _MAX_POINT_BYTES = 4_000_000
 """Of the rows of one point. The longest series fits several times."""
 _ROW_OVERHEAD_BYTES = 60
-_PAUSE_SECONDS = 0.02
 
 Batch = list[DataPoint]
 
 
 class BatchWriter:
-    """Belongs to the node's event loop."""
+    """Writes through one node."""
 
     def __init__(self, node: DatabaseNode) -> None:
         self._node = node
-        self._checking = asyncio.Lock()
 
     async def write(
         self, database: str, policy: str, parse_body: Callable[[], Iterator[DataPoint]], min_copies: int
@@ -38,7 +36,7 @@ class BatchWriter:
         await self._check_policy_exists(database, policy)
         batches = _split(parse_body())
         first = await _next_batch(batches)
-        total = len(first) + await self._check_rest(batches)
+        total = len(first) + await _count_points(batches)
         is_small = total == len(first)
         batches = iter([first]) if is_small else _split(parse_body())
         await self._write_batches(database, policy, batches, total, min_copies)
@@ -51,19 +49,6 @@ class BatchWriter:
         except NotFound:
             snapshot = await run_in_daemon_thread(store.read_consistent)
             snapshot.policy(database, policy)
-
-    async def _check_rest(self, batches: Iterator[Batch]) -> int:
-        """Returns the number of points, and keeps none."""
-        count = 0
-        while True:
-            # SQLite must get Python's interpreter lock again for each row, and hardly ever gets it from a busy parser.
-            # Without pauses, in which no other request is checked either, the writes of other nodes would time out.
-            async with self._checking:
-                batch = await _next_batch(batches)
-                if not batch:
-                    return count
-                count += len(batch)
-                await asyncio.sleep(_PAUSE_SECONDS)
 
     async def _write_batches(
         self, database: str, policy: str, batches: Iterator[Batch], total: int, min_copies: int
@@ -82,6 +67,14 @@ class BatchWriter:
                     break
         if failure is not None:
             raise _for_whole_request(failure, total - acknowledged, total)
+
+
+async def _count_points(batches: Iterator[Batch]) -> int:
+    """Parses all remaining batches, and keeps none."""
+    count = 0
+    while batch := await _next_batch(batches):
+        count += len(batch)
+    return count
 
 
 async def _next_batch(batches: Iterator[Batch]) -> Batch:

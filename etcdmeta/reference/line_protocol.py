@@ -8,6 +8,7 @@ import codecs
 import math
 import re
 from collections.abc import AsyncGenerator, AsyncIterable, Iterator
+from time import monotonic, sleep
 from typing import NamedTuple
 
 from etcdmeta.errors import PointsRefused
@@ -21,6 +22,9 @@ MAX_SERIES_BYTES = 1_000_000
 MAX_POINT_FIELDS = 5000
 """A line with more fields becomes several points, so that its fields are never all in memory."""
 
+_LARGE_BODY_BYTES = 1_000_000
+_PAUSE_SECONDS = 0.02
+_PAUSE_INTERVAL_SECONDS = 0.1
 _EXCERPT_BYTES = 40
 _GZIP_START = b"\x1f\x8b"
 
@@ -72,7 +76,7 @@ _SERIES_GRAMMARS = (
 def parse(body: bytes, precision: str, now: int) -> Iterator[DataPoint]:
     """Yields the points of a body, in little memory. Lines without a time get ``now``, in nanoseconds.
 
-    The iteration raises `PointsRefused` with the number of the first malformed line.
+    The iteration blocks, so run it in a thread. It raises `PointsRefused` with the number of the first malformed line.
     """
     if precision not in PRECISIONS:
         raise PointsRefused(f"invalid precision {precision!r}", value=precision, remedy=f"use {', '.join(PRECISIONS)}")
@@ -132,7 +136,7 @@ class _Parser:
     def _find_next_line(self) -> bool:
         """Skips empty lines, comments and indentation. Returns False at the end of the body."""
         while self._take(_BETWEEN_POINTS):
-            pass
+            self._let_other_threads_run()
         self._line_start = self._position
         return self._position < len(self._body)
 
@@ -144,6 +148,7 @@ class _Parser:
         time = self._read_time()
         self._read_line_end()
         for start, end in spans:
+            self._let_other_threads_run()
             yield DataPoint(time, measurement, tags, self._decode_fields(start, end))
 
     def _read_series(self) -> tuple[str, dict[str, str]]:
@@ -181,6 +186,7 @@ class _Parser:
         spans = []
         while fields := self._take(_FIELDS):
             spans.append(fields.span())
+            self._let_other_threads_run()
             if not self._body.startswith(b",", self._position):
                 return spans
             self._position += 1
@@ -222,6 +228,17 @@ class _Parser:
         if match:
             self._position = match.end()
         return match
+
+    def _let_other_threads_run(self) -> None:
+        """SQLite needs Python's interpreter lock again for each row, and hardly ever gets it from a busy parser.
+
+        Without pauses, other writes would time out during a large one. They follow the clock, so that all parsers pause
+        at the same time.
+        """
+        if len(self._body) >= _LARGE_BODY_BYTES:
+            remaining = _PAUSE_SECONDS - monotonic() % _PAUSE_INTERVAL_SECONDS
+            if remaining > 0:
+                sleep(remaining)
 
     def _excerpt(self) -> str:
         text, _, _ = self._body[self._position : self._position + _EXCERPT_BYTES].partition(b"\n")
