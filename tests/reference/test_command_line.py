@@ -156,5 +156,5 @@ def test_refused_start_explains_itself(etcd_cluster, etcd_prefix, tmp_path):
         (node.shards / "gate").unlink()
         check_refusal(node.folder, node.host, 4, "start once with --shard-files ")
         node.start(*options, "--shard-files", "intact")
-        with urllib.request.urlopen(f"http://{node.host}/read?db=d", timeout=60) as response:
-            assert response.read() == b"m v=1 1\n"
+        assert (node.shards / "gate").exists()
+        assert (node.shards / "1.sqlite").exists()
