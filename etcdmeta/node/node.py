@@ -14,7 +14,7 @@ from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.config import AgentConfig, parse_host_port
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.errors import ConfigurationInvalid, Unavailable
+from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.access import PortAccess, check_own_certificate
@@ -192,7 +192,14 @@ class DatabaseNode(Agent):
         # The port comes first, so that a node which nobody could reach does not join the cluster.
         certificates = await self._open_port()
         await super()._start()
+        await self._wait_until_seen_as_live()
         await self._start_serving(shards, certificates)
+
+    async def _wait_until_seen_as_live(self) -> None:
+        """Until its own cache shows that the node is live, a read would leave out its shards."""
+        if self.fence() is not None:  # otherwise it starts without etcd
+            with suppress(WaitTimedOut):
+                await run_in_daemon_thread(self.store.wait_for, lambda snapshot: snapshot.is_live(self.node_id))
 
     async def _open_port(self) -> ServerCertificates | None:
         """Returns the certificates, if the nodes use mutual TLS."""

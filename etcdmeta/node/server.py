@@ -66,9 +66,9 @@ class NodeServer:
         await self._runner.setup()
         try:
             await web.TCPSite(self._runner, host or None, port, ssl_context=self._make_tls_context()).start()
-        except OSError as error:
+        except (OSError, UnicodeError) as error:  # the second one for a name such as a..b
             await self._runner.cleanup()
-            why = os.strerror(error.errno) if error.errno is not None and error.errno > 0 else error.strerror
+            why = _describe_listen_error(error)
             raise ConfigurationInvalid(
                 f"cannot listen at {host}:{port}: {why}",
                 value=f"{host}:{port}",
@@ -95,21 +95,27 @@ class NodeServer:
     @web.middleware
     async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            # By the route, because a path can be spelled in several ways.
-            resource = request.match_info.route.resource
-            is_for_nodes = resource is not None and resource.canonical in _NODE_PATHS
-            if self._access is not None:
-                try:
-                    self._access.check(request, is_for_nodes=is_for_nodes)
-                except PermissionDenied as error:
-                    return wire.encode_error(error, HTTPStatus.FORBIDDEN)
+            self._check_access(request)
+        except EtcdMetaError as error:
+            return wire.encode_error(error, HTTPStatus.FORBIDDEN if isinstance(error, PermissionDenied) else None)
+        try:
             await self._wait_for_shards()
             return await handler(request)
         except EtcdMetaError as error:
-            if request.writer.output_size > 0:  # a second answer would become a part of the first one
+            if _has_begun_answer(request):  # a second answer would become a part of the first one
                 log.warning("the answer to %s is cut off: %s", request.rel_url.raw_path, error.message)
                 _reset_connection(request)
             return wire.encode_error(error)
+        except BaseException:  # also a cancellation, when the node stops
+            if _has_begun_answer(request):
+                _reset_connection(request)
+            raise
+
+    def _check_access(self, request: web.Request) -> None:
+        if self._access is not None:
+            # By the route, because a path can be spelled in several ways.
+            resource = request.match_info.route.resource
+            self._access.check(request, is_for_nodes=resource is not None and resource.canonical in _NODE_PATHS)
 
     async def _write(self, request: web.Request) -> web.Response:
         ticket = _get_ticket(request)
@@ -143,6 +149,16 @@ async def _stream(request: web.Request, pages: Pages) -> web.StreamResponse:
                 page = await anext(pages, None)
             await response.write(wire.END_OF_PAGES)
     return response
+
+
+def _describe_listen_error(error: OSError | UnicodeError) -> str:
+    if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
+        return os.strerror(error.errno)
+    return "the name cannot be resolved"
+
+
+def _has_begun_answer(request: web.Request) -> bool:
+    return request.writer.output_size > 0
 
 
 def _reset_connection(request: web.Request) -> None:

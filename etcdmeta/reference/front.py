@@ -7,8 +7,6 @@ A handler may raise any `EtcdMetaError`. The node answers it with a fitting stat
 """
 
 import logging
-import socket
-import struct
 import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
@@ -19,7 +17,7 @@ from io import BytesIO
 from aiohttp import web
 
 from etcdmeta.agent.http.body import read_body
-from etcdmeta.errors import EtcdMetaError, InvalidInput, MessageTooLarge, NotFound
+from etcdmeta.errors import InvalidInput, NotFound
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.server import get_time_range
 from etcdmeta.node.wire import encode_error
@@ -98,14 +96,8 @@ def _get_min_copies(request: web.Request) -> int:
 
 async def _receive_body(request: web.Request) -> bytes:
     """The whole body, decompressed. Raises the errors of `read_body`."""
-    if request.headers.get("Content-Encoding", "").lower() == "x-gzip":  # HTTP allows this older name
-        request = request.clone(headers={"Content-Encoding": "gzip"})
     body = BytesIO()
-    try:
-        await read_body(request, body, MAX_WRITE_BYTES)
-    except MessageTooLarge as error:
-        error.rule = f"a body has at most {MAX_WRITE_BYTES:,} bytes, also after decompression"  # not rounded to MiB
-        raise
+    await read_body(request, body, MAX_WRITE_BYTES)
     return body.getvalue()
 
 
@@ -113,6 +105,7 @@ async def _receive_body(request: web.Request) -> bytes:
 
 
 async def _stream(request: web.Request, texts: AsyncIterator[str]) -> web.StreamResponse:
+    """After an error in a later chunk, the node resets the connection, so that no client takes a part for the whole."""
     chunk = await _collect_chunk(texts)
     if len(chunk) < CHUNK_CHARACTERS:
         return web.Response(text=chunk)
@@ -124,12 +117,6 @@ async def _stream(request: web.Request, texts: AsyncIterator[str]) -> web.Stream
             chunk = await _collect_chunk(texts)
     except ConnectionError:
         log.debug("a client has left during a read")
-    except EtcdMetaError as error:
-        log.warning("a read was cut off: %s", error)
-        _reset_connection(request)
-    except BaseException:  # for example, the node is stopping
-        _reset_connection(request)
-        raise
     return response
 
 
@@ -142,17 +129,6 @@ async def _collect_chunk(texts: AsyncIterator[str]) -> str:
         if size >= CHUNK_CHARACTERS:
             break
     return "".join(parts)
-
-
-def _reset_connection(request: web.Request) -> None:
-    """Tells the client that its answer is incomplete, after the status 200 has been sent."""
-    transport = request.transport
-    if transport is None or transport.is_closing():
-        return
-    # In HTTP/1.0, which many proxies speak, a connection that closes normally marks the end of a complete answer.
-    close_with_reset = struct.pack("ii", 1, 0)
-    transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, close_with_reset)
-    transport.abort()
 
 
 # --- Refusals

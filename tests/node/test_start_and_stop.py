@@ -7,13 +7,15 @@ import socket
 import subprocess
 import sys
 import threading
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
 from etcdmeta import errors
 from etcdmeta.agent import AgentConfig
+from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.node import DatabaseNode
+from tests.late import late_watch
 from tests.node.nodes import NOW, PAGE_ROWS, TIMEOUT, MemoryStorage, Site, make_points, times
 from tests.store.worlds import running_threads, wait_until
 
@@ -185,7 +187,9 @@ HANGING_PROGRAM = """
 import sys, threading
 from pathlib import Path
 from etcdmeta.agent import AgentConfig
+from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.node import DatabaseNode
+from tests.late import late_watch
 from tests.node.nodes import MemoryStorage
 
 folder, host, cluster, *endpoints = sys.argv[1:]
@@ -302,3 +306,24 @@ def test_invalid_arguments(tmp_path):
     ]:
         with pytest.raises(errors.ConfigurationInvalid, match=message):
             DatabaseNode(*arguments, **options)
+
+
+def test_a_restarted_node_reads_its_own_shards_at_once(site, monkeypatch):
+    """Its cache learns late that it is live: only when somebody waits for that."""
+    (node,) = site.start_nodes(1)
+    shard = site.create_shard(replicas=1)
+    node.write(shard.database, make_points(3), timeout=TIMEOUT)
+    node.stop()
+
+    again, late = DatabaseNode(node.config, node.storage), ExitStack()
+    start_heartbeat = Heartbeat.start
+
+    def start_with_a_late_watch(heartbeat):
+        again.store.read_consistent()
+        late.enter_context(late_watch(again.store))
+        start_heartbeat(heartbeat)
+
+    monkeypatch.setattr(Heartbeat, "start", start_with_a_late_watch)
+    with again, late:
+        assert again.store.latest().is_live(again.node_id)
+        assert times(again.read(shard.database)) == times(make_points(3))

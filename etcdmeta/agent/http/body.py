@@ -15,6 +15,7 @@ from etcdmeta.agent.http.server import IDLE_TIMEOUT_SECONDS
 from etcdmeta.errors import MessageTooLarge, Unavailable, UnreadableRequest
 
 CHUNK_BYTES = 2**16
+_COMPRESSIONS = ("gzip", "x-gzip", "deflate")
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
 
 
@@ -39,10 +40,10 @@ async def decompress_request(request: web.Request) -> None:
 async def read_body(request: web.Request, into: IO[bytes], limit: int) -> None:
     """Writes the decompressed body to a file. Raises `UnreadableRequest`, `MessageTooLarge`, `Unavailable`."""
     encoding = request.headers.get("Content-Encoding", "").lower()
-    if encoding not in ("", "identity", "gzip", "deflate"):
+    if encoding not in ("", "identity", *_COMPRESSIONS):
         raise _damaged(f"the encoding {encoding[:40]!r} is neither gzip nor deflate")
     chunks = _receive(request, limit)
-    async for chunk in _decompress(chunks) if encoding in ("gzip", "deflate") else chunks:
+    async for chunk in _decompress(chunks) if encoding in _COMPRESSIONS else chunks:
         _check_size(into.tell() + len(chunk), limit)
         try:
             into.write(chunk)
@@ -86,7 +87,7 @@ async def _decompress(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 
 def _check_size(size: int, limit: int) -> None:
     if size > limit:
-        rule = f"a body has at most {limit // 2**20} MiB, also after decompression"
+        rule = f"a body has at most {limit:,} bytes, also after decompression"
         raise MessageTooLarge("the request is too large", value=size, rule=rule, remedy="split it")
 
 
