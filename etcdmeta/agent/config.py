@@ -114,6 +114,8 @@ class AgentConfig:
             raise ConfigurationInvalid(
                 "--http-auth and --data-url have no effect: the agent has no HTTP port", remedy="add --metrics 9188"
             )
+        if self.data_dir is not None:
+            self._check_node()
         if self.data_url is not None and not _DATA_URL.fullmatch(self.data_url):
             raise ConfigurationInvalid(
                 "invalid value for --data-url",  # which is not shown, because it may contain a password
@@ -124,8 +126,6 @@ class AgentConfig:
             self._check_database_check()
         for address in (*self.join, *([self.advertise] if self.advertise is not None else [])):
             check_node_address(address)
-        if self.data_dir is not None:
-            self._check_node()
         if self.advertise is None and not self.host and self.listens_on_all_addresses:
             raise ConfigurationInvalid(
                 f"listening on {self.listen} requires an address to advertise",

@@ -37,6 +37,16 @@ CACHE_FILE = "picture.cache"
 """The name predates the term "snapshot". It stays, so that an upgraded agent can still start without etcd."""
 
 
+def find_agent_directory(folder: Path) -> Path:
+    """The agent's directory in the ``--data-dir`` of a reference node, which has it beside its shards.
+
+    It is the folder itself if a bare agent has used that.
+    """
+    nested = folder / "agent"
+    is_bare = (folder / IDENTITY_FILE).exists() and not (nested / IDENTITY_FILE).exists()
+    return folder if is_bare else nested
+
+
 class DataDirectory:
     """A node's data directory, locked by this process until `close`. Usable in ``with``.
 

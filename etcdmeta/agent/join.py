@@ -14,7 +14,14 @@ import logging
 import time
 from pathlib import Path
 
-from etcdmeta.agent.datadir import DataDirectory, NodeIdentity, hash_secret, load_identity
+from etcdmeta.agent.datadir import (
+    IDENTITY_FILE,
+    DataDirectory,
+    NodeIdentity,
+    find_agent_directory,
+    hash_secret,
+    load_identity,
+)
 from etcdmeta.agent.status import live_agent_addresses
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.node import BeginNodeRemoval, FinishNodeRemoval
@@ -123,7 +130,7 @@ def load_member_identity(data_dir: Path) -> NodeIdentity:
 
     Raises `ConfigurationInvalid` if the directory has no node, or the node has never joined.
     """
-    identity = load_identity(data_dir / "node.json")
+    identity = load_identity(find_agent_directory(data_dir) / IDENTITY_FILE)
     if identity is None or not identity.node_id:
         raise ConfigurationInvalid(
             f"{data_dir} does not contain a node that has joined a cluster",
@@ -143,7 +150,7 @@ def leave_cluster(store: MetaStore, data_dir: Path, *, timeout: float) -> None:
     `NodeIdentityRefused`, `WrongCluster`, and the errors of a commit.
     """
     identity = load_member_identity(data_dir)
-    with DataDirectory(data_dir):
+    with DataDirectory(find_agent_directory(data_dir)):
         request = pb.LeaveRequest(
             cluster=store.cluster_name,
             node_id=identity.node_id,

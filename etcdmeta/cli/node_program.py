@@ -13,10 +13,9 @@ from typing import Annotated, Literal
 import typer
 from aiohttp import web
 
-from etcdmeta.agent import AgentConfig
-from etcdmeta.agent.datadir import IDENTITY_FILE
+from etcdmeta.agent.datadir import find_agent_directory
 from etcdmeta.agent.process import run as run_process
-from etcdmeta.cli.commands.agent import AgentOptions, configure_agent, logging_to_stderr
+from etcdmeta.cli.commands.agent import AgentOptions, complete_options, configure_agent, logging_to_stderr
 from etcdmeta.cli.main import Program, main
 from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
@@ -71,13 +70,14 @@ def run_node_program(
         agent_options = _adapt_options(session, agent_options, options)
         with logging_to_stderr(session):
             grace = _parse_grace(options.grace)
+            agent_options = complete_options(session, agent_options)
+            folder, url = Path(agent_options.data_dir or ""), _own_url(agent_options)
+            data_url = agent_options.data_url or (url if agent_options.metrics else None)
+            agent_options = replace(agent_options, data_dir=str(find_agent_directory(folder)), data_url=data_url)
             config = configure_agent(session, agent_options)
-            folder = config.data_dir
-            assert folder is not None  # the option is required
-            config = _adapt_config(config, folder)
             storage = _open_storage(make_storage, folder / "shards")
             node = DatabaseNode(config, storage, routes=routes, grace=grace, shard_files=options.shard_files)
-            _run_node(session, node)
+            _run_node(session, node, url)
 
     command = typer.main.get_command(app)
     command.context_settings["help_option_names"] = ["-h", "--help"]
@@ -99,9 +99,9 @@ def _open_storage(make_storage: Callable[[Path], ShardStorage], folder: Path) ->
         ) from error
 
 
-def _run_node(session: CliSession, node: DatabaseNode) -> None:
+def _run_node(session: CliSession, node: DatabaseNode, url: str) -> None:
     def announce() -> None:
-        session.stdout.write(f"node {node.node_id} is ready at {_own_url(node.config)}\n")
+        session.stdout.write(f"node {node.node_id} is ready at {url}\n")
         session.stdout.flush()
 
     try:
@@ -143,17 +143,8 @@ def _adapt_http(address: str | None) -> str | None:
     return address
 
 
-def _adapt_config(config: AgentConfig, folder: Path) -> AgentConfig:
-    # If `etcdmeta agent run` has used the folder, the node keeps that identity.
-    agent_folder = folder / "agent"
-    if (folder / IDENTITY_FILE).exists() and not agent_folder.exists():
-        agent_folder = folder
-    data_url = config.data_url or (_own_url(config) if config.metrics_listen else None)
-    return replace(config, data_dir=agent_folder, data_url=data_url)
-
-
-def _own_url(config: AgentConfig) -> str:
-    return f"{'https' if config.has_mutual_tls else 'http'}://{config.host}"
+def _own_url(options: AgentOptions) -> str:
+    return f"{'https' if options.tls_client_ca else 'http'}://{options.host}"
 
 
 def _add_unit(duration: str) -> str:

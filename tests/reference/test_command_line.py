@@ -2,6 +2,7 @@
 
 import math
 import os
+import shlex
 import subprocess
 import sys
 import urllib.request
@@ -17,6 +18,7 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.storage import Storage
+from tests.docs.pages import CommandLine
 
 REQUIRED = "--data-dir", "db", "--host", "127.0.0.1:8088"
 
@@ -158,3 +160,18 @@ def test_refused_start_explains_itself(etcd_cluster, etcd_prefix, tmp_path):
         node.start(*options, "--shard-files", "intact")
         assert (node.shards / "gate").exists()
         assert (node.shards / "1.sqlite").exists()
+        assert urllib.request.urlopen(f"http://{node.host}/read?db=d", timeout=60).read() == b"m v=1 1\n"
+        check_refusal(other.folder, "a..b:80", 2, "cannot be resolved")
+
+
+@pytest.mark.long
+def test_node_leaves_with_its_own_data_dir(etcd_cluster, etcd_prefix, tmp_path):
+    options = "--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix
+    with reference_nodes(1, tmp_path) as (node,):
+        node.start(*options)
+        node.stop()
+    terminal = CommandLine({})
+    printed = terminal.run(shlex.join(["etcdmeta", "node", "leave", "--yes", "--data-dir", str(node.folder), *options]))
+    assert terminal.exit_code == 0, printed
+    with MetaStore.open(etcd_cluster.endpoints[0], cluster=etcd_prefix) as store:
+        assert store.read_consistent().nodes() == ()

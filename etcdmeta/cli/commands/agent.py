@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -183,7 +183,7 @@ def run(session: CliSession, options: AgentOptions) -> None:
     from etcdmeta.page import page_routes
 
     with logging_to_stderr(session):
-        run_process(Agent(configure_agent(session, options), routes=page_routes))
+        run_process(Agent(configure_agent(session, complete_options(session, options)), routes=page_routes))
 
 
 def logging_to_stderr(session: CliSession) -> AbstractContextManager[None]:
@@ -195,15 +195,12 @@ def logging_to_stderr(session: CliSession) -> AbstractContextManager[None]:
 
 
 def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:
-    """Combine the flags, the environment and the configuration file. Raises ConfigurationInvalid."""
+    """Combine the result of `complete_options` with the global settings. Raises ConfigurationInvalid."""
     from etcdmeta.agent import AgentConfig, Rules, ServerTls
     from etcdmeta.agent.config import REPAIR_SERVICE, parse_services
     from etcdmeta.model.labels import parse_labels
 
     settings = session.settings
-    if options.delegate:
-        _refuse_flags_for_etcd(session, options)
-    options = _complete_options(options, settings.file.agent)
     endpoints, agents = _parse_sources(session, options.join or ())
     has_tls_files = settings.get("cacert") or settings.get("cert") or options.tls_client_ca
     if settings.endpoints.startswith("agents://") and not has_tls_files:
@@ -278,12 +275,14 @@ def _refuse_flags_for_etcd(session: CliSession, options: AgentOptions) -> None:
             )
 
 
-def _complete_options(options: AgentOptions, table: Mapping[str, Any]) -> AgentOptions:
+def complete_options(session: CliSession, options: AgentOptions) -> AgentOptions:
     """Take options that were not given as flags from the table ``[agent]`` of the configuration file.
 
-    Raises ConfigurationInvalid if a required one is missing.
+    Raises ConfigurationInvalid if a required one is missing, or a flag has no effect.
     """
-    values = {key.replace("-", "_"): value for key, value in table.items()}
+    if options.delegate:
+        _refuse_flags_for_etcd(session, options)
+    values = {key.replace("-", "_"): value for key, value in session.settings.file.agent.items()}
     options = replace(options, **{name: value for name, value in values.items() if not getattr(options, name)})
     for name, value in {"data-dir": options.data_dir, "host": options.host}.items():
         if not value:
