@@ -15,6 +15,8 @@ from etcdmeta.model.names import text_to_bytes
 
 MAX_REMEMBERED_SERIES: Final = 250_000
 """With three short tags each, they need about 100 MB."""
+_MAX_REMEMBERED_CHARACTERS: Final = 4096
+"""Of one series. Otherwise a few huge ones could fill the memory."""
 
 _FNV_OFFSET_BASIS: Final = 0xCBF29CE484222325
 _FNV_PRIME: Final = 0x100000001B3
@@ -90,8 +92,10 @@ class SeriesHashes(dict[tuple[str, ...], int]):
     """Remembers `point_hash` by ``(measurement, *tag keys, *tag values)``. Any thread may use it."""
 
     def __missing__(self, series: tuple[str, ...]) -> int:
-        if len(self) >= MAX_REMEMBERED_SERIES:
-            self.clear()
         middle = len(series) // 2 + 1
-        result = self[series] = point_hash(series[0], dict(zip(series[1:middle], series[middle:], strict=True)))
+        result = point_hash(series[0], dict(zip(series[1:middle], series[middle:], strict=True)))
+        if sum(map(len, series)) <= _MAX_REMEMBERED_CHARACTERS:
+            if len(self) >= MAX_REMEMBERED_SERIES:
+                self.clear()
+            self[series] = result
         return result

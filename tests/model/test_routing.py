@@ -9,7 +9,7 @@ import pytest
 
 from etcdmeta import MetaStore, MissingGroup, Route, point_hash
 from etcdmeta.model.durations import HOUR
-from etcdmeta.model.routing import series_key
+from etcdmeta.model.routing import SeriesHashes, series_key
 
 
 class Point(NamedTuple):
@@ -62,3 +62,10 @@ def test_batch_agrees_with_single_points(store: MetaStore) -> None:
     for route, batch in batches:
         if isinstance(route, Route):
             assert batch == [point for point in points if snapshot.route("metrics", "", *point) == route]
+
+
+def test_huge_series_are_routed_but_not_remembered():
+    hashes, huge = SeriesHashes(), ("m", "tag", "x" * 5000)
+    assert hashes[huge] == point_hash("m", {"tag": "x" * 5000})
+    assert hashes["m", "tag", "x"] == point_hash("m", {"tag": "x"})
+    assert list(hashes) == [("m", "tag", "x")]
