@@ -36,7 +36,7 @@ def program(monkeypatch, tmp_path):
             session = CliSession({"ETCDMETA_CONFIG": os.devnull}, stdout=sys.stdout, stderr=sys.stderr)
             return run(session, list(arguments), program)
 
-        monkeypatch.setattr(node_program, "_run_node", lambda _, node: nodes.append(node))
+        monkeypatch.setattr(node_program, "_run_node", lambda _, node, url: nodes.append(node))
         monkeypatch.setattr(node_program, "main", main)
         return node_program.run_node_program(Storage, make_routes), *nodes
 
