@@ -102,6 +102,7 @@ class Agent:
         """``routes``: returns more routes for the HTTP port, such as `etcdmeta.page.page_routes`."""
         self.config = config
         self._routes = routes
+        self._service_names = config.services
         self._info = AgentInfo(version=__version__, host=config.host)
         self._metrics = AgentMetrics(self._info, self._certificate_expiries)
         self.health = HealthMonitor(self._info)
@@ -437,8 +438,8 @@ class Agent:
             self._create_task(self._stay_member(membership))
             if not await run_in_daemon_thread(heartbeat.wait_live, ATTEMPT_TIMEOUT_SECONDS):
                 log.warning("node %d is not live yet; the agent keeps trying", node_id)
-        if config.services and self._sources.etcd:
-            services = [SERVICE_CLASSES[name]() for name in config.services]
+        if self._service_names and self._sources.etcd:
+            services = [SERVICE_CLASSES[name]() for name in self._service_names]
             self._info.services = ServiceRunner(store, services, holder=f"agent {self.address}", node_id=self.node_id)
             self._info.services.start()
 

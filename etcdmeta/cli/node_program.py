@@ -76,7 +76,10 @@ def run_node_program(
             agent_options = replace(agent_options, data_dir=str(find_agent_directory(folder)), data_url=data_url)
             config = configure_agent(session, agent_options)
             storage = _open_storage(make_storage, folder / "shards")
-            node = DatabaseNode(config, storage, routes=routes, grace=grace, shard_files=options.shard_files)
+            # The configuration has the default services already, unless --services none was given.
+            node = DatabaseNode(
+                config, storage, routes=routes, grace=grace, shard_files=options.shard_files, default_services=False
+            )
             _run_node(session, node, url)
 
     command = typer.main.get_command(app)

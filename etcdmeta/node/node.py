@@ -11,7 +11,7 @@ from typing import NamedTuple, Self
 from aiohttp import web
 
 from etcdmeta.agent.agent import Agent
-from etcdmeta.agent.config import AgentConfig, parse_host_port
+from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
@@ -68,6 +68,8 @@ class DatabaseNode(Agent):
       `EtcdMetaError`. Their request bodies are not decompressed.
     - ``grace``: seconds until a shard is dropped that the node no longer owns.
     - ``shard_files``: only after `GateFileLost`. See `Gate`.
+    - ``default_services``: if ``config`` names no ``services``, run those of ``etcdmeta agent run``. Without them, no
+      plan moves a shard and no shard expires, so turn this off only if other agents run them.
 
     The start raises the errors of `Agent` and of `Gate`.
     """
@@ -80,9 +82,12 @@ class DatabaseNode(Agent):
         routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]] | None = None,
         grace: float = DEFAULT_GRACE_SECONDS,
         shard_files: ShardFiles | None = None,
+        default_services: bool = True,
     ) -> None:
         _check_arguments(config, storage, grace)
         super().__init__(config, routes=page_routes)
+        if default_services and not config.services:
+            self._service_names = DEFAULT_SERVICES
         self._storage = storage
         self._own_routes = routes
         self._grace = grace

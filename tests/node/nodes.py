@@ -114,7 +114,7 @@ class Node(DatabaseNode):
     """Lets a test reach the storage."""
 
     def __init__(self, config, storage, **options):
-        super().__init__(config, storage, **options)
+        super().__init__(config, storage, default_services=False, **options)
         self.storage = storage
 
     def request(self, method, path, body=None):

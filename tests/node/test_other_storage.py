@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from etcdmeta.agent import AgentConfig
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.node import DatabaseNode, DataPoint, RowKey
+from etcdmeta.placement.planners import plan_decommission
 from tests.agent.client import wait_until
 from tests.node.lmdb_node import LmdbStorage, encode_key
 
@@ -45,10 +46,11 @@ def test_a_shard_moves_between_nodes_on_lmdb(etcd_cluster, etcd_store, tmp_path)
         old.write("metrics", points, timeout=60)
 
         new = start("new", lease.ports[1])
-        new.store.begin_copy(shard.id, old.node_id, new.node_id)
+        # The nodes' own services carry out the plan.
+        plan = new.store.propose(plan_decommission(new.store.read_consistent(), [old.node_id]))
+        new.store.start_plan(plan.id)
         new.write("metrics", [points[0]._replace(fields={"v": "older"}, version=1)], timeout=60)
-        new.store.wait_for(lambda snapshot: snapshot.shard(shard.id).owner(new.node_id).serves)
-        new.store.remove_owner(shard.id, old.node_id)
+        new.store.wait_for(lambda snapshot: snapshot.shard(shard.id).owner(old.node_id) is None)
 
         rows = list(old.read("metrics"))
         assert [(row.series, row.value) for row in rows] == [(f"cpu,n={n:04}", "newer") for n in range(2500)]
