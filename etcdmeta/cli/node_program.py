@@ -100,6 +100,12 @@ def _open_storage(make_storage: Callable[[Path], ShardStorage], folder: Path) ->
             rule="it is a folder in which the node's user may write",
             remedy="choose another --data-dir, or change the owner of this one",
         ) from error
+    except (TypeError, AttributeError) as error:  # otherwise it would be reported as a defect of etcdmeta
+        raise ConfigurationInvalid(
+            f"cannot create the storage: {error}",
+            rule="main takes a subclass of ShardStorage with all five methods, whose constructor takes the folder",
+            remedy="correct the class; `etcdmeta help storage` has an example",
+        ) from error
 
 
 def _run_node(session: CliSession, node: DatabaseNode, url: str) -> None:

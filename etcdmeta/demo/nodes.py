@@ -39,6 +39,11 @@ class NodeProcess:
         """Also True while it is paused."""
         return self._process is not None and self._process.poll() is None
 
+    @property
+    def exit_code(self) -> int | None:
+        """Of a program that has ended by itself; negative for a signal."""
+        return None if self._process is None else self._process.poll()
+
     def launch(self, command: Sequence[str], cwd: Path | None = None, **variables: str) -> None:
         """Start the program, after killing it if it runs. Raises OSError."""
         self.kill()

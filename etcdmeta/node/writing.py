@@ -118,7 +118,7 @@ def _check_point(point: DataPoint, number: int) -> None:
         return PointsRefused(f"point {number} {problem}", value=number, rule=rule, remedy=remedy)
 
     if not isinstance(point, DataPoint):
-        raise refusal(f"is a {type(point).__name__}", "each point is a DataPoint", "convert it")
+        raise refusal(f"has the type {type(point).__name__}", "each point is a DataPoint", "pass a list of them")
     try:
         series_size = len("".join((point.measurement, *point.tags, *point.tags.values())).encode())
         fields_size = len("".join((*point.fields, *point.fields.values())).encode())

@@ -33,7 +33,7 @@ def check_command(command: Sequence[str]) -> None:
         missing.append("{agent} or {etcd}")
     if missing:
         raise ConfigurationInvalid(
-            f"the command lacks {', and '.join(missing)}",
+            f"the command lacks {missing[0]}",
             value=missing[0],
             rule="each node needs its own address and folder, and the address of its agent; "
             "if it embeds the agent, that of etcd instead",

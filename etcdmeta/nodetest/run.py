@@ -40,7 +40,7 @@ def run_node_test(
     """
     check_command(command)
     check_positive("timeout", timeout)
-    scenarios = _select(only)
+    scenarios = _select([only] if isinstance(only, str) else only)
     folder = Path(tempfile.mkdtemp(prefix="etcdmeta-node-test-"))
     are_logs_needed = False
     try:
@@ -97,12 +97,18 @@ def _play(stage: Stage, scenario: Scenario, result: RuleResult) -> RuleResult:
     try:
         scenario.play(stage)
     except RuleBroken as broken:
-        result = replace(result, status="failed", problem=broken.problem, points=broken.points)
+        problem = broken.problem if broken.points else f"{broken.problem} ({_list_ids(stage)})"
+        result = replace(result, status="failed", problem=problem, points=broken.points)
     except Refused as error:  # for example, because a node that should be live counts as down
         result = replace(result, status="failed", problem=f"the metadata refuses the next step: {error.message}")
     else:
         result = replace(result, status="passed")
     return replace(result, seconds=time.monotonic() - started_at, steps=tuple(stage.steps))
+
+
+def _list_ids(stage: Stage) -> str:
+    """The errors of nodes name each other by id."""
+    return ", ".join(f"{machine} is node {machine.id}" for machine in stage.machines)
 
 
 def _did_not_start(broken: RuleBroken, folder: Path) -> ConfigurationInvalid:

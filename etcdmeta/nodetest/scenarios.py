@@ -19,11 +19,18 @@ _LARGE_SHARD_POINTS = 4500
 _RETRY_SECONDS = 0.25
 
 
+def store_on_one_node(stage: Stage) -> None:
+    a, _, _ = stage.machines
+    shard = CountedShard(stage, a)
+    shard.write(via=a, count=_LARGE_SHARD_POINTS)
+    shard.count_on(a)
+
+
 def route_points(stage: Stage) -> None:
     database = CountedDatabase(stage, replicas=1)
     stage.note("create a database with one replica, and no shard group")
     for machine in stage.machines:
-        database.write(via=machine)
+        database.write(via=machine, count=100)
     for machine in stage.machines:
         stage.note(f"read through {machine}")
         database.read_and_compare(machine, f"a read through {machine}")
@@ -225,6 +232,13 @@ class Scenario(NamedTuple):
 
 
 SCENARIOS = (
+    Scenario(
+        "storage",
+        "A node returns every point that it has stored.",
+        store_on_one_node,
+        "storage",
+        "What the storage must do",
+    ),
     Scenario(
         "routing",
         "A point that one node has acknowledged can be read through every node.",

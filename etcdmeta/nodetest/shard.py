@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
@@ -12,11 +13,14 @@ from etcdmeta.demo.writer import Answer
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.node import RowKey
 from etcdmeta.nodetest.machines import Machine
 from etcdmeta.nodetest.results import RuleBroken
 from etcdmeta.nodetest.stage import Stage
 
-_SERIES = 7
+_FIELDS = ("a", "b", "c")
+_TIMES = 3
+_LINE = re.compile(r"(?P<series>\S+) (?P<fields>\S+) (?P<time>[0-9]{1,19})")
 _BATCH_POINTS = 250
 _REASON = "a step of the node test"
 
@@ -24,12 +28,11 @@ _REASON = "a step of the node test"
 class SamplePoint(NamedTuple):
     """A point whose text no node has a reason to change: one tag, and one field with an integer."""
 
-    series: str
-    time: int
+    key: RowKey
     value: int
 
     def __str__(self) -> str:
-        return f"{self.series} v={self.value}i {self.time}"
+        return f"{self.key.series} {self.key.field}={self.value}i {self.key.time}"
 
 
 class PendingWrite(NamedTuple):
@@ -49,8 +52,8 @@ class CountedDatabase:
         stage.store.create_database(self._name, replicas=replicas)
         # All points are in the same hour, so they are in one shard group.
         self._start = time.time_ns() // HOUR * HOUR
-        self._numbers = itertools.count(1)
-        self._acknowledged: dict[tuple[str, int], SamplePoint] = {}
+        self._numbers = itertools.count()
+        self._acknowledged: dict[RowKey, SamplePoint] = {}
 
     def write(self, via: Machine, count: int = 10) -> list[SamplePoint]:
         """Write new points, and return them when they are acknowledged."""
@@ -86,17 +89,14 @@ class CountedDatabase:
 
     def compare(self, text: str, where: str) -> None:
         """Raises `RuleBroken` unless the answer of a read has each acknowledged point, with its newest value only."""
-        found: dict[tuple[str, str], set[str]] = {}
-        for line in text.splitlines():
-            series, _, rest = line.partition(" ")
-            found.setdefault((series, rest.rpartition(" ")[2]), set()).add(line)
+        found = _parse(text)
         missing, wrong = [], []
         for point in self._acknowledged.values():
-            lines = found.get((point.series, str(point.time)))
-            if lines is None:
+            values = found.get(point.key)
+            if values is None:
                 missing.append(str(point))
-            elif lines != {str(point)}:
-                wrong.append(f"{point} is returned as {min(lines - {str(point)})}")
+            elif others := values - {f"{point.value}i"}:
+                wrong.append(f"{point} is returned with the value {min(others)}")
         total = f"of {len(self._acknowledged):,} acknowledged points"
         if missing:
             raise RuleBroken(f"{where} lacks {len(missing):,} {total}", missing)
@@ -104,8 +104,14 @@ class CountedDatabase:
             raise RuleBroken(f"{where} has another value for {len(wrong):,} {total}", wrong)
 
     def _make_points(self, count: int) -> list[SamplePoint]:
-        numbers = itertools.islice(self._numbers, count)
-        return [SamplePoint(f"cpu,host=h{number % _SERIES}", self._start + number, number) for number in numbers]
+        """Many share their time, and three their series too. So a page of a scan or a copy ends among such points."""
+        points = []
+        for number in itertools.islice(self._numbers, count):
+            rest, field = divmod(number, len(_FIELDS))
+            host, offset = divmod(rest, _TIMES)
+            key = RowKey(self._start + offset, f"cpu,host=h{host}", _FIELDS[field])
+            points.append(SamplePoint(key, value=number + 1))
+        return points
 
     def _write(self, via: Machine, points: Sequence[SamplePoint]) -> None:
         for first in range(0, len(points), _BATCH_POINTS):
@@ -114,7 +120,7 @@ class CountedDatabase:
             self._remember(batch)
 
     def _remember(self, points: Iterable[SamplePoint]) -> None:
-        self._acknowledged |= {(point.series, point.time): point for point in points}
+        self._acknowledged |= {point.key: point for point in points}
 
 
 class CountedShard(CountedDatabase):
@@ -200,3 +206,16 @@ class CountedShard(CountedDatabase):
 
 def _format(points: Iterable[SamplePoint]) -> str:
     return "".join(f"{point}\n" for point in points)
+
+
+def _parse(text: str) -> dict[RowKey, set[str]]:
+    """The values that a read has returned for each key. A line may have several fields. Raises `RuleBroken`."""
+    found: dict[RowKey, set[str]] = {}
+    for line in filter(None, text.splitlines()):
+        match = _LINE.fullmatch(line)
+        if match is None:
+            raise RuleBroken(f"a read returned {line[:100]!r} in place of a line such as 'cpu,host=h1 a=5i 1767225600'")
+        for pair in match["fields"].split(","):
+            field, _, value = pair.partition("=")
+            found.setdefault(RowKey(int(match["time"]), match["series"], field), set()).add(value)
+    return found

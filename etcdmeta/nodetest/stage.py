@@ -16,6 +16,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import WaitTimedOut
 from etcdmeta.model.entities import Node
+from etcdmeta.node.wire import decode_error_text
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.results import RuleBroken
 from etcdmeta.records import keys
@@ -94,7 +95,8 @@ class Stage:
         for machine in self._expected_to_run:
             for process in machine.processes:
                 if not process.is_running:
-                    raise RuleBroken(f"{process.log.stem} has ended; its last output: {process.last_output()}")
+                    ending = f"{process.log.stem} has ended with the exit code {process.exit_code}"
+                    raise RuleBroken(f"{ending}; its last output: {process.last_output()}")
         if time.monotonic() > self._deadline:
             raise WaitTimedOut("the time for the test is over")
         time.sleep(_POLL_SECONDS)
@@ -119,7 +121,8 @@ class Stage:
         def find_problem() -> str:
             answer = self.receive(self.send(machine, path, body), machine)
             answers.append(answer)
-            problem = f"{machine} answers {path} with: {str(answer)[:300]}"
+            text = decode_error_text(answer.text.encode())
+            problem = f"{machine} answers {path} with: {answer._replace(text=text)}"
             if answer.status is not None and HTTPStatus.BAD_REQUEST <= answer.status < HTTPStatus.INTERNAL_SERVER_ERROR:
                 raise RuleBroken(problem)
             return "" if answer.is_success else problem

@@ -8,22 +8,29 @@
 `main` runs the same program on another storage.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NoReturn
 
-from etcdmeta.node import ShardStorage
+from aiohttp import web
+
+from etcdmeta.node import DatabaseNode, ShardStorage
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.storage import Storage
 
 __all__ = ["main"]
 
 
-def main(storage: Callable[[Path], ShardStorage] = Storage) -> NoReturn:
+def main(
+    storage: Callable[[Path], ShardStorage] = Storage,
+    *,
+    routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]] = lambda _: (),
+) -> NoReturn:
     """Runs a node with the options of this process until SIGINT or SIGTERM, and ends the process.
 
     ``storage``: a subclass of `ShardStorage`, or another function that gets the folder for the shards.
+    ``routes``: returns more routes, as for `DatabaseNode`.
     """
     from etcdmeta.cli.node_program import run_node_program  # noqa: PLC0415 - importers of the parts need no typer
 
-    raise SystemExit(run_node_program(storage, make_routes))
+    raise SystemExit(run_node_program(storage, lambda node: [*routes(node), *make_routes(node)]))

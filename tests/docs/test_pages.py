@@ -64,15 +64,18 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("block", find_blocks("python"), ids=lambda block: block.name)
-def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str) -> None:
-    text = block.text.replace("localhost:2379", ",".join(etcd_cluster.endpoints)).replace('"prod"', f'"{etcd_prefix}"')
+def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str, tmp_path, monkeypatch) -> None:
+    if block.page == page("storage"):  # its node creates a folder
+        monkeypatch.chdir(tmp_path)
+    text = block.text.replace("localhost:2379", ",".join(etcd_cluster.endpoints))
+    text = re.sub('"prod"|"example"', f'"{etcd_prefix}"', text)
     # tests/nodetest runs the example that is a server.
     name = "server" if "main(MyStorage)" in text else "__main__"
     with ExitStack() as stack:
-        if "127.0.0.1:8088" in text:
+        for address in re.findall(r"127\.0\.0\.1:[1-9]\d+", block.text):
             lease = PortLease("127.0.0.1", 1)
             stack.callback(lease.release)
-            text = text.replace("127.0.0.1:8088", f"127.0.0.1:{lease.ports[0]}")
+            text = text.replace(address, f"127.0.0.1:{lease.ports[0]}")
         if block.page == page("admin"):  # it is about a cluster that runs
             stack.enter_context(simulated_copies(stack.enter_context(small_cluster(None, etcd_cluster, etcd_prefix))))
         exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": name})

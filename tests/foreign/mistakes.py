@@ -123,6 +123,13 @@ class ReadsOnlyItsOwnFiles(Node):
         return [row for group in groups for shard in group.shards for row in self.rows(shard.id)]
 
 
+class KeyLacksTheField(Node):
+    def merge(self, shard_id, rows):
+        with self.disk:
+            by_key = {(at, series): [at, series, *rest] for at, series, *rest in self.rows(shard_id) + rows}
+            self.replace_file(f"{shard_id}.shard", sorted(by_key.values()))
+
+
 class Mistake(NamedTuple):
     node: type
     rule: str
@@ -139,6 +146,7 @@ MISTAKES = {
     "mark-acknowledges": Mistake(MarkAcknowledges, "mark"),
     "last-arrival-wins": Mistake(LastArrivalWins, "versions"),
     "deletes-what-the-map-lacks": Mistake(DeletesWhatTheMapLacks, "files"),
+    "key-lacks-the-field": Mistake(KeyLacksTheField, "storage"),
     "stores-only-in-memory": Mistake(StoresOnlyInMemory, "durability"),
     "skips-copying-owners": Mistake(SkipsCopyingOwners, "write-to-all"),
     "ignores-silent-owners": Mistake(IgnoresSilentOwners, "catch-up"),

@@ -44,10 +44,10 @@ def find_processes(folder):
 def test_a_failure_names_the_rule_the_points_the_manual_and_the_logs(temporary):
     terminal = CommandLine({})
     command = shlex.join([*FOREIGN, "--mistake", "copy-replaces"])
-    printed = terminal.run(f"etcdmeta node test --timeout 280s --only merge --only token -- {command}")
+    printed = terminal.run(f"etcdmeta node test --timeout 280s --only merge --only token {command}")
     assert terminal.exit_code == 10
     [logs] = temporary.iterdir()
-    for text in ("rule 1 of 2: merge", "breaks the rule 'merge'", "lacks 10 of 20 acknowledged", " v=11i ", str(logs)):
+    for text in ("rule 1 of 2: merge", "breaks the rule 'merge'", "lacks 10 of 20 acknowledged", " b=11i ", str(logs)):
         assert text in printed
     assert '`etcdmeta help languages`, under "Tasks"' in printed
     assert [line.split() for line in printed.splitlines() if line.startswith("token")] == [["token", "not", "run", "-"]]
@@ -102,7 +102,7 @@ def test_nothing_is_left_after_a_signal(temporary, number):
         (["node", "{host}", "{agent}"], {}, "lacks {folder}"),
         (["node", "{host}", "{folder}"], {}, "lacks {agent} or {etcd}"),
         ("node {host} {folder} {agent}", {}, "one string"),
-        (["node", *EMBEDDED], {"only": ["tokens"]}, "no rule 'tokens'; the rules are routing,"),
+        (["node", *EMBEDDED], {"only": ["tokens"]}, "no rule 'tokens'; the rules are storage,"),
     ],
 )
 def test_bad_input_starts_nothing(command, options, text, temporary):
@@ -117,7 +117,7 @@ def test_a_node_that_does_not_start(temporary):
     with pytest.raises(ConfigurationInvalid, match="cannot execute no-such-program"):
         run_node_test(["no-such-program", *EMBEDDED])
     assert list(temporary.iterdir()) == []
-    with pytest.raises(ConfigurationInvalid, match="has ended; its last output: unknown flag") as refused:
+    with pytest.raises(ConfigurationInvalid, match="exit code 1; its last output: unknown flag") as refused:
         run_node_test(["sh", "-c", "echo unknown flag; exit 1", *EMBEDDED])
     assert [refused.value.value] == [str(path) for path in temporary.iterdir()]
 

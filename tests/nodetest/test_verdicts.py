@@ -51,6 +51,17 @@ def test_the_node_of_the_manual_passes(tmp_path):
 
 
 @pytest.mark.long
+def test_a_scan_that_continues_without_the_field_breaks_its_rule(tmp_path):
+    correct = next(read_blocks(DOCS / "storage.md")).text
+    wrong = correct.replace("(time, series, field) > (?, ?, ?)", "(time, series, '') > (?, ?, ?)")
+    (tmp_path / "my_node.py").write_text(wrong)
+    result = run_node_test([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], only="storage", timeout=TIMEOUT)
+    assert not result.passed
+    shutil.rmtree(result.logs)
+    assert "lacks" in result.failure.problem
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_mistake_breaks_its_rule(name):
     rule = MISTAKES[name].rule

@@ -16,6 +16,7 @@ from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded.ports import PortLease
+from etcdmeta.node import ShardStorage
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.storage import Storage
 from tests.docs.pages import CommandLine
@@ -29,7 +30,7 @@ def program(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(node_program, "DatabaseNode", lambda config, storage, **more: (config, storage, more))
 
-    def call(*arguments):
+    def call(*arguments, storage=Storage):
         nodes = []
 
         def main(program):
@@ -38,7 +39,7 @@ def program(monkeypatch, tmp_path):
 
         monkeypatch.setattr(node_program, "_run_node", lambda _, node, url: nodes.append(node))
         monkeypatch.setattr(node_program, "main", main)
-        return node_program.run_node_program(Storage, make_routes), *nodes
+        return node_program.run_node_program(storage, make_routes), *nodes
 
     return call
 
@@ -97,6 +98,14 @@ def test_invalid_option_names_a_way_out(program, tmp_path, capsys, arguments, te
     assert program(*REQUIRED, *arguments) == (2,)
     printed = capsys.readouterr().err
     assert (text in printed, "remedy:" in printed) == (True, True), printed
+
+
+def test_an_incomplete_storage_is_not_a_defect_of_etcdmeta(program, capsys):
+    class WithoutMethods(ShardStorage):
+        pass
+
+    assert program(*REQUIRED, storage=WithoutMethods) == (2,)
+    assert "cannot create the storage" in capsys.readouterr().err
 
 
 def test_help_fits_80_columns(program, capsys, monkeypatch):

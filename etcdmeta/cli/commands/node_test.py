@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from etcdmeta.cli.commands.node import app
-from etcdmeta.cli.runtime.app import subcommand
+from etcdmeta.cli.runtime.app import Subcommand, subcommand
 from etcdmeta.cli.runtime.exit_codes import DEGRADED
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.quoting import escape_controls
@@ -58,7 +58,13 @@ _COLUMNS: tuple[Column[RuleItem], ...] = (
 )
 
 
-@subcommand(app, "test", epilog=_EPILOG)
+class _WithProgram(Subcommand):
+    """All words from the program's name on belong to the program, also without ``--``."""
+
+    allow_interspersed_args = False
+
+
+@subcommand(app, "test", epilog=_EPILOG, cls=_WithProgram)
 def check_node(
     session: CliSession,
     command: Annotated[list[str], typer.Argument(metavar="COMMAND…", help="The program and its arguments.")],
