@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from etcdmeta.agent.agent import ATTEMPT_TIMEOUT_SECONDS
+from etcdmeta.model.durations import DAY
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.shard import CountedDatabase, CountedShard, PendingWrite
 from etcdmeta.nodetest.stage import Stage
@@ -29,8 +30,8 @@ def store_on_one_node(stage: Stage) -> None:
 def route_points(stage: Stage) -> None:
     database = CountedDatabase(stage, replicas=1)
     stage.note("create a database with one replica, and no shard group")
-    for machine in stage.machines:
-        database.write(via=machine, count=100)
+    for months, machine in enumerate(stage.machines):
+        database.write(via=machine, count=100, age=months * 30 * DAY)  # each write creates a group
     for machine in stage.machines:
         stage.note(f"read through {machine}")
         database.read_and_compare(machine, f"a read through {machine}")
@@ -52,6 +53,19 @@ def copy_a_shard(stage: Stage) -> None:
     shard.write(via=a, count=_LARGE_SHARD_POINTS)
     shard.copy(a, b)
     shard.count_on(a, b)
+
+
+def copy_from_a_dead_source(stage: Stage) -> None:
+    a, b, _ = stage.machines
+    shard = CountedShard(stage, a)
+    stage.note(f"kill -9 {a}")
+    stage.kill(a)
+    shard.begin_copy(a, b)
+    stage.give_time(lambda: not shard.is_copied_by(b))
+    stage.note(f"start {a} again")
+    stage.start(a)
+    shard.finish_copy(a, b)
+    shard.count_on(b)
 
 
 def copy_onto_newer_points(stage: Stage) -> None:
@@ -80,6 +94,7 @@ def copy_onto_newer_values(stage: Stage) -> None:
 def write_during_a_copy(stage: Stage) -> None:
     a, b, c = stage.machines
     shard = CountedShard(stage, a)
+    stage.wait_until_linked(b)
     stage.note(f"hold back what {b} sends to etcd, so that it can fetch a copy, but cannot report its end")
     b.link.hold_requests()
     shard.begin_copy(a, b)
@@ -101,6 +116,16 @@ def write_with_an_old_token(stage: Stage) -> None:
         write = _begin_write(stage, shard, via=c)
     shard.finish_write(write)
     shard.count_on(a, b)
+
+
+def write_that_one_owner_refuses(stage: Stage) -> None:
+    a, b, c = stage.machines
+    shard = CountedShard(stage, a, c)
+    with stage.holding_cache(c):
+        shard.copy(a, b)
+        write = _begin_write(stage, shard, via=c)  # its own gate accepts the old token, and that of the source does not
+    shard.finish_write(write)
+    shard.count_on(a, b, c)
 
 
 def copy_from_a_lagging_source(stage: Stage) -> None:
@@ -176,10 +201,19 @@ def read_through_a_lagging_owner(stage: Stage) -> None:
         stage.note(f"begin a read through {b}, whose map still says that only it serves the shard")
         read = shard.begin_read(via=b)
         stage.give_time(read.done)
-    answer = stage.receive(read, b)
-    if answer.is_success:  # a refusal is correct, too
-        shard.compare(answer.text, f"the read through {b}")
-    shard.read_and_compare(b, f"a later read through {b}")
+    shard.finish_read(b, read)
+
+
+def read_without_an_owner(stage: Stage) -> None:
+    a, b, _ = stage.machines
+    shard = CountedShard(stage, a)
+    stage.note(f"kill -9 {a}, and begin a read through {b}")
+    stage.kill(a)
+    read = shard.begin_read(via=b)
+    stage.give_time(read.done)
+    stage.note(f"start {a} again")
+    stage.start(a)
+    shard.finish_read(b, read)
 
 
 def lose_the_shard_from_the_map(stage: Stage) -> None:
@@ -247,6 +281,13 @@ SCENARIOS = (
         "Find the shard of a point",
     ),
     Scenario(
+        "read",
+        "A read asks for the current map, and uses only owners that serve.",
+        read_through_a_lagging_owner,
+        "languages",
+        "Route a read",
+    ),
+    Scenario(
         "durability",
         "A write is acknowledged only when all owners have stored it.",
         kill_after_a_write,
@@ -254,9 +295,23 @@ SCENARIOS = (
         "Route a write",
     ),
     Scenario(
+        "partial-read",
+        "A read fails if no owner of one of its shards answers.",
+        read_without_an_owner,
+        "languages",
+        "Route a read",
+    ),
+    Scenario(
         "copy",
         "A copy succeeds only when the target has every point of the source.",
         copy_a_shard,
+        "languages",
+        "Tasks",
+    ),
+    Scenario(
+        "failed-copy",
+        "A copy fails if its export has failed.",
+        copy_from_a_dead_source,
         "languages",
         "Tasks",
     ),
@@ -289,6 +344,13 @@ SCENARIOS = (
         "The gate",
     ),
     Scenario(
+        "refusal",
+        "A write that one owner refuses is not acknowledged, although others have stored it.",
+        write_that_one_owner_refuses,
+        "languages",
+        "Route a write",
+    ),
+    Scenario(
         "export",
         "A copy sends its ticket, and the source exports only when its map has reached it.",
         copy_from_a_lagging_source,
@@ -315,13 +377,6 @@ SCENARIOS = (
         mark_the_source_of_an_unknown_copy,
         "languages",
         "Route a write",
-    ),
-    Scenario(
-        "read",
-        "A read asks for the current map, and uses only owners that serve.",
-        read_through_a_lagging_owner,
-        "languages",
-        "Route a read",
     ),
     Scenario(
         "files",

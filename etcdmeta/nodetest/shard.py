@@ -50,14 +50,14 @@ class CountedDatabase:
         self._stage = stage
         self._name = f"test{len(stage.store.read_consistent().databases())}"
         stage.store.create_database(self._name, replicas=replicas)
-        # All points are in the same hour, so they are in one shard group.
+        # All points of one age are in the same hour, so they are in one shard group.
         self._start = time.time_ns() // HOUR * HOUR
         self._numbers = itertools.count()
         self._acknowledged: dict[RowKey, SamplePoint] = {}
 
-    def write(self, via: Machine, count: int = 10) -> list[SamplePoint]:
-        """Write new points, and return them when they are acknowledged."""
-        points = self._make_points(count)
+    def write(self, via: Machine, count: int = 10, *, age: int = 0) -> list[SamplePoint]:
+        """Write new points, and return them when they are acknowledged. ``age``: in nanoseconds."""
+        points = self._make_points(count, age)
         self._stage.note(f"write {count:,} points through {via}")
         self._write(via, points)
         return points
@@ -84,10 +84,17 @@ class CountedDatabase:
     def begin_read(self, via: Machine) -> Future[Answer]:
         return self._stage.send(via, f"/read?db={self._name}")
 
-    def read_and_compare(self, via: Machine, where: str) -> None:
-        self.compare(self._stage.ask_until_served(via, f"/read?db={self._name}"), where)
+    def finish_read(self, via: Machine, read: Future[Answer]) -> None:
+        """The read may fail, but it must not be incomplete. A later one must succeed."""
+        answer = self._stage.receive(read, via)
+        if answer.is_success:
+            self._compare(answer.text, f"the read through {via}")
+        self.read_and_compare(via, f"a later read through {via}")
 
-    def compare(self, text: str, where: str) -> None:
+    def read_and_compare(self, via: Machine, where: str) -> None:
+        self._compare(self._stage.ask_until_served(via, f"/read?db={self._name}"), where)
+
+    def _compare(self, text: str, where: str) -> None:
         """Raises `RuleBroken` unless the answer of a read has each acknowledged point, with its newest value only."""
         found = _parse(text)
         missing, wrong = [], []
@@ -103,13 +110,13 @@ class CountedDatabase:
         if wrong:
             raise RuleBroken(f"{where} has another value for {len(wrong):,} {total}", wrong)
 
-    def _make_points(self, count: int) -> list[SamplePoint]:
+    def _make_points(self, count: int, age: int = 0) -> list[SamplePoint]:
         """Many share their time, and three their series too. So a page of a scan or a copy ends among such points."""
         points = []
         for number in itertools.islice(self._numbers, count):
             rest, field = divmod(number, len(_FIELDS))
             host, offset = divmod(rest, _TIMES)
-            key = RowKey(self._start + offset, f"cpu,host=h{host}", _FIELDS[field])
+            key = RowKey(self._start - age + offset, f"cpu,host=h{host}", _FIELDS[field])
             points.append(SamplePoint(key, value=number + 1))
         return points
 
@@ -169,6 +176,10 @@ class CountedShard(CountedDatabase):
 
     def is_served_by(self, machine: Machine) -> bool:
         return any(owner.node_id == machine.id for owner in self._read().serving_owners())
+
+    def is_copied_by(self, machine: Machine) -> bool:
+        owner = self._read().owner(machine.id)
+        return owner is not None and owner.status == OwnerStatus.COPYING
 
     def serve_only_from(self, machine: Machine) -> None:
         """Set the other owners to failed, as an operator can. They keep their files, and get no writes or reads."""

@@ -14,13 +14,15 @@ from pathlib import Path
 from etcdmeta.demo.writer import Answer, ask_node
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.reaper import Reaper
-from etcdmeta.errors import WaitTimedOut
+from etcdmeta.errors import EtcdMetaError, WaitTimedOut
 from etcdmeta.model.entities import Node
 from etcdmeta.node.wire import decode_error_text
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.results import RuleBroken
 from etcdmeta.records import keys
+from etcdmeta.rpc.pb.agent_pb2 import Freshness
 from etcdmeta.store import MetaStore
+from etcdmeta.store.agent_status import read_agent_statuses
 
 EMPTY_DATABASE = "empty"
 """A node is ready when it can read this database."""
@@ -194,12 +196,27 @@ class Stage:
     @contextmanager
     def holding_cache(self, machine: Machine) -> Iterator[None]:
         """During the block, the machine hears nothing from etcd. Its map is current when the block begins."""
+        self.wait_until_linked(machine)
         self.update_map(machine)
         self.note(f"hold back everything that etcd sends to {machine}")
         machine.link.hold_answers()
         yield
         self.note(f"let {machine} hear from etcd again")
         machine.link.heal()
+
+    def wait_until_linked(self, machine: Machine) -> None:
+        """After an earlier fault, its agent may follow another agent for some seconds, and bypass `Machine.link`."""
+
+        def find_problem() -> str:
+            liveness = self.store.read_consistent().liveness(machine.id)
+            if liveness is None:
+                return f"{machine} is not live"
+            [status] = read_agent_statuses([liveness.agent_address], timeout=self.step_limit).values()
+            if isinstance(status, EtcdMetaError):
+                return f"the agent of {machine} does not tell its status: {status.message}"
+            return "" if status.freshness.source == Freshness.ETCD else f"the agent of {machine} does not follow etcd"
+
+        self.wait_until(find_problem)
 
     def save_cache(self) -> Path:
         """A cache file with the current metadata, as an agent would save it."""

@@ -2,10 +2,10 @@
 
 import json
 import threading
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import NamedTuple
 
-from tests.foreign.node import Node, decode_pages, read_database
+from tests.foreign.node import Node, Refusal, decode_pages, read_database, read_shard
 
 
 def without_gate(ticket):
@@ -123,6 +123,32 @@ class ReadsOnlyItsOwnFiles(Node):
         return [row for group in groups for shard in group.shards for row in self.rows(shard.id)]
 
 
+class ReadSkipsSilentShards(Node):
+    def read(self, database):
+        self.call_and_wait("CurrentVersion")
+        rows = []
+        for group in self.map.default_groups(database)[1]:
+            for shard in group.shards:
+                with suppress(Refusal):
+                    rows += read_shard(self.map, group, shard)
+        return rows
+
+
+class CopyIgnoresFailure(Node):
+    def copy(self, task, cancelled):
+        with suppress(OSError):
+            super().copy(task, cancelled)
+
+
+class IgnoresRefusals(Node):
+    """It takes a refusal for a success if it has stored the points itself."""
+
+    def send(self, used, group, shard, owner, rows):
+        is_owner = any(other.node_id == self.id for other in shard.owners)
+        with suppress(Refusal) if is_owner and owner.node_id != self.id else nullcontext():
+            super().send(used, group, shard, owner, rows)
+
+
 class KeyLacksTheField(Node):
     def merge(self, shard_id, rows):
         with self.disk:
@@ -146,6 +172,9 @@ MISTAKES = {
     "mark-acknowledges": Mistake(MarkAcknowledges, "mark"),
     "last-arrival-wins": Mistake(LastArrivalWins, "versions"),
     "deletes-what-the-map-lacks": Mistake(DeletesWhatTheMapLacks, "files"),
+    "read-skips-silent-shards": Mistake(ReadSkipsSilentShards, "partial-read"),
+    "copy-ignores-failure": Mistake(CopyIgnoresFailure, "failed-copy"),
+    "ignores-refusals": Mistake(IgnoresRefusals, "refusal"),
     "key-lacks-the-field": Mistake(KeyLacksTheField, "storage"),
     "stores-only-in-memory": Mistake(StoresOnlyInMemory, "durability"),
     "skips-copying-owners": Mistake(SkipsCopyingOwners, "write-to-all"),

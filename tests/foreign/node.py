@@ -231,7 +231,7 @@ class Node:
         for owner in self.write_set(shard):
             ticket = used.ticket(group, shard, owner.node_id)
             try:
-                ask(used.nodes[owner.node_id].host, "write", ticket, json.dumps(rows))
+                self.send(used, group, shard, owner, rows)
                 serving += [owner.node_id] if owner.serves else []
             except FAILURES as error:
                 if str(error) in ("CLUSTER_RESTORED", "POINTS_REFUSED"):
@@ -245,6 +245,9 @@ class Node:
                 elif serving:
                     self.mark(shard, owner, serving[0])
         return bool(serving) and not failed
+
+    def send(self, used, group, shard, owner, rows):
+        ask(used.nodes[owner.node_id].host, "write", used.ticket(group, shard, owner.node_id), json.dumps(rows))
 
     def write_set(self, shard):
         return [owner for owner in shard.owners if owner.takes_writes]

@@ -72,6 +72,14 @@ def test_a_mistake_breaks_its_rule(name):
     assert result.failure.points, f"the test must show lost points, not this: {result.failure.problem}"
 
 
+@pytest.mark.long
+def test_an_earlier_fault_does_not_hide_a_mistake():
+    """After its start without etcd, an agent follows another one, through which it would learn of the copy."""
+    result = run_node_test([*FOREIGN, "--mistake", "mark-acknowledges"], only=["floor", "mark"], timeout=360)
+    assert [rule.status for rule in result.rules] == ["passed", "failed"]
+    shutil.rmtree(result.logs)
+
+
 def test_each_rule_has_a_mistake_that_proves_it():
     assert {mistake.rule for mistake in MISTAKES.values()} == {scenario.name for scenario in SCENARIOS}
 
