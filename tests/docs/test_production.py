@@ -8,11 +8,14 @@ import subprocess
 from contextlib import closing
 from urllib.parse import urlsplit
 
+import pytest
+
 from tests.agent.processes import AgentProcess
 from tests.docs.pages import ROOT, CommandLine
 from tests.store.worlds import wait_until
 
 
+@pytest.mark.long
 def test_the_guide_leads_to_the_status_page(tmp_path, etcd_cluster, etcd_prefix):
     endpoints = f"http://{etcd_cluster.endpoints[0]}"
     text = "".join(

@@ -1,6 +1,7 @@
 """The parts of a node that need no network: checksums, batches, the wire, joined streams and the storage's calls."""
 
 import asyncio
+import itertools
 import json
 from unittest.mock import Mock
 
@@ -170,9 +171,8 @@ def test_batches_have_each_row_once_and_a_bounded_size(value_lengths):
 
 # --- Joined streams
 
-SMALL = st.integers(0, 3)
-LETTER = st.sampled_from("ab")
-STREAM = st.lists(st.builds(Row, SMALL, LETTER, LETTER, SMALL, LETTER, st.none()), unique_by=lambda row: row.key)
+ROWS = [Row(*values) for values in itertools.product(range(4), "ab", "ab", range(4), "ab")]
+STREAM = st.lists(st.sampled_from(ROWS), unique_by=lambda row: row.key)
 
 
 @settings(max_examples=examples(200))

@@ -67,6 +67,7 @@ def test_with_and_what_is_left_afterwards(site):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.long
 def test_no_threads_and_sockets_are_left(site):
     nodes = [site.make_node() for _ in range(2)]
     database = site.create_database(replicas=2)
@@ -93,6 +94,7 @@ def test_async_with(site):
     check_all_calls_raise(node, errors.StoreClosed)
 
 
+@pytest.mark.long
 def test_run_on_an_own_loop_and_again_while_a_read_is_paused(site):
     database = site.create_database(replicas=1)
 
@@ -164,6 +166,7 @@ def test_hanging_storage_hangs_neither_the_stop_nor_its_callers(site):
         assert from_peer.exception(TIMEOUT) or from_peer.result()[0].status == 503
 
 
+@pytest.mark.long
 def test_no_start_while_a_deletion_of_the_last_node_hangs(site):
     """That deletion could take points with it that the new node has acknowledged."""
     (node,) = site.start_nodes(1, grace=0)
@@ -223,6 +226,7 @@ def test_read_follows_a_shard_whose_former_owner_has_stopped(site):
     assert times(rows) == times(make_points(3))
 
 
+@pytest.mark.long
 def test_node_with_a_taken_port_does_not_join(site):
     node = site.make_node()
     host, port = node.config.host.split(":")
@@ -232,6 +236,7 @@ def test_node_with_a_taken_port_does_not_join(site):
     check_all_calls_raise(node, errors.StoreClosed)
 
 
+@pytest.mark.long
 def test_port_answers_503_until_the_node_has_joined(site, proxy_factory, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.node._START_WAIT_SECONDS", 0.01)
     proxy = proxy_factory(site.endpoints[0])
@@ -308,6 +313,7 @@ def test_invalid_arguments(tmp_path):
             DatabaseNode(*arguments, **options)
 
 
+@pytest.mark.long
 def test_a_restarted_node_reads_its_own_shards_at_once(site, monkeypatch):
     """Its cache learns late that it is live: only when somebody waits for that."""
     (node,) = site.start_nodes(1)

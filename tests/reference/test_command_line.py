@@ -116,6 +116,7 @@ def test_help_fits_80_columns(program, capsys, monkeypatch):
     assert [line for line in printed.splitlines() if len(line) > 80] == []
 
 
+@pytest.mark.long
 def test_node_takes_over_from_an_agent(etcd_cluster, etcd_prefix, tmp_path):
     """It keeps the identity, takes its options from the agent's file, and serves the status page."""
     endpoint = etcd_cluster.endpoints[0]
