@@ -8,8 +8,9 @@ import sys
 import urllib.request
 
 import pytest
+from aiohttp import web
 
-from etcdmeta import MetaStore
+from etcdmeta import MetaStore, reference
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.cli import node_program
 from etcdmeta.cli.main import run
@@ -185,3 +186,16 @@ def test_node_leaves_with_its_own_data_dir(etcd_cluster, etcd_prefix, tmp_path):
     assert terminal.exit_code == 0, printed
     with MetaStore.open(etcd_cluster.endpoints[0], cluster=etcd_prefix) as store:
         assert store.read_consistent().nodes() == ()
+
+
+def test_main_puts_own_routes_before_the_refusal_of_all_others(monkeypatch):
+    async def count(_request):
+        return web.json_response(0)
+
+    def find_paths(_storage, routes):
+        return [route.path for route in routes(None)]
+
+    monkeypatch.setattr(node_program, "run_node_program", find_paths)
+    with pytest.raises(SystemExit) as ended:
+        reference.main(routes=lambda _node: [web.get("/count", count)])
+    assert ended.value.code[:3] == ["/count", "/write", "/read"]
