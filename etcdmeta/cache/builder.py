@@ -49,6 +49,8 @@ FLAT_TABLES: dict[RecordKind, str] = {
     RecordKind.PLAN: "plans",
     RecordKind.IMPORT: "imports",
     RecordKind.FILE_REPORT: "file_reports",
+    RecordKind.VERIFICATION: "verifications",
+    RecordKind.LEFTOVERS: "leftovers",
     RecordKind.LIVENESS: "liveness",
 }
 """Kinds that have a table in `Tables`, with its name. Its keys are the ids or names in the records' keys."""

@@ -25,10 +25,12 @@ INDEX_KINDS = frozenset(
         RecordKind.POLICY_NAME,
         RecordKind.PLAN_MOVES,
         RecordKind.FILE_REPORT,
+        RecordKind.VERIFICATION,
+        RecordKind.LEFTOVERS,
         RecordKind.OTHER,
     }
 )
-"""Kinds that listeners do not receive: indexes that only help to find other records, file reports, unknown keys."""
+"""Kinds that listeners do not receive: indexes that only help to find other records, reports of nodes, unknown keys."""
 
 _KINDS_BELOW_DATABASE = frozenset(
     {

@@ -31,8 +31,11 @@ class Mark(NamedTuple):
 
     def applies(self, owner: ShardOwner, other: ShardOwner | None) -> bool:
         """Whether the owner can be marked. ``other``: the owner on the node ``stored_on``."""
-        has_other_copy = other is not None and other.serves and other.node_id != owner.node_id
-        return has_other_copy and owner.in_write_set and owner.attempt == self.attempt
+        if other is None or not other.serves or other.node_id == owner.node_id:
+            return False
+        if other.damage and owner.has_intact_copy:
+            return False  # the only good copy must not give way to a damaged one
+        return owner.in_write_set and owner.attempt == self.attempt
 
 
 class MarkMissedWrites(Command):
@@ -40,7 +43,8 @@ class MarkMissedWrites(Command):
 
     ``marks`` has the fields of a `Mark` for each shard. A shard is skipped if it is gone, if the owner has failed
     already or is at another attempt, or if the node ``stored_on`` no longer serves it. So many routers can send the
-    same marks, and the last serving owner is never marked. A router learns the result from its next snapshot.
+    same marks, and the last serving owner is never marked. Nor is an intact owner marked in favour of a damaged one. A
+    router learns the result from its next snapshot.
 
     Compares: ``mod(group)`` of all these shards.
     Writes: ``group``; deletes ``progress/…``.
@@ -70,10 +74,7 @@ class MarkMissedWrites(Command):
             edit.select(mark.shard_id)
             owner = edit.find_owner(self.node_id)
             if owner is not None and mark.applies(owner, edit.find_owner(mark.stored_on)):
-                edit.delete_progress(owner)
-                edit.set_status(owner, OwnerStatus.FAILED, self.reason)
-                has_served = owner.serves or (owner.is_catching_up and owner.has_served)
-                edit.put_owner(self.node_id, catch_up_attempt=owner.attempt, has_served=has_served)
+                mark_owner(edit, owner, self.reason)
                 changed_groups.add(group_id)
                 marked.append(mark.shard_id)
         result = {"node_id": self.node_id, "marked": len(marked)}
@@ -87,6 +88,14 @@ class MarkMissedWrites(Command):
         more = f" and {len(marked) - _MAX_SHARDS_NAMED} more" if len(marked) > _MAX_SHARDS_NAMED else ""
         what = f"shard{'s' * (len(marked) > 1)} {shards}{more}"
         return builder.build(f"node {self.node_id} must catch up at {what}: {self.reason}", result)
+
+
+def mark_owner(edit: ShardEdit, owner: ShardOwner, reason: str) -> None:
+    """Takes an owner out of the write set, so that its node catches up by itself."""
+    edit.delete_progress(owner)
+    edit.set_status(owner, OwnerStatus.FAILED, reason)
+    has_served = owner.serves or (owner.is_catching_up and owner.has_served)
+    edit.put_owner(owner.node_id, catch_up_attempt=owner.attempt, has_served=has_served)
 
 
 class BeginCatchUp(Command):

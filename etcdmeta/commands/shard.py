@@ -57,8 +57,8 @@ class BeginCopy(Command):
     Writes: ``group``, ``progress/…``.
     Result: ``shard_id``, ``node_id``, ``attempt``.
     Errors: `ShardNotFound`, `NodeNotFound`, `OwnerNotFound` (the source), `OwnerExists`, `NodeUnavailable`,
-    `TransitionRefused` (the source does not serve, or the group is deleted), `InvalidInput` (source and target are
-    equal).
+    `TransitionRefused` (the source does not serve or is damaged, or the group is deleted), `InvalidInput` (source and
+    target are equal).
     """
 
     NAME: ClassVar[str] = "begin copy"
@@ -168,6 +168,13 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
             value=str(source_owner.status),
             rule=rule,
         )
+    if source_owner.damage:
+        raise TransitionRefused(
+            f"cannot copy shard {shard.id} from node {source}: its copy is damaged",
+            value=source,
+            rule="a copy of a damaged source would lack points",
+            remedy=f"`etcdmeta shard explain {shard.id}` shows the way out",
+        )
     require_node_unchanged(edit.builder, edit.context.snapshot, source)
     is_catching_up = existing is not None and existing.is_catching_up
     if not (existing is not None and is_catching_up and existing.has_served):
@@ -214,9 +221,11 @@ def finish_copy(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
     check_owner_transition(owner.status, OwnerStatus.ACTIVE)
     edit.delete_progress(owner)
     edit.set_status(owner, OwnerStatus.ACTIVE)
-    return edit.build(
-        f"node {owner.node_id} is now an active owner of shard {edit.shard.id} (attempt {owner.attempt})", owner
-    )
+    summary = f"node {owner.node_id} is now an active owner of shard {edit.shard.id} (attempt {owner.attempt})"
+    if owner.damage:
+        edit.put_owner(owner.node_id, damage="", damage_accepted=False)
+        summary += "; its damaged copy has healed"
+    return edit.build(summary, owner)
 
 
 def remove_owner(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
@@ -309,7 +318,7 @@ def _force_active(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: boo
     others = edit.other_owners(node_id)
     refusal = "an owner's status cannot change from failed to active"
     for other in others:
-        if other.serves and edit.context.snapshot.is_live(other.node_id) is not False:
+        if other.has_intact_copy and edit.context.snapshot.is_live(other.node_id) is not False:
             raise TransitionRefused(
                 f"{refusal} while node {other.node_id} serves shard {shard.id}",
                 value="from failed to active",
@@ -344,7 +353,7 @@ def _force_active(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: boo
     edit.record_data_loss(node_id, f"was forced to active {state} ({reason})")
     edit.set_status(owner, OwnerStatus.ACTIVE)
     shard.last_attempt += 1  # the write set gains an owner, and delayed marks and failures must not apply to it
-    edit.put_owner(node_id, attempt=shard.last_attempt)
+    edit.put_owner(node_id, attempt=shard.last_attempt, damage_accepted=bool(owner.damage))
     summary = f"node {node_id} is active at shard {shard.id}; it was failed, forced: {reason}"
     return edit.build(summary, edit.owner(node_id), notices, forced_reason=reason)
 
@@ -447,7 +456,7 @@ class RemoveOwner(Command):
                 rule=rule,
                 remedy="add an owner first (`etcdmeta shard copy --help`), or add --force --reason TEXT",
             )
-        if not any(owner.serves for owner in others) and not self.allow_last:
+        if _is_last_copy(edit, edit.owner(self.node_id)) and not self.allow_last:
             raise ServiceWouldEnd(
                 f"node {self.node_id} is the last owner that serves shard {edit.shard.id}: the data would be lost",
                 value=0,
@@ -497,11 +506,16 @@ def describe_removal(edit: ShardEdit, owner: ShardOwner) -> str:
     return f"shard {edit.shard.id} was removed from node {owner.node_id} (it was {owner.status})"
 
 
+def _is_last_copy(edit: ShardEdit, owner: ShardOwner) -> bool:
+    """Whether the owner serves, and no other serving owner is as good. A damaged one cannot replace an intact one."""
+    others = [other for other in edit.other_owners(owner.node_id) if other.serves]
+    return owner.serves and not any(owner.damage or not other.damage for other in others)
+
+
 def _fail_owner(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: bool) -> PreparedTransaction:
     """See `FailOwner`."""
     rule = check_owner_transition(owner.status, OwnerStatus.FAILED)
-    is_last = owner.serves and not any(other.serves for other in edit.other_owners(owner.node_id))
-    if is_last and not force:
+    if _is_last_copy(edit, owner) and not force:
         raise ServiceWouldEnd(
             f"node {owner.node_id} is the last owner that serves shard {edit.shard.id}",
             value=0,
@@ -578,6 +592,8 @@ class ShardEdit:
         """Changes the status of an owner. Only a failed owner keeps its source, and keeps catching up."""
         source = owner.source if status == OwnerStatus.FAILED else None
         self.put_owner(owner.node_id, status=status, source=source, since=self.context.now, reason=reason)
+        if owner.damage_accepted and status == OwnerStatus.FAILED:
+            self.put_owner(owner.node_id, damage_accepted=False)
         if owner.retries and source is None:
             self.put_owner(owner.node_id, retries=0)
         if owner.catch_up_attempt is not None and not (owner.is_catching_up and status == OwnerStatus.FAILED):

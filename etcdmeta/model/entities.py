@@ -159,6 +159,10 @@ class ShardOwner(FrozenModel):
     ``attempt`` is the number of the copy that made the node an owner. ``source`` is the node it copies from. ``since``
     is when the status changed last, and ``reason`` why it failed. ``has_served``: an owner that `is_catching_up` had a
     complete copy before it missed writes. ``retries``: how many copies in a row had failed before this attempt.
+
+    ``damage``: why the node has found its copy damaged; empty if it has not, or if the copy has healed. A damaged owner
+    still `serves` only while no other one can. ``damage_accepted``: an operator has accepted the loss, and the node has
+    not removed the damaged parts yet.
     """
 
     node_id: Id
@@ -170,6 +174,8 @@ class ShardOwner(FrozenModel):
     catch_up_attempt: int | None = None
     has_served: bool = False
     retries: int = 0
+    damage: str = ""
+    damage_accepted: bool = False
 
     @property
     def failed_copies(self) -> int:
@@ -197,6 +203,11 @@ class ShardOwner(FrozenModel):
         return self.status in SERVING_STATUSES
 
     @property
+    def has_intact_copy(self) -> bool:
+        """Whether the owner serves the shard, and no damage is known. Only then can it be the source of a copy."""
+        return self.serves and not self.damage
+
+    @property
     def takes_writes(self) -> bool:
         """Whether the owner is active or leaving, and so gets new points. False while it copies.
 
@@ -207,8 +218,8 @@ class ShardOwner(FrozenModel):
 
     @property
     def is_replica(self) -> bool:
-        """Whether the owner counts as one of the copies that the retention policy wants."""
-        return self.status in REPLICA_STATUSES
+        """Whether the owner counts as one of the copies that the retention policy wants. A damaged one does not."""
+        return self.status in REPLICA_STATUSES and not self.damage
 
 
 class DataLoss(FrozenModel):
@@ -246,6 +257,10 @@ class Shard(FrozenModel):
         if liveness is None:
             return tuple(owner for owner in self.owners if owner.serves)
         return tuple(o for o in self.owners if o.serves and liveness.is_live(o.node_id) is not False)
+
+    def intact_owners(self, liveness: LivenessLookup | None = None) -> tuple[ShardOwner, ...]:
+        """The `serving_owners` that are not known to be damaged."""
+        return tuple(owner for owner in self.serving_owners(liveness) if not owner.damage)
 
 
 class ShardGroup(Record):

@@ -55,6 +55,7 @@ from etcdmeta.model.entities import (
     User,
 )
 from etcdmeta.model.file_report import FileReport
+from etcdmeta.model.leftovers import Leftovers
 from etcdmeta.model.names import format_policy, is_same_address, quote_name
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
@@ -72,6 +73,7 @@ from etcdmeta.model.tables import (
     Tables,
 )
 from etcdmeta.model.times import AnyTime, to_time
+from etcdmeta.model.verification import Verification
 from etcdmeta.quoting import quote_arguments
 
 P = TypeVar("P", bound=Point)
@@ -544,6 +546,17 @@ class Snapshot:
         """What the node has reported about its files since the last restore. See `etcdmeta.model.kept_files`."""
         row = self.tables.file_reports.get(node_id)
         report = None if row is None else self.decode(FileReport, row, node_id)
+        return report if report and self.cluster and report.epoch == self.cluster.epoch else None
+
+    def verification(self, node_id: int) -> Verification | None:
+        """What the node has compared with other owners. None if its database cannot do that."""
+        row = self.tables.verifications.get(node_id)
+        return None if row is None else self.decode(Verification, row, node_id)
+
+    def leftovers(self, node_id: int) -> Leftovers | None:
+        """The node's files of shards that it no longer owns. None if it has reported none since the last restore."""
+        row = self.tables.leftovers.get(node_id)
+        report = None if row is None else self.decode(Leftovers, row, node_id)
         return report if report and self.cluster and report.epoch == self.cluster.epoch else None
 
     # --- Imports

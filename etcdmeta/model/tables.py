@@ -159,6 +159,8 @@ class Tables(_Table):
     others: PersistentMap[bytes, Row] = EMPTY_MAP
     unreadable: Mapping[bytes, str] = _EMPTY
     file_reports: PersistentMap[int, Row] = EMPTY_MAP
+    verifications: PersistentMap[int, Row] = EMPTY_MAP
+    leftovers: PersistentMap[int, Row] = EMPTY_MAP
 
     def policy(self, database_id: int, policy_id: int) -> PolicyTable | None:
         """The table of a retention policy. None if the record of the policy or of its database does not exist."""

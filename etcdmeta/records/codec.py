@@ -37,12 +37,14 @@ from etcdmeta.model.entities import (
     User,
 )
 from etcdmeta.model.file_report import FileReport
+from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanLimits
 from etcdmeta.model.shard_index import GroupPatterns
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
+from etcdmeta.model.verification import Finding, Verification, VerificationAnswer, VerifiedSpan
 from etcdmeta.records import keys
 from etcdmeta.records.group_patterns import read_group_patterns
 from etcdmeta.records.keys import RecordKind, format_key
@@ -85,6 +87,8 @@ _FORMATS: dict[type[Record], _Format] = {
     MovePlan: _Format(RecordKind.PLAN, pb.Plan, ("id",)),
     Import: _Format(RecordKind.IMPORT, pb.Import, ("id",)),
     FileReport: _Format(RecordKind.FILE_REPORT, pb.FileReport, ("node_id",)),
+    Verification: _Format(RecordKind.VERIFICATION, pb.Verification, ("node_id",)),
+    Leftovers: _Format(RecordKind.LEFTOVERS, pb.Leftovers, ("node_id",)),
     Liveness: _Format(RecordKind.LIVENESS, pb.Liveness, ("node_id",)),
     CopyProgress: _Format(RecordKind.PROGRESS, pb.Progress, ("database_id", "policy_id", "shard_id", "node_id")),
 }
@@ -193,7 +197,14 @@ def decode_record(model: type[R], row: Row | PolicyChildRow, ids: Iterable[int |
     return model(stored=row[0], mod_revision=row[1], create_revision=row[2], **fields)
 
 
-_PARTS: dict[type[Message], type[FrozenModel]] = {pb.EpochStart: EpochStart, pb.RestoreNotice: RestoreNotice}
+_PARTS: dict[type[Message], type[FrozenModel]] = {
+    pb.EpochStart: EpochStart,
+    pb.RestoreNotice: RestoreNotice,
+    pb.LeftoverBatch: LeftoverBatch,
+    pb.VerifiedSpan: VerifiedSpan,
+    pb.Finding: Finding,
+    pb.VerificationAnswer: VerificationAnswer,
+}
 """The models of messages within records."""
 
 
@@ -255,6 +266,8 @@ def _read_owner(o: pb.ShardOwner) -> dict[str, Any]:
         "catch_up_attempt": o.catch_up_attempt if o.HasField("catch_up_attempt") else None,
         "has_served": o.has_served,
         "retries": o.retries,
+        "damage": o.damage,
+        "damage_accepted": o.damage_accepted,
     }
 
 

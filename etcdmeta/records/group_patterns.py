@@ -30,11 +30,13 @@ def read_group_patterns(value: bytes) -> GroupPatterns:
 def _plain_pattern(encoded: bytes) -> OwnerPattern:
     """Empty unless all owners are simply active."""
     owners = OwnersView.Shard.FromString(encoded).owners[:]
-    return () if any(o.status or o.reason for o in owners) else tuple([o.node_id for o in owners])
+    return () if any(o.status or o.reason or o.damage for o in owners) else tuple([o.node_id for o in owners])
 
 
 def _pattern(shard: pb.Shard) -> OwnerPattern:
-    return tuple([(o.node_id, _peculiarity(shard, o)) if o.status or o.reason else o.node_id for o in shard.owners])
+    return tuple(
+        [(o.node_id, _peculiarity(shard, o)) if o.status or o.reason or o.damage else o.node_id for o in shard.owners]
+    )
 
 
 def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
@@ -42,4 +44,5 @@ def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
     if o.status == OwnerStatus.COPYING:
         return shard.id
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
-    return o.status, o.reason, o.source, missed_writes, o.has_served, min(o.retries, MAX_FAILED_COPIES)
+    retries = min(o.retries, MAX_FAILED_COPIES)
+    return o.status, o.reason, o.source, missed_writes, o.has_served, retries, o.damage, o.damage_accepted

@@ -123,6 +123,14 @@ def file_report(node_id: int) -> bytes:
     return b"state/files/%016x" % node_id
 
 
+def verification(node_id: int) -> bytes:
+    return b"state/verification/%016x" % node_id
+
+
+def leftovers(node_id: int) -> bytes:
+    return b"state/leftovers/%016x" % node_id
+
+
 def user(user_id: int) -> bytes:
     return b"state/user/%016x" % user_id
 
@@ -308,6 +316,8 @@ class RecordKind(StrEnum):
     PLAN_MOVES = "moves"
     IMPORT = "import"
     FILE_REPORT = "file report"
+    VERIFICATION = "verification"
+    LEFTOVERS = "leftovers"
     LIVENESS = "liveness"
     PROGRESS = "progress"
     OTHER = "other"
@@ -348,6 +358,8 @@ _LAYOUTS = {
     RecordKind.PLAN_MOVES: b"state/plan/%016x/moves/%016x",
     RecordKind.IMPORT: b"state/import/%016x",
     RecordKind.FILE_REPORT: b"state/files/%016x",
+    RecordKind.VERIFICATION: b"state/verification/%016x",
+    RecordKind.LEFTOVERS: b"state/leftovers/%016x",
     RecordKind.LIVENESS: b"state/live/%016x",
     RecordKind.PROGRESS: b"state/progress/%016x/%016x/%016x/%016x",
 }

@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Self
 
 from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
+from etcdmeta.model.damage import has_other_intact_copy
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.replication.gate_damage import KnownDamage, make_refusal
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
 from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, require_trusted
@@ -40,6 +42,10 @@ class _Use(Enum):
     READ = auto()
     EXPORT = auto()
     DROP = auto()
+    SALVAGE = auto()
+
+
+_EXCLUSIVE = (_Use.DROP, _Use.SALVAGE)
 
 
 class Gate:
@@ -74,6 +80,7 @@ class Gate:
         self._timeout = timeout
         self._file = GateFile(Path(path))
         try:
+            self._damage = KnownDamage(Path(path))
             self._floor = load_floor(store, node_id, self._file, shard_files)
         except BaseException:
             self._file.close()
@@ -127,8 +134,58 @@ class Gate:
 
     def drop(self, shard_id: int) -> Admission:
         """For deleting the files of a shard that the node does not own. `Copying` does this."""
+        return self._own_admission(_Use.DROP, shard_id)
+
+    def report_damage(self, shard_id: int, reason: str, *, is_partial: bool = False) -> None:
+        """Say that the files of a shard are missing or unreadable, or that data in them has changed.
+
+        A locked file or a full disk is not damage. ``reason`` is shown to operators, so it must not contain secrets.
+        The call writes a small file, and needs no etcd. It may be repeated, also inside a request.
+
+        From now on, also after a restart, requests for the shard raise `ShardDamaged`. `Copying` marks the owner, calls
+        `ShardTransfer.salvage`, and catches up. If no other owner has an intact copy, the gate still admits writes.
+
+        ``is_partial``: the database itself refuses each read that touches the damage. Then the gate lets reads pass
+        while no intact owner is live.
+        """
+        self._damage.add(shard_id, reason, is_partial=is_partial)
+
+    def damaged_shards(self) -> dict[int, str]:
+        """The reasons by shard id, for all shards whose damaged parts are not removed yet."""
+        return self._damage.reasons()
+
+    def salvage(self, shard_id: int) -> Admission:
+        """For removing the damaged parts of a shard. `Copying` does this.
+
+        The node has been marked, or an operator has accepted the loss. Unless the block raises an exception, the gate
+        forgets the damage. The metadata then keeps the node from serving until it has caught up.
+        """
+        return self._own_admission(_Use.SALVAGE, shard_id)
+
+    def has_missed_a_start(self, snapshot: Snapshot) -> bool:
+        """Whether the gate's file is from before the node's last start, and so perhaps the whole disk."""
+        counted, record = self._file.starts, snapshot.verification(self.node_id)
+        return counted is not None and record is not None and counted < record.starts
+
+    def count_start(self, snapshot: Snapshot) -> int:
+        """Stores the number of this start, and returns it. `Copying` does this, with a consistent snapshot.
+
+        It has marked the node before if it `has_missed_a_start`. So the floor rises too, or an older cache could hide
+        these marks after a restart.
+        """
+        record = snapshot.verification(self.node_id)
+        with self._floor_lock:
+            starts = 1 + max(self._file.starts or 0, 0 if record is None else record.starts)
+            if self.has_missed_a_start(snapshot):
+                self._save_floor(snapshot, starts)
+            else:
+                self._check_open()
+                self._file.write(self._floor, starts)
+        return starts
+
+    def _own_admission(self, use: _Use, shard_id: int) -> Admission:
         cluster = require_trusted(self._store.latest())
-        return self._admission(_Use.DROP, Ticket(cluster.cluster_id, cluster.epoch, self.node_id, shard_id, 0, 0))
+        return self._admission(use, Ticket(cluster.cluster_id, cluster.epoch, self.node_id, shard_id, 0, 0))
 
     def _admission(self, use: _Use, given: Ticket | str) -> Admission:
         ticket = given if isinstance(given, Ticket) else Ticket.parse(given)
@@ -150,11 +207,12 @@ class Gate:
                 step = self._find_missing_metadata(snapshot, ticket)
                 if step is None:
                     _check_owner(snapshot, use, ticket)
+                    self._check_damage(snapshot, use, ticket)
                     needed_floor = needed_floor or snapshot.generation
                     is_floor_low = self._floor.generation < needed_floor
                     may_be_export = use is _Use.READ and _is_source_of_copy(snapshot, ticket)
                     waits_as = _Use.EXPORT if may_be_export else use
-                    if is_floor_low and use in (_Use.EXPORT, _Use.DROP):
+                    if is_floor_low and use in (_Use.EXPORT, *_EXCLUSIVE):
                         step = partial(self._raise_floor, snapshot)
                     elif is_floor_low and may_be_export and not has_tried_floor:
                         step, has_tried_floor = partial(self._try_to_raise_floor, snapshot), True
@@ -165,7 +223,9 @@ class Gate:
                         return
             yield step
 
-    def _leave(self, use: _Use, ticket: Ticket) -> None:
+    def _leave(self, use: _Use, ticket: Ticket, has_succeeded: bool) -> None:
+        if has_succeeded and use in _EXCLUSIVE:
+            self._damage.remove(ticket.shard_id)
         with self._left:
             inside = self._inside[ticket.shard_id]
             inside.remove((use, ticket))
@@ -173,6 +233,29 @@ class Gate:
                 del self._inside[ticket.shard_id]
             self._release_file_if_done()
             self._left.notify_all()
+
+    def _check_damage(self, snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
+        """Raises `ShardDamaged` if the node must leave this request to another owner."""
+        shard_id = ticket.shard_id
+        if use in _EXCLUSIVE or _is_merge(snapshot, use, ticket):
+            return
+        if self.has_missed_a_start(snapshot):
+            raise make_refusal(self.node_id, shard_id, "the disk is older than the node's last start")
+        shard = snapshot.shard(shard_id)
+        owner, damage = shard.owner(self.node_id), self._damage.find(shard_id)
+        assert owner is not None  # `_check_owner` has passed
+        if damage is None and not (owner.serves and owner.damage):
+            return
+        if use is _Use.WRITE:
+            # A router would mark the intact owner if it is silent, and if this one had confirmed the write.
+            may_pass = owner.serves and not has_other_intact_copy(shard, self.node_id)
+        elif use is _Use.READ:
+            is_partial = damage is not None and damage.is_partial
+            may_pass = is_partial and not has_other_intact_copy(shard, self.node_id, snapshot)
+        else:
+            may_pass = False
+        if not may_pass:
+            raise make_refusal(self.node_id, shard_id, owner.damage if damage is None else damage.reason)
 
     # --- The metadata by which the gate decides
 
@@ -227,10 +310,10 @@ class Gate:
         else:
             self._is_file_failing = False
 
-    def _save_floor(self, snapshot: Snapshot) -> None:
+    def _save_floor(self, snapshot: Snapshot, starts: int | None = None) -> None:
         self._check_open()
         floor = self._floor._replace(epoch=require_trusted(snapshot).epoch, generation=snapshot.generation)
-        self._file.write(floor)
+        self._file.write(floor, starts)
         self._floor = floor
 
     def _check_open(self) -> None:
@@ -240,10 +323,10 @@ class Gate:
     # --- Requests that exclude each other
 
     def _must_wait(self, use: _Use, ticket: Ticket) -> bool:
-        """A deletion excludes everything. An export waits for the writes that may not go to its target."""
+        """A deletion or salvage excludes everything. An export waits for the writes that may not go to its target."""
         for other_use, other in self._inside.get(ticket.shard_id, ()):
             is_older_write = other_use is _Use.WRITE and (other.epoch != ticket.epoch or other.token < ticket.token)
-            if _Use.DROP in (use, other_use) or (use is _Use.EXPORT and is_older_write):
+            if use in _EXCLUSIVE or other_use in _EXCLUSIVE or (use is _Use.EXPORT and is_older_write):
                 return True
         return False
 
@@ -260,7 +343,10 @@ def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
     if use is _Use.DROP:
         if owner is not None:
             raise _stale(ticket, f"{node} owns shard {shard_id}")
-    elif use is _Use.EXPORT and ticket.token == MERGE_TOKEN and snapshot.is_held:
+    elif use is _Use.SALVAGE:
+        if owner is not None and owner.in_write_set and not owner.damage_accepted:
+            raise _stale(ticket, f"{node} still takes writes of shard {shard_id}")
+    elif _is_merge(snapshot, use, ticket):
         return  # a merge takes whatever the node has, and makes nobody an owner
     elif found is None or owner is None:
         raise _stale(ticket, f"{node} does not own shard {shard_id}")
@@ -268,6 +354,10 @@ def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
         raise _stale(ticket, f"{node} does not serve shard {shard_id}: its status is {owner.status}")
     elif use is _Use.WRITE and ticket.token < found[1].last_attempt:
         raise _stale(ticket, f"the router does not know the latest copy of shard {shard_id}")
+
+
+def _is_merge(snapshot: Snapshot, use: _Use, ticket: Ticket) -> bool:
+    return use is _Use.EXPORT and ticket.token == MERGE_TOKEN and snapshot.is_held
 
 
 def _is_source_of_copy(snapshot: Snapshot, ticket: Ticket) -> bool:
@@ -284,8 +374,8 @@ def _stale(ticket: Ticket, message: str) -> StaleRoute:
 class Admission:
     """A request at a `Gate`, for ``with`` or ``async with``. Entering returns the id of the shard.
 
-    Entering raises `StaleRoute`, `ClusterRestored`, `TooStale` or `WaitTimedOut`. Return the error's ``reason`` to the
-    sender, for `remote_error`.
+    Entering raises `StaleRoute`, `ClusterRestored`, `ShardDamaged`, `TooStale` or `WaitTimedOut`. Return the error's
+    ``reason`` to the sender, for `remote_error`.
 
     Nothing is checked before it is entered. So one that is discarded unused causes a RuntimeWarning, as a coroutine
     does that is never awaited.
@@ -295,7 +385,7 @@ class Admission:
         self,
         shard_id: int,
         steps: Callable[[], Iterator[_Step]],
-        leave: Callable[[], None],
+        leave: Callable[[bool], None],
         deadline: Callable[[], float],
         threads: ThreadPoolExecutor,
     ) -> None:
@@ -318,8 +408,8 @@ class Admission:
             self._run(step, deadline)
         return self._shard_id
 
-    def __exit__(self, *_: object) -> None:
-        self._leave()
+    def __exit__(self, error_type: object = None, *_: object) -> None:
+        self._leave(error_type is None)
 
     async def __aenter__(self) -> int:
         self._was_entered = True
@@ -328,8 +418,8 @@ class Admission:
             await asyncio.wrap_future(self._threads.submit(self._run, step, deadline))
         return self._shard_id
 
-    async def __aexit__(self, *_: object) -> None:
-        self._leave()
+    async def __aexit__(self, error_type: object = None, *_: object) -> None:
+        self._leave(error_type is None)
 
     def _run(self, step: _Step, deadline: float) -> None:
         timeout = deadline - time.monotonic()

@@ -30,11 +30,16 @@ class Floor(NamedTuple):
 
 
 class GateFile:
-    """Stores a floor. Only one process can have the file open, because a gate must see all writes of its node."""
+    """Stores a floor. Only one process can have the file open, because a gate must see all writes of its node.
+
+    ``starts`` is stored with the floor: how often the node has started. None if the starts are not counted, or if a
+    release that does not count them has written the file.
+    """
 
     def __init__(self, path: Path) -> None:
         """Raises `NodeAlreadyRunning`, `ConfigurationInvalid`."""
         self.path = path
+        self.starts: int | None = None
         try:
             self._lock = path.with_name(f"{path.name}.lock").open("ab")
         except OSError as error:
@@ -66,19 +71,24 @@ class GateFile:
             return None
         try:
             fields = parse_json(line)
-            return (
-                Floor(*(int(fields[name]) for name in Floor._fields)) if fields["format"] == GATE_FILE_FORMAT else None
-            )
+            if fields["format"] != GATE_FILE_FORMAT:
+                return None
+            floor = Floor(*(int(fields[name]) for name in Floor._fields))
+            self.starts = int(fields["starts"]) if "starts" in fields else None
         except (ValueError, TypeError, KeyError):
             return None
+        return floor
 
-    def write(self, floor: Floor) -> None:
-        """Returns when the floor survives a power failure. Raises `ConfigurationInvalid`."""
-        line = json.dumps({"format": GATE_FILE_FORMAT, **floor._asdict()}).encode()
+    def write(self, floor: Floor, starts: int | None = None) -> None:
+        """Returns when the floor survives a power failure. ``starts``: a new number. Raises `ConfigurationInvalid`."""
+        starts = starts or self.starts
+        counted = {} if starts is None else {"starts": starts}
+        line = json.dumps({"format": GATE_FILE_FORMAT, **floor._asdict(), **counted}).encode()
         try:
             replace_file(self.path, line + b"\n" + _checksum(line) + b"\n")
         except OSError as error:
             raise self._unusable(error) from None
+        self.starts = starts
 
     def _unusable(self, error: OSError) -> ConfigurationInvalid:
         return ConfigurationInvalid(

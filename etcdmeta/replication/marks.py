@@ -63,6 +63,10 @@ def _commands_for_old_agents(mark: Mark, owner: ShardOwner, reason: str) -> list
 
 def format_reason(error: BaseException) -> str:
     """An exception as one printable line that fits into the record of an owner."""
-    text = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+    return shorten_reason(f"{type(error).__name__}: {error}" if str(error) else type(error).__name__)
+
+
+def shorten_reason(text: str) -> str:
+    """Any text as one printable line that fits into the record of an owner."""
     printable = "".join(c if c.isprintable() else " " for c in text)
     return printable.encode("utf-8", "replace")[: MAX_REASON_BYTES // 2].decode("utf-8", "ignore")

@@ -42,7 +42,7 @@ def find_shards(
 
 
 def _find_owners(snapshot: Snapshot, group: ShardGroup, shard: Shard, local_node: int | None) -> ShardRead:
-    nodes = [owner.node_id for owner in shard.serving_owners(snapshot)]
+    nodes = [owner.node_id for owner in shard.intact_owners(snapshot) or shard.serving_owners(snapshot)]
     if not nodes:
         raise ShardUnavailable(
             f"no node serves shard {shard.id}",

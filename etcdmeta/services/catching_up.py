@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress
 
 from etcdmeta.commands.base import Command
@@ -33,6 +33,8 @@ class CatchingUp:
 
     Shards that keep failing, as on a full disk, take turns until one succeeds, so that they do not flood the ledger.
 
+    ``damaged_shards`` returns those whose damaged parts the node has not removed yet. They must wait.
+
     Pass each publication to ``failed``, and then set ``changed``.
     """
 
@@ -44,7 +46,9 @@ class CatchingUp:
         commit: Callable[[Command], Awaitable[None]],
         at_once: int,
         monotonic: Callable[[], float],
+        damaged_shards: Callable[[], Container[int]] = frozenset,
     ) -> None:
+        self._damaged_shards = damaged_shards
         self.failed = RequestedCopies(store, node_id, OwnerStatus.FAILED)
         self.changed = asyncio.Event()
         self._store = store
@@ -85,7 +89,8 @@ class CatchingUp:
         running = {copy.shard.id for copy in self._running.find_all() if copy.is_catch_up}
         if len(running) >= self._at_once or snapshot.is_live(self._node_id) is False:
             return None
-        waiting = [copy for copy in self.failed.find_all() if copy.is_catch_up]
+        damaged = self._damaged_shards()
+        waiting = [copy for copy in self.failed.find_all() if copy.is_catch_up and copy.shard.id not in damaged]
         self._tries = {shard_id: tries for shard_id, tries in self._tries.items() if now < tries[1] + FORGET_SECONDS}
         failing = {c.shard.id for c in waiting if (owner := c.shard.owner(self._node_id)) and owner.keeps_failing}
         if self._turn[0] in failing | running and now < self._turn[1]:
@@ -105,5 +110,5 @@ class CatchingUp:
         """If possible, another one than at the last try. 0 if there is none, or if the node must not begin the copy."""
         if is_useless(snapshot, copy, self._node_id) or is_copied_by_plan(snapshot, copy, self._node_id):
             return 0
-        sources = [owner.node_id for owner in copy.shard.serving_owners(snapshot)]
+        sources = [owner.node_id for owner in copy.shard.intact_owners(snapshot)]
         return min(sources, key=lambda source: (source == copy.source, random.random()), default=0)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from etcdmeta.errors import RecordUnreadable
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus
+from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
@@ -117,19 +117,15 @@ def is_useless(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:
 
 
 def replacement_source(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> int:
-    """Another node to copy the shard from, if the source is down or no longer serves the shard.
+    """Another node to copy the shard from, if the source is down, damaged or no longer serves the shard.
 
     0 if the source is still usable, or if there is no other one.
     """
     owner = copy.shard.owner(copy.source)
-    if owner is not None and owner.status in SERVING_STATUSES and snapshot.is_live(copy.source) is not False:
+    if owner is not None and owner.has_intact_copy and snapshot.is_live(copy.source) is not False:
         return 0
-    others = (
-        owner.node_id
-        for owner in copy.shard.owners
-        if owner.node_id not in {copy.source, node_id} and owner.status in SERVING_STATUSES
-    )
-    return min((other for other in others if snapshot.is_live(other) is not False), default=0)
+    others = (owner.node_id for owner in copy.shard.intact_owners(snapshot))
+    return min((other for other in others if other not in {copy.source, node_id}), default=0)
 
 
 def is_copied_by_plan(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:

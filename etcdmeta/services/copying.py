@@ -21,13 +21,14 @@ import random
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from etcdmeta.commands.base import Command
+from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Fenced, NotFound, ReadOnly, Refused, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
@@ -49,7 +50,10 @@ from etcdmeta.services.copy_requests import (
 )
 from etcdmeta.services.file_deletion import FileDeletion
 from etcdmeta.services.file_inventory import NodeFiles
+from etcdmeta.services.healing import DamageGate, Healing
 from etcdmeta.services.merging import ShardMerger
+from etcdmeta.services.sharing import ShareJob, ShareResult, Sharing
+from etcdmeta.services.verifying import DEFAULT_VERIFY_EVERY_SECONDS, Verifying, check_period
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.agent_status import read_agent_statuses
 from etcdmeta.store.listeners import Publication
@@ -140,6 +144,30 @@ class ShardTransfer(ABC):
     async def shards(self) -> Collection[int]:
         """The ids of all shards that have files on this node, including incomplete copies."""
 
+    async def salvage(self, shard_id: int) -> None:  # noqa: B027 - it is optional
+        """Remove the damaged parts of a shard, and keep all data that is valid. Afterwards it must take writes.
+
+        This is called after `Gate.report_damage`, while the gate keeps all requests away from the shard. A copy then
+        brings what is missing. After an exception it is called again, and after a crash, too. By default it does
+        nothing, which suits a database that removes the damaged parts before it reports them.
+        """
+
+    async def share(self, job: ShareJob) -> ShareResult:
+        """Send the owners of a shard the valid rows that this node has and they lack. Writes continue meanwhile.
+
+        This method is optional, and needs a gate. With it, the node takes part in verification, hands over its files
+        before it deletes them, and notices an older image of its disk. The node may no longer own the shard.
+
+        Check all of the node's rows, also if there is no other owner. Raise an exception if an owner does not answer,
+        or refuses. Its text is shown to operators, so it must not contain secrets.
+        """
+        raise NotImplementedError
+
+    @property
+    def can_share(self) -> bool:
+        """Whether `share` is implemented."""
+        return type(self).share is not ShardTransfer.share
+
 
 # --- Following the metadata
 
@@ -158,11 +186,14 @@ class Copying:
 
     It runs from `start` to `stop`, in a thread with an asyncio loop, in which ``transfer`` runs, too.
 
-    - ``gate``: the node's `Gate`. With it, the node also catches up by itself after it has missed writes.
+    - ``gate``: the node's `Gate`. With it, the node also catches up by itself after it has missed writes or has
+      reported damage.
     - ``at_once``: how many shards are copied at the same time.
     - ``grace``: seconds until the files of a shard are deleted that the node no longer owns. None keeps them forever.
       After a restore, files that the metadata does not explain are kept until an operator releases them.
     - ``look_every``: seconds between two checks for such files.
+    - ``verify_every``: if the transfer can `ShardTransfer.share`, all shards are verified within so many seconds. None
+      turns off all verification in the background.
     - ``fence``: returns the liveness of the node, which its commits must compare. While it returns None, commits wait.
       So if another instance of the node has taken over, this one changes and deletes nothing. Use `AgentFence`, or
       ``Agent.fence`` if the agent runs in this process. Without ``fence``, commits compare nothing of this kind.
@@ -191,9 +222,12 @@ class Copying:
         clock: Clock | None = None,
         monotonic: Callable[[], float] = time.monotonic,
         gate: DropGate | None = None,
+        verify_every: float | None = DEFAULT_VERIFY_EVERY_SECONDS,
     ) -> None:
         _check_gate(store, node_id, gate)
+        check_period(verify_every)
         self._gate = gate
+        self._damage_gate = _as_damage_gate(gate)
         self._store = store
         self._node_id = node_id
         self._transfer = transfer
@@ -201,16 +235,25 @@ class Copying:
         self._fence = fence
         self._clock = clock or SystemClock()
         self._monotonic = monotonic
+        # A transfer need not inherit from `ShardTransfer`, and so may lack its optional parts.
+        can_share = self._damage_gate is not None and getattr(transfer, "can_share", False) is True
+        sharing = Sharing(store, node_id, transfer.share, self._find_damage) if can_share else None
         files = NodeFiles(
-            store, node_id, transfer.shards, self._drop, self._reserve, self._require_fence, gate is not None
+            store, node_id, transfer.shards, self._drop, self._reserve, self._require_fence, gate is not None, sharing
         )
+        self._verifying = None if sharing is None else Verifying(files, sharing, verify_every, self._clock, monotonic)
+        self._healing: Healing | None = None
+        if self._damage_gate is not None:
+            self._healing = Healing(files, self._damage_gate, self._salvage, self._commit)
         self._deletion = FileDeletion(files, grace, look_every, monotonic)
         self._requested_copies = RequestedCopies(store, node_id)
         self._catching_up: CatchingUp | None = None
         self._merger: ShardMerger | None = None
         if gate is not None:
             self._merger = ShardMerger(files, self._deletion.inventory, self._merge, at_once)
-            self._catching_up = CatchingUp(store, node_id, self._requested_copies, self._commit, at_once, monotonic)
+            self._catching_up = CatchingUp(
+                store, node_id, self._requested_copies, self._commit, at_once, monotonic, self._damaged_shards
+            )
         self._running: dict[CopyKey, asyncio.Task[None]] = {}
         self._reserved: set[int] = set()
         """The shards whose files are being deleted or merged."""
@@ -267,9 +310,8 @@ class Copying:
 
     async def _follow(self) -> None:
         self._loop = asyncio.get_running_loop()
-        parts = [
-            asyncio.ensure_future(part.run()) for part in (self._deletion, self._catching_up, self._merger) if part
-        ]
+        services = self._deletion, self._catching_up, self._merger, self._healing, self._verifying
+        parts = [asyncio.ensure_future(service.run()) for service in services if service]
         try:
             while not self._stopping.is_set():
                 self._changed.clear()
@@ -353,7 +395,8 @@ class Copying:
                 await asyncio.to_thread(reporter.write, None, None)
             if self._gate is None:
                 await self._deletion.inventory.require_replaceable(shard_id)
-            await self._fetch(self._make_job(snapshot, copy, reporter))
+            if not self._find_damage(shard_id):
+                await self._fetch(self._make_job(snapshot, copy, reporter))
         except StoreClosed:
             raise
         except asyncio.CancelledError as error:
@@ -366,7 +409,10 @@ class Copying:
         finally:
             if reporter.last_report_at is not None:
                 self._last_reports[copy.key] = reporter.last_report_at
-        if failure is None:
+        if damage := self._find_damage(shard_id):
+            # Only an attempt that begins after the damaged parts were removed can make the copy complete.
+            await self._commit_or_fail(ReportDamage(shard_id=shard_id, node_id=self._node_id, reason=damage), attempt)
+        elif failure is None:
             await self._commit(FinishCopy(shard_id=shard_id, node_id=self._node_id, attempt=attempt))
         elif reporter.cancelled is not None:
             log.info("%s", reporter.cancelled.message)
@@ -375,6 +421,13 @@ class Copying:
             log.warning("copying shard %d, attempt %d, failed: %s", shard_id, attempt, reason)
             command = FailOwner(shard_id=shard_id, node_id=self._node_id, reason=reason, attempt=attempt)
             await self._commit(command)
+
+    async def _commit_or_fail(self, report: ReportDamage, attempt: int) -> None:
+        """An older agent refuses the report. The attempt must end all the same."""
+        await self._commit(report)
+        await self._commit(
+            FailOwner(shard_id=report.shard_id, node_id=self._node_id, reason="damaged", attempt=attempt)
+        )
 
     async def _change_source(self, copy: RequestedCopy, other_source: int) -> None:
         """End this attempt, and start a new one from the other source, unless a plan does so."""
@@ -451,6 +504,18 @@ class Copying:
             )
         return fence
 
+    # --- Damaged shards
+
+    def _damaged_shards(self) -> Mapping[int, str]:
+        return {} if self._damage_gate is None else self._damage_gate.damaged_shards()
+
+    def _find_damage(self, shard_id: int) -> str:
+        return self._damaged_shards().get(shard_id, "")
+
+    async def _salvage(self, shard_id: int) -> None:
+        if (salvage := getattr(self._transfer, "salvage", None)) is not None:
+            await salvage(shard_id)
+
     # --- Deleting files of shards that the node no longer owns
 
     async def _drop(self, shard_id: int) -> None:
@@ -478,6 +543,11 @@ def _find_source(snapshot: Snapshot, node_id: int) -> CopySource:
 
 async def _no_report(_done: int | None, _total: int | None) -> None:
     """A merge counts its steps, not their bytes."""
+
+
+def _as_damage_gate(gate: object) -> DamageGate | None:
+    """A stand-in for a `Gate` may have only what deletions need."""
+    return gate if isinstance(gate, DamageGate) else None
 
 
 def _check_gate(store: MetaStore, node_id: int, gate: DropGate | None) -> None:

@@ -19,6 +19,7 @@ from etcdmeta.model.file_report import FileReport
 from etcdmeta.model.kept_files import find_owner, next_report, was_restored
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
+from etcdmeta.services.sharing import Sharing
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.ids import read_next_ids
 from etcdmeta.store.listeners import Publication
@@ -36,6 +37,7 @@ class NodeFiles:
     - ``shards``, ``drop``: list and delete files, see `ShardTransfer`.
     - ``reserve``: keeps other tasks away from a shard. Yields False if one is working on it.
     - ``fence``: returns what the node's commits must compare. Raises `Fenced` while the node is not live.
+    - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
     """
 
     store: MetaStore
@@ -45,6 +47,7 @@ class NodeFiles:
     reserve: Callable[[int], AbstractContextManager[bool]]
     fence: Callable[[], Fence | None]
     has_gate: bool = False
+    sharing: Sharing | None = None
 
     async def wait_for_news(self, seen: Snapshot, seconds: float | None) -> None:
         """Wait until the cluster record or the node's report differs from ``seen``, at most for ``seconds``."""

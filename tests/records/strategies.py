@@ -26,9 +26,11 @@ from etcdmeta.model.entities import (
     User,
 )
 from etcdmeta.model.file_report import FileReport, MergeState
+from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege, SubscriptionMode
+from etcdmeta.model.verification import Finding, Verification, VerificationAnswer, VerifiedSpan
 
 ids = st.integers(0, 2**64 - 1)
 times = st.integers(-(2**63), 2**63 - 1)
@@ -55,7 +57,15 @@ owners = st.builds(
     attempt=ids,
     since=_optional(times),
     reason=words | st.just(""),
+    damage=words | st.just(""),
+    damage_accepted=st.booleans(),
 )
+findings = st.lists(
+    st.builds(
+        Finding, shard_id=ids, time=times, node_id=ids, sent_rows=ids, withheld_rows=ids, problem=words | st.just("")
+    ),
+    max_size=3,
+).map(tuple)
 shards = st.builds(
     Shard,
     id=ids,
@@ -185,6 +195,34 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
             ("shards", "kept", "released", "merged_shards", "merged_sources", "failed_shards", "failed_sources"),
             st.lists(ids, max_size=3).map(tuple),
         ),
+    ),
+    Verification: st.builds(
+        Verification,
+        **dict.fromkeys(("node_id", "starts", "epoch", "repaired_rows", "request"), ids),
+        revision=times,
+        reported_at=times,
+        verified=st.lists(st.builds(VerifiedSpan, first_shard=ids, last_shard=ids, time=times), max_size=3).map(tuple),
+        findings=findings,
+        requested_shards=st.lists(ids, max_size=3).map(tuple),
+        answer=st.none()
+        | st.builds(VerificationAnswer, request=ids, done=ids, is_finished=st.booleans(), findings=findings),
+    ),
+    Leftovers: st.builds(
+        Leftovers,
+        node_id=ids,
+        epoch=ids,
+        batches=st.lists(
+            st.builds(
+                LeftoverBatch,
+                delete_at=_optional(times),
+                shards=st.lists(ids, max_size=3).map(tuple),
+                problem=words | st.just(""),
+            ),
+            max_size=3,
+        ).map(tuple),
+        due=st.lists(ids, max_size=3).map(tuple),
+        discarded=st.lists(ids, max_size=3).map(tuple),
+        grace=_optional(times),
     ),
     Liveness: st.builds(
         Liveness,

@@ -49,6 +49,8 @@ TABLE: list[tuple[bytes, bytes, RecordRef]] = [
     (keys.plan(A), b"state/plan/" + HEX_A, (RecordKind.PLAN, (A,))),
     (keys.plan_moves(A, B), b"state/plan/" + HEX_A + b"/moves/" + HEX_B, (RecordKind.PLAN_MOVES, (A, B))),
     (keys.file_report(A), b"state/files/" + HEX_A, (RecordKind.FILE_REPORT, (A,))),
+    (keys.verification(A), b"state/verification/" + HEX_A, (RecordKind.VERIFICATION, (A,))),
+    (keys.leftovers(A), b"state/leftovers/" + HEX_A, (RecordKind.LEFTOVERS, (A,))),
     (keys.import_(A), b"state/import/" + HEX_A, (RecordKind.IMPORT, (A,))),
     (keys.liveness(A), b"state/live/" + HEX_A, (RecordKind.LIVENESS, (A,))),
     (

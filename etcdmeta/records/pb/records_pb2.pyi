@@ -157,6 +157,100 @@ class FileReport(_message.Message):
     failure: str
     def __init__(self, epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ..., is_final: bool = ..., merge: _Optional[str] = ..., merged_shards: _Optional[_Iterable[int]] = ..., merged_sources: _Optional[_Iterable[int]] = ..., failed_shards: _Optional[_Iterable[int]] = ..., failed_sources: _Optional[_Iterable[int]] = ..., failure: _Optional[str] = ...) -> None: ...
 
+class Verification(_message.Message):
+    __slots__ = ("starts", "epoch", "revision", "reported_at", "verified", "findings", "repaired_rows", "request", "requested_shards", "answer")
+    STARTS_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    REPORTED_AT_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
+    REPAIRED_ROWS_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    ANSWER_FIELD_NUMBER: _ClassVar[int]
+    starts: int
+    epoch: int
+    revision: int
+    reported_at: int
+    verified: _containers.RepeatedCompositeFieldContainer[VerifiedSpan]
+    findings: _containers.RepeatedCompositeFieldContainer[Finding]
+    repaired_rows: int
+    request: int
+    requested_shards: _containers.RepeatedScalarFieldContainer[int]
+    answer: VerificationAnswer
+    def __init__(self, starts: _Optional[int] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., reported_at: _Optional[int] = ..., verified: _Optional[_Iterable[_Union[VerifiedSpan, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., repaired_rows: _Optional[int] = ..., request: _Optional[int] = ..., requested_shards: _Optional[_Iterable[int]] = ..., answer: _Optional[_Union[VerificationAnswer, _Mapping]] = ...) -> None: ...
+
+class VerifiedSpan(_message.Message):
+    __slots__ = ("first_shard", "last_shard", "time")
+    FIRST_SHARD_FIELD_NUMBER: _ClassVar[int]
+    LAST_SHARD_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    first_shard: int
+    last_shard: int
+    time: int
+    def __init__(self, first_shard: _Optional[int] = ..., last_shard: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
+
+class Finding(_message.Message):
+    __slots__ = ("shard_id", "time", "node_id", "sent_rows", "withheld_rows", "problem")
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    SENT_ROWS_FIELD_NUMBER: _ClassVar[int]
+    WITHHELD_ROWS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    shard_id: int
+    time: int
+    node_id: int
+    sent_rows: int
+    withheld_rows: int
+    problem: str
+    def __init__(self, shard_id: _Optional[int] = ..., time: _Optional[int] = ..., node_id: _Optional[int] = ..., sent_rows: _Optional[int] = ..., withheld_rows: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
+
+class VerificationAnswer(_message.Message):
+    __slots__ = ("request", "done", "total", "compared_rows", "sent_rows", "is_finished", "failed_shards", "findings")
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    COMPARED_ROWS_FIELD_NUMBER: _ClassVar[int]
+    SENT_ROWS_FIELD_NUMBER: _ClassVar[int]
+    IS_FINISHED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
+    request: int
+    done: int
+    total: int
+    compared_rows: int
+    sent_rows: int
+    is_finished: bool
+    failed_shards: _containers.RepeatedScalarFieldContainer[int]
+    findings: _containers.RepeatedCompositeFieldContainer[Finding]
+    def __init__(self, request: _Optional[int] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., compared_rows: _Optional[int] = ..., sent_rows: _Optional[int] = ..., is_finished: bool = ..., failed_shards: _Optional[_Iterable[int]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
+
+class Leftovers(_message.Message):
+    __slots__ = ("epoch", "batches", "due", "discarded", "grace")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    DUE_FIELD_NUMBER: _ClassVar[int]
+    DISCARDED_FIELD_NUMBER: _ClassVar[int]
+    GRACE_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    batches: _containers.RepeatedCompositeFieldContainer[LeftoverBatch]
+    due: _containers.RepeatedScalarFieldContainer[int]
+    discarded: _containers.RepeatedScalarFieldContainer[int]
+    grace: int
+    def __init__(self, epoch: _Optional[int] = ..., batches: _Optional[_Iterable[_Union[LeftoverBatch, _Mapping]]] = ..., due: _Optional[_Iterable[int]] = ..., discarded: _Optional[_Iterable[int]] = ..., grace: _Optional[int] = ...) -> None: ...
+
+class LeftoverBatch(_message.Message):
+    __slots__ = ("delete_at", "shards", "problem")
+    DELETE_AT_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    delete_at: int
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    problem: str
+    def __init__(self, delete_at: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ...) -> None: ...
+
 class User(_message.Message):
     __slots__ = ("id", "name", "admin")
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -236,7 +330,7 @@ class DataLoss(_message.Message):
     def __init__(self, time: _Optional[int] = ..., node_id: _Optional[int] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class ShardOwner(_message.Message):
-    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries")
+    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries", "damage", "damage_accepted")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -246,6 +340,8 @@ class ShardOwner(_message.Message):
     CATCH_UP_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     HAS_SERVED_FIELD_NUMBER: _ClassVar[int]
     RETRIES_FIELD_NUMBER: _ClassVar[int]
+    DAMAGE_FIELD_NUMBER: _ClassVar[int]
+    DAMAGE_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     status: str
     source: int
@@ -255,7 +351,9 @@ class ShardOwner(_message.Message):
     catch_up_attempt: int
     has_served: bool
     retries: int
-    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: bool = ..., retries: _Optional[int] = ...) -> None: ...
+    damage: str
+    damage_accepted: bool
+    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: bool = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: bool = ...) -> None: ...
 
 class ContinuousQuery(_message.Message):
     __slots__ = ("name", "query", "place")

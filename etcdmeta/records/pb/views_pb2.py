@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x65tcdmeta/v1/views.proto\x12\x0b\x65tcdmeta.v1\"\xad\x01\n\nOwnersView\x12-\n\x06shards\x18\x06 \x03(\x0b\x32\x1d.etcdmeta.v1.OwnersView.Shard\x1a\x38\n\x05Owner\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x1a\x36\n\x05Shard\x12-\n\x06owners\x18\x02 \x03(\x0b\x32\x1d.etcdmeta.v1.OwnersView.Owner\"#\n\x11\x45ncodedShardsView\x12\x0e\n\x06shards\x18\x06 \x03(\x0c\"\x9a\x01\n\x0cShardIdsView\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x02 \x01(\x03\x12\x17\n\ndeleted_at\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x30\n\x06shards\x18\x06 \x01(\x0b\x32 .etcdmeta.v1.ShardIdsView.Shards\x1a\x15\n\x06Shards\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x42\r\n\x0b_deleted_atB\x18Z\x16\x65tcdmeta/v1;etcdmetav1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x65tcdmeta/v1/views.proto\x12\x0b\x65tcdmeta.v1\"\xbd\x01\n\nOwnersView\x12-\n\x06shards\x18\x06 \x03(\x0b\x32\x1d.etcdmeta.v1.OwnersView.Shard\x1aH\n\x05Owner\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x0e\n\x06\x64\x61mage\x18\n \x01(\t\x1a\x36\n\x05Shard\x12-\n\x06owners\x18\x02 \x03(\x0b\x32\x1d.etcdmeta.v1.OwnersView.Owner\"#\n\x11\x45ncodedShardsView\x12\x0e\n\x06shards\x18\x06 \x03(\x0c\"\x9a\x01\n\x0cShardIdsView\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x02 \x01(\x03\x12\x17\n\ndeleted_at\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x30\n\x06shards\x18\x06 \x01(\x0b\x32 .etcdmeta.v1.ShardIdsView.Shards\x1a\x15\n\x06Shards\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x42\r\n\x0b_deleted_atB\x18Z\x16\x65tcdmeta/v1;etcdmetav1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,15 +33,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026etcdmeta/v1;etcdmetav1'
   _globals['_OWNERSVIEW']._serialized_start=41
-  _globals['_OWNERSVIEW']._serialized_end=214
+  _globals['_OWNERSVIEW']._serialized_end=230
   _globals['_OWNERSVIEW_OWNER']._serialized_start=102
-  _globals['_OWNERSVIEW_OWNER']._serialized_end=158
-  _globals['_OWNERSVIEW_SHARD']._serialized_start=160
-  _globals['_OWNERSVIEW_SHARD']._serialized_end=214
-  _globals['_ENCODEDSHARDSVIEW']._serialized_start=216
-  _globals['_ENCODEDSHARDSVIEW']._serialized_end=251
-  _globals['_SHARDIDSVIEW']._serialized_start=254
-  _globals['_SHARDIDSVIEW']._serialized_end=408
-  _globals['_SHARDIDSVIEW_SHARDS']._serialized_start=372
-  _globals['_SHARDIDSVIEW_SHARDS']._serialized_end=393
+  _globals['_OWNERSVIEW_OWNER']._serialized_end=174
+  _globals['_OWNERSVIEW_SHARD']._serialized_start=176
+  _globals['_OWNERSVIEW_SHARD']._serialized_end=230
+  _globals['_ENCODEDSHARDSVIEW']._serialized_start=232
+  _globals['_ENCODEDSHARDSVIEW']._serialized_end=267
+  _globals['_SHARDIDSVIEW']._serialized_start=270
+  _globals['_SHARDIDSVIEW']._serialized_end=424
+  _globals['_SHARDIDSVIEW_SHARDS']._serialized_start=388
+  _globals['_SHARDIDSVIEW_SHARDS']._serialized_end=409
 # @@protoc_insertion_point(module_scope)

@@ -9,14 +9,16 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class OwnersView(_message.Message):
     __slots__ = ("shards",)
     class Owner(_message.Message):
-        __slots__ = ("node_id", "status", "reason")
+        __slots__ = ("node_id", "status", "reason", "damage")
         NODE_ID_FIELD_NUMBER: _ClassVar[int]
         STATUS_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
+        DAMAGE_FIELD_NUMBER: _ClassVar[int]
         node_id: int
         status: str
         reason: str
-        def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+        damage: str
+        def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., reason: _Optional[str] = ..., damage: _Optional[str] = ...) -> None: ...
     class Shard(_message.Message):
         __slots__ = ("owners",)
         OWNERS_FIELD_NUMBER: _ClassVar[int]

@@ -1,0 +1,158 @@
+"""The commands for copies that are damaged (schemas/README.md, "Checked copies")."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from etcdmeta.commands.base import (
+    Command,
+    CommandContext,
+    PreparedTransaction,
+    TransactionBuilder,
+    check_reason,
+    unchanged,
+)
+from etcdmeta.commands.node import get_unremoved_node
+from etcdmeta.commands.replication import mark_owner
+from etcdmeta.commands.shard import ShardEdit, check_attempt
+from etcdmeta.errors import InvalidInput, TransitionRefused
+from etcdmeta.model.damage import must_step_back
+from etcdmeta.model.verification import Verification
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+
+
+class ReportDamage(Command):
+    """Records that a node has found its copy of a shard damaged. ``reason`` says what is wrong.
+
+    The owner is marked, and so catches up, unless it serves the shard and no intact owner is live. Then it keeps its
+    status, because nobody else could answer. The node sends this command again when that has changed. Liveness only
+    decides when the owner steps back, so it is not compared (I3).
+
+    Compares: ``mod(group)``.
+    Writes: ``group``; deletes ``progress/…``.
+    Result: ``shard_id``, ``node_id``, ``attempt``.
+    Errors: `InvalidInput` (no reason), `ShardNotFound`, `OwnerNotFound`, `TransitionRefused` (the group is deleted).
+    """
+
+    NAME: ClassVar[str] = "report damage"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    shard_id: int
+    node_id: int
+    reason: str
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        check_reason(self.reason, required_for="damage")
+        edit = ShardEdit(context, self.shard_id)
+        owner = edit.owner(self.node_id)
+        steps_back = must_step_back(context.snapshot, context.snapshot.shard(self.shard_id), owner)
+        copy = f"the copy of shard {self.shard_id} on node {self.node_id}"
+        if owner.damage and not steps_back:
+            return edit.unchanged(f"{copy} is already known to be damaged", owner)
+        edit.put_owner(self.node_id, damage=self.reason, damage_accepted=False)
+        summary = f"{copy} is damaged: {self.reason}"
+        if steps_back:
+            mark_owner(edit, owner, "damaged")
+            summary += "; it must catch up"
+        elif owner.serves:
+            summary += "; no other owner can serve it"
+        return edit.build(summary, owner)
+
+
+class AcceptDamage(Command):
+    """Lets a damaged owner serve what is left of its copy, because no intact one exists.
+
+    Its node removes the damaged parts, and then sends `EndDamage`. The shard gets a `DataLoss`, upon which every node
+    that has rows of the shard shares them.
+
+    Compares: ``mod(group)``.
+    Writes: ``group``.
+    Result: ``shard_id``, ``node_id``, ``attempt``.
+    Errors: `ShardNotFound`, `OwnerNotFound`, `TransitionRefused`.
+    """
+
+    NAME: ClassVar[str] = "accept damage"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    shard_id: int
+    node_id: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        edit = ShardEdit(context, self.shard_id)
+        owner = edit.owner(self.node_id)
+        explain = f"`etcdmeta shard explain {self.shard_id}` shows what the shard needs"
+        if not (owner.serves and owner.damage):
+            raise TransitionRefused(
+                f"node {self.node_id} does not serve a damaged copy of shard {self.shard_id}",
+                value=self.node_id,
+                rule="only the damage of a serving owner can be accepted",
+                remedy=explain,
+            )
+        if intact := context.snapshot.shard(self.shard_id).intact_owners():
+            raise TransitionRefused(
+                f"node {intact[0].node_id} has an intact copy of shard {self.shard_id}",
+                value=intact[0].node_id,
+                rule="a damaged copy heals from an intact one, without a loss",
+                remedy=explain,
+            )
+        if owner.damage_accepted:
+            return edit.unchanged(f"the damage of shard {self.shard_id} on node {self.node_id} is accepted", owner)
+        edit.put_owner(self.node_id, damage_accepted=True)
+        edit.record_data_loss(self.node_id, "had the last serving copy, which was damaged")
+        return edit.build(f"node {self.node_id} will serve what is left of its damaged shard {self.shard_id}", owner)
+
+
+class EndDamage(Command):
+    """Reports that a node has removed the damaged parts of a copy whose loss was accepted.
+
+    Compares: ``mod(group)``.
+    Writes: ``group``.
+    Result: ``shard_id``, ``node_id``, ``attempt``.
+    Errors: `ShardNotFound`, `OwnerNotFound`, `StaleAttempt`, `TransitionRefused` (the group is deleted).
+    """
+
+    NAME: ClassVar[str] = "end damage"
+
+    shard_id: int
+    node_id: int
+    attempt: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        edit = ShardEdit(context, self.shard_id)
+        owner = edit.owner(self.node_id)
+        check_attempt(edit, owner, self.attempt)
+        if not (owner.serves and owner.damage_accepted):
+            return edit.unchanged(f"node {self.node_id} has no accepted damage at shard {self.shard_id}", owner)
+        edit.put_owner(self.node_id, damage="", damage_accepted=False)
+        return edit.build(f"node {self.node_id} has removed the damaged parts of shard {self.shard_id}", owner)
+
+
+class CountStart(Command):
+    """Records how often a node has started, and that it can share its rows. The number never decreases.
+
+    Compares: ``mod(verification/N)``.
+    Writes: ``verification/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound`, `InvalidInput`.
+    """
+
+    NAME: ClassVar[str] = "count start"
+
+    node_id: int
+    starts: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        snapshot = context.snapshot
+        node = get_unremoved_node(snapshot, self.node_id)
+        if not 0 < self.starts < 2**64:
+            raise InvalidInput(f"invalid number of starts: {self.starts}", value=self.starts, rule="they count from 1")
+        snapshot.require_readable(f"the verification record of node {node.id}", "verification", node.id)
+        key, record = keys.verification(node.id), snapshot.verification(node.id)
+        summary, result = f"the database of node {node.id} has started (start {self.starts})", {"node_id": node.id}
+        if record is None:
+            first = encode_record(Verification(node_id=node.id, starts=self.starts))
+            return TransactionBuilder().require_absent(key).put(key, first).build(summary, result)
+        if record.starts >= self.starts:
+            return unchanged(summary, result)
+        return TransactionBuilder().update(key, record, starts=self.starts).build(summary, result)

@@ -1,0 +1,27 @@
+"""What a damaged owner may still do. The gate, the commands and the node's services decide by these rules."""
+
+from __future__ import annotations
+
+from etcdmeta.model.entities import LivenessLookup, Shard, ShardOwner
+
+
+def has_other_intact_copy(shard: Shard, node_id: int, liveness: LivenessLookup | None = None) -> bool:
+    """Whether an undamaged owner on another node serves the shard. With ``liveness``, its node must not be down."""
+    return any(other.node_id != node_id for other in shard.intact_owners(liveness))
+
+
+def must_step_back(liveness: LivenessLookup, shard: Shard, owner: ShardOwner) -> bool:
+    """Whether a damaged owner must be marked now.
+
+    A serving one stays while no intact owner is live, because it can still answer the reads that avoid the damage.
+    """
+    if owner.serves:
+        return has_other_intact_copy(shard, owner.node_id, liveness)
+    return owner.in_write_set
+
+
+def may_salvage(liveness: LivenessLookup, shard: Shard, owner: ShardOwner) -> bool:
+    """Whether a node may remove the damaged parts of its copy: an owner can replace them, or they were given up."""
+    if owner.in_write_set:
+        return owner.serves and owner.damage_accepted
+    return has_other_intact_copy(shard, owner.node_id, liveness)

@@ -1,0 +1,66 @@
+"""`Verification`: the record in which a node says what it has compared with other owners."""
+
+from etcdmeta.model.entities import FrozenModel, Id, Record
+
+
+class VerifiedSpan(FrozenModel):
+    """The node has shared each of its shards in this range of ids, without a problem, at ``time`` or later."""
+
+    first_shard: Id
+    last_shard: Id
+    time: int
+
+
+class Finding(FrozenModel):
+    """What a node has found when it shared a shard.
+
+    - ``node_id``: the owner that lacked rows, 0 if there is none. It has the ``sent_rows`` now. It still lacks the
+      ``withheld_rows``, because they have no checksum.
+    - ``problem``: why the shard is not verified. Empty if it is.
+    """
+
+    shard_id: Id
+    time: int = 0
+    node_id: Id = 0
+    sent_rows: int = 0
+    withheld_rows: int = 0
+    problem: str = ""
+
+
+class VerificationAnswer(FrozenModel):
+    """How far a node is with the request that has the number ``request``. ``done`` and ``total`` count shards.
+
+    ``failed_shards`` is complete once it ``is_finished``. The number of ``findings`` is limited.
+    """
+
+    request: int
+    done: int = 0
+    total: int = 0
+    compared_rows: int = 0
+    sent_rows: int = 0
+    is_finished: bool = False
+    failed_shards: tuple[int, ...] = ()
+    findings: tuple[Finding, ...] = ()
+
+
+class Verification(Record):
+    """Only a node that can share its rows has this record.
+
+    - ``starts``: how often the node has started.
+    - ``verified``: covers only shards that the node served at ``revision`` and ``reported_at``, in ``epoch``.
+    - ``findings``: the latest differences, and the problems that remain. Their number is limited.
+    - ``repaired_rows``: how many rows the node has ever given to owners that lacked them.
+    - ``request``: the number of an operator's latest request, for the ``requested_shards``. None of them means all.
+    """
+
+    node_id: Id
+    starts: int = 0
+    epoch: Id = 0
+    revision: int = 0
+    reported_at: int = 0
+    verified: tuple[VerifiedSpan, ...] = ()
+    findings: tuple[Finding, ...] = ()
+    repaired_rows: int = 0
+    request: int = 0
+    requested_shards: tuple[int, ...] = ()
+    answer: VerificationAnswer | None = None

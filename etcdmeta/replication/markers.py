@@ -1,0 +1,53 @@
+"""`MarkerFolder`: a durable set of shard ids, each with a short text."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from etcdmeta.store.cache_file import sync_folder
+
+_MAX_TEXT_BYTES = 4096
+
+
+class MarkerFolder:
+    """Has one file for each shard. The name of the file counts, so a fault in its contents cannot remove a marker.
+
+    The folder is created with the first marker. Different shards may be changed at the same time. All methods block,
+    and raise OSError.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def list_ids(self) -> set[int]:
+        try:
+            return {int(entry.name) for entry in self.path.iterdir() if entry.name.isdecimal()}
+        except FileNotFoundError:
+            return set()
+
+    def read(self, shard_id: int) -> str:
+        with self._file(shard_id).open("rb") as file:
+            return file.read(_MAX_TEXT_BYTES).decode(errors="replace")
+
+    def add(self, shard_id: int, text: str = "") -> None:
+        """Returns when the marker survives a power failure."""
+        if not self.path.is_dir():
+            self.path.mkdir(exist_ok=True)
+            sync_folder(self.path.parent)
+        with self._file(shard_id).open("wb") as file:
+            if text:
+                file.write(text.encode())
+                file.flush()
+                os.fsync(file.fileno())
+        sync_folder(self.path)
+
+    def remove(self, shard_id: int) -> None:
+        try:
+            self._file(shard_id).unlink()
+        except FileNotFoundError:
+            return
+        sync_folder(self.path)
+
+    def _file(self, shard_id: int) -> Path:
+        return self.path / str(shard_id)

@@ -1,0 +1,272 @@
+"""Heals the copies that a database has reported to its gate: step 2 of "Checked copies" in schemas/README.md."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import Protocol, runtime_checkable
+
+from etcdmeta.commands.base import Command
+from etcdmeta.commands.damage import CountStart, EndDamage, ReportDamage
+from etcdmeta.commands.replication import Mark
+from etcdmeta.errors import EtcdMetaError, StoreClosed, UnknownCommand
+from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.damage import may_salvage, must_step_back
+from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records.codec import parse_group
+from etcdmeta.replication.marks import commit_marks, format_reason
+from etcdmeta.services.file_inventory import NodeFiles, read_as_member
+
+log = logging.getLogger(__name__)
+
+_CHECK_SECONDS = 0.2
+_MAX_DELAY_SECONDS = 30.0
+_MAX_REPORT_DELAY_SECONDS = 2.0
+_OLD_AGENT_SECONDS = 60.0
+"""How often the node tries to count its start through an agent that does not know the command."""
+_REPORTS_PER_COMMIT = 16
+_OLD_DISK = "the disk is older than the node's last start"
+
+
+@runtime_checkable
+class DamageGate(Protocol):
+    """What `Healing` needs of a `Gate`, which describes the methods."""
+
+    def report_damage(self, shard_id: int, reason: str, *, is_partial: bool = False) -> None: ...
+
+    def damaged_shards(self) -> Mapping[int, str]: ...
+
+    def salvage(self, shard_id: int) -> AbstractAsyncContextManager[int]: ...
+
+    def has_missed_a_start(self, snapshot: Snapshot) -> bool: ...
+
+    def count_start(self, snapshot: Snapshot) -> int: ...
+
+
+class Healing:
+    """The part of `Copying` that reports damage to the cluster, and has the damaged parts removed.
+
+    After that, the owner catches up like any other that was marked. ``salvage`` is `ShardTransfer.salvage`. ``commit``
+    repeats a command until it is committed or refused.
+    """
+
+    def __init__(
+        self,
+        files: NodeFiles,
+        gate: DamageGate,
+        salvage: Callable[[int], Awaitable[None]],
+        commit: Callable[[Command], Awaitable[None]],
+    ) -> None:
+        self._files = files
+        self._gate = gate
+        self._salvage = salvage
+        self._commit = commit
+        self._adopted_in: int | None = None
+        """The epoch whose damaged owners the gate knows."""
+        self._salvaging: int | None = None
+        self._is_agent_old = False
+        self._failures: Counter[int] = Counter()
+        self._next_tries: dict[int, float] = {}
+        self._leftovers: set[int] = set()
+        """Damaged shards that the node does not own, and of which it has files. They wait for their deletion."""
+
+    async def run(self) -> None:
+        """Runs until it is cancelled. Raises `StoreClosed`."""
+        # Reports have a task of their own, because salvaging a large shard takes long.
+        tasks = [asyncio.ensure_future(part) for part in (self._keep_reporting(), self._keep_salvaging())]
+        if self._files.sharing is not None:
+            tasks.append(asyncio.ensure_future(self._count_start()))
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    # --- Step back
+
+    async def _keep_reporting(self) -> None:
+        failures, last_problem = 0, ""
+        while True:
+            pause = _CHECK_SECONDS
+            try:
+                if self._gate.damaged_shards() or self._adopted_in != self._files.store.latest().position.epoch:
+                    await asyncio.to_thread(self._report)
+                failures, last_problem = 0, ""
+            except StoreClosed:
+                raise
+            except EtcdMetaError as error:
+                if error.message != last_problem:
+                    log.warning("cannot report damaged shards yet: %s", error.message)
+                failures, last_problem = failures + 1, error.message
+                pause += backoff_delay(failures, random.random(), first=0.2, maximum=_MAX_REPORT_DELAY_SECONDS)
+            await asyncio.sleep(pause)
+
+    def _report(self) -> None:
+        files = self._files
+        snapshot = files.store.latest()
+        self._adopt_recorded_damage(snapshot)
+        reports = [
+            ReportDamage(shard_id=shard_id, node_id=files.node_id, reason=reason)
+            for shard_id, reason in self._gate.damaged_shards().items()
+            if shard_id != self._salvaging and self._must_report(snapshot, shard_id)
+        ]
+        for start in range(0, len(reports), _REPORTS_PER_COMMIT):
+            try:
+                files.store.execute_all(reports[start : start + _REPORTS_PER_COMMIT], fence=files.fence())
+            except UnknownCommand:  # an older agent commits for this node, so the screens cannot say "damaged"
+                self._is_agent_old = True
+                self._mark(snapshot, [report.shard_id for report in reports], "damaged")
+                raise
+
+    def _must_report(self, snapshot: Snapshot, shard_id: int) -> bool:
+        found = self._find_own_copy(snapshot, shard_id)
+        if found is None:
+            return False
+        shard, owner = found
+        return not owner.damage or must_step_back(snapshot, shard, owner)
+
+    def _adopt_recorded_damage(self, snapshot: Snapshot) -> None:
+        """The gate may have lost what it knew, and only a shard that it calls damaged is healed."""
+        if self._adopted_in == snapshot.position.epoch:
+            return
+        known = self._gate.damaged_shards()
+        for shard_id in _find_shards_with_damage(snapshot):
+            found = self._find_own_copy(snapshot, shard_id)
+            if found is not None and shard_id not in known:
+                _, owner = found
+                if owner.serves and owner.damage:
+                    self._gate.report_damage(shard_id, owner.damage)
+        self._adopted_in = snapshot.position.epoch
+
+    def _mark(self, snapshot: Snapshot, shard_ids: list[int], reason: str) -> None:
+        """Marks this node at those of the shards that have an intact owner elsewhere."""
+        node_id, marks = self._files.node_id, []
+        for shard, owner in filter(None, (self._find_own_copy(snapshot, shard_id) for shard_id in shard_ids)):
+            if others := [other.node_id for other in shard.intact_owners() if other.node_id != node_id]:
+                marks.append(Mark(shard.id, owner.attempt, others[0]))
+        commit_marks(self._files.store, node_id, marks, reason, lambda: None)
+
+    # --- Remove the damaged parts
+
+    async def _keep_salvaging(self) -> None:
+        while True:
+            damaged = self._gate.damaged_shards()
+            self._leftovers.intersection_update(damaged)
+            for shard_id in sorted(damaged, reverse=True):  # the newest data first
+                if self._next_tries.get(shard_id, 0.0) <= time.monotonic():
+                    await self._try_to_heal(shard_id)
+            await asyncio.sleep(_CHECK_SECONDS)
+
+    async def _try_to_heal(self, shard_id: int) -> None:
+        try:
+            await self._heal(shard_id)
+        except StoreClosed:
+            raise
+        except Exception as error:  # noqa: BLE001 - the transfer may raise anything
+            log.warning("cannot remove the damaged parts of shard %d yet: %s", shard_id, format_reason(error))
+            self._failures[shard_id] += 1
+            delay = backoff_delay(self._failures[shard_id], 1.0, first=1.0, maximum=_MAX_DELAY_SECONDS)
+            self._next_tries[shard_id] = time.monotonic() + delay
+        else:
+            self._failures.pop(shard_id, None)
+            self._next_tries.pop(shard_id, None)
+
+    async def _heal(self, shard_id: int) -> None:
+        files = self._files
+        snapshot = files.store.latest()
+        if snapshot.has_unaccepted_restore or snapshot.unreadable:
+            return
+        found = self._find_own_copy(snapshot, shard_id)
+        if found is None:
+            await self._forget_if_without_files(shard_id)
+            return
+        shard, owner = found
+        is_recorded = bool(owner.damage) or self._is_agent_old  # otherwise the history would never show the damage
+        if not (is_recorded and may_salvage(snapshot, shard, owner)):
+            return
+        with files.reserve(shard_id) as is_reserved:
+            if not is_reserved:
+                return
+            await asyncio.to_thread(read_as_member, files.store, files.node_id, files.fence)
+            try:
+                async with self._gate.salvage(shard_id):
+                    self._salvaging = shard_id
+                    log.info("removing the damaged parts of shard %d", shard_id)
+                    await self._salvage(shard_id)
+            finally:
+                self._salvaging = None
+        if owner.damage_accepted:
+            await self._commit(EndDamage(shard_id=shard_id, node_id=files.node_id, attempt=owner.attempt))
+
+    async def _forget_if_without_files(self, shard_id: int) -> None:
+        """Somebody may have deleted files that the node no longer needs. A drop ends the damage."""
+        if shard_id in self._leftovers:
+            return
+        with self._files.reserve(shard_id) as is_reserved:
+            if not is_reserved:
+                return
+            if shard_id in await self._files.shards():
+                self._leftovers.add(shard_id)
+            else:
+                await self._files.drop(shard_id)
+
+    def _find_own_copy(self, snapshot: Snapshot, shard_id: int) -> tuple[Shard, ShardOwner] | None:
+        found = find_live_shard(snapshot, shard_id)
+        if found is None:
+            return None
+        _, shard = found
+        owner = shard.owner(self._files.node_id)
+        return None if owner is None else (shard, owner)
+
+    # --- An older image of the disk
+
+    async def _count_start(self) -> None:
+        starts, failures = 0, 0
+        while True:
+            try:
+                starts = starts or await asyncio.to_thread(self._count_on_disk)
+                await asyncio.to_thread(self._count_in_etcd, starts)
+                return
+            except StoreClosed:
+                raise
+            except UnknownCommand:
+                await asyncio.sleep(_OLD_AGENT_SECONDS)
+            except EtcdMetaError as error:
+                if not failures:
+                    log.info("cannot count the start of node %d yet: %s", self._files.node_id, error.message)
+                failures += 1
+                await asyncio.sleep(backoff_delay(failures, random.random(), first=0.2, maximum=_MAX_DELAY_SECONDS / 6))
+
+    def _count_on_disk(self) -> int:
+        """The disk comes first, so that its number is never below that in etcd unless it is an older image."""
+        files = self._files
+        snapshot = read_as_member(files.store, files.node_id, files.fence)
+        if self._gate.has_missed_a_start(snapshot):
+            log.error("%s, so node %d does not trust its copies", _OLD_DISK, files.node_id)
+            self._mark(snapshot, self._find_copies_in_use(snapshot), _OLD_DISK)
+            snapshot = read_as_member(files.store, files.node_id, files.fence)
+            for shard_id in self._find_copies_in_use(snapshot):
+                self._gate.report_damage(shard_id, _OLD_DISK)
+        return self._gate.count_start(snapshot)
+
+    def _find_copies_in_use(self, snapshot: Snapshot) -> list[int]:
+        return [shard.id for _, shard, owner in snapshot.shards_of(self._files.node_id) if owner.in_write_set]
+
+    def _count_in_etcd(self, starts: int) -> None:
+        self._files.store.execute(CountStart(node_id=self._files.node_id, starts=starts), fence=self._files.fence())
+
+
+def _find_shards_with_damage(snapshot: Snapshot) -> Iterator[int]:
+    """Reads the groups as messages, because models of all of them would need too much memory."""
+    for value, *_ in snapshot.tables.groups.values():
+        for shard in parse_group(value).shards:
+            if any(owner.damage for owner in shard.owners):
+                yield shard.id
