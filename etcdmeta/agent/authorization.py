@@ -87,7 +87,7 @@ METHOD_RIGHTS: Mapping[str, Right] = {
     **dict.fromkeys(("Join", "Leave", "Lease", "Advise"), Right.JOIN),
     **dict.fromkeys(("WatchShardMap", "CurrentVersion"), Right.READ),
     **dict.fromkeys(("AcquireLease", "ReleaseLease", "CreateGroup", "MarkOwner"), Right.EXECUTE),
-    **dict.fromkeys(("CreateFloor", "WatchTasks", "ReportProgress", "FinishTask"), Right.EXECUTE),
+    **dict.fromkeys(("CreateFloor", "WatchTasks", "ReportProgress", "FinishTask", "ReportDamage"), Right.EXECUTE),
 }
 """The right that each method of the two services needs."""
 

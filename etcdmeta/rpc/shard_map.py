@@ -99,12 +99,22 @@ def _group_entry(snapshot: Snapshot, group_id: int) -> pb.ShardMapUpdate:
         id=group_id, policy_id=row[4], start=group.start, end=group.end, write_end=group.effective_end, revision=row[1]
     ).shards
     for shard in stored.shards[:]:
-        owners = [_owner(owner.node_id, owner.status, owner.attempt) for owner in shard.owners[:]]
+        owners = [
+            _owner(owner.node_id, owner.status, owner.attempt, bool(owner.damage), owner.damage_accepted)
+            for owner in shard.owners[:]
+        ]
         shards.add(id=shard.id, token=shard.last_attempt, owners=owners)
     return entry
 
 
 @lru_cache(maxsize=4096)
-def _owner(node_id: int, stored_status: str, attempt: int) -> pb.MapOwner:
+def _owner(node_id: int, stored_status: str, attempt: int, is_damaged: bool, is_accepted: bool) -> pb.MapOwner:
     owner = ShardOwner(node_id=node_id, status=stored_status or OwnerStatus.ACTIVE)
-    return pb.MapOwner(node_id=node_id, serves=owner.serves, takes_writes=owner.in_write_set, attempt=attempt)
+    return pb.MapOwner(
+        node_id=node_id,
+        serves=owner.serves,
+        takes_writes=owner.in_write_set,
+        attempt=attempt,
+        damaged=is_damaged,
+        damage_accepted=is_accepted,
+    )

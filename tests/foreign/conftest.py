@@ -8,7 +8,8 @@ import pytest
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.embedded.ports import PortLease
-from tests.foreign.node import compile_service, connect
+from tests.agent.client import wait_until
+from tests.foreign.node import Node, compile_service, connect
 
 
 @pytest.fixture(scope="session")
@@ -33,6 +34,17 @@ def start_agent(etcd_cluster, etcd_store, tmp_path, stack):
         source = {"join": (through,), "delegate": True} if through else {"endpoints": tuple(etcd_cluster.endpoints)}
         options = {"cluster": etcd_store.cluster_name, "services": (), "timeout": 30, "ttl": 60, **source}
         return stack.enter_context(Agent(AgentConfig(data_dir=tmp_path / host, host=host, listen=listen, **options)))
+
+    return start
+
+
+@pytest.fixture
+def start_node(service, stack):
+    def start(agent, kind=Node, **options):
+        node = kind(service, agent.address, agent.config.host, agent.config.data_dir / "shards", **options)
+        stack.callback(node.close)
+        wait_until(lambda: agent.store.latest().node(node.id).uses_gate, "the gate is recorded")
+        return node
 
     return start
 

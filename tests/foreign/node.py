@@ -2,6 +2,8 @@
 
 Between nodes it speaks the wire of etcdmeta/docs/wire.md, so that it can share a cluster with reference nodes. A row is
 a list of time, series, field, version and value. `program.py` runs it as a process, with /write and /read for clients.
+
+It does what every node must do. `checked_node.py` adds the optional part: damage, and sharing rows.
 """
 
 import fcntl
@@ -28,6 +30,8 @@ SEND_SECONDS = 5
 """An owner that does not answer a write within this time is marked."""
 PAUSE = 0.05
 KEPT_CLASSES = []
+EXCLUSIVE = ("drop", "salvage")
+"""These requests remove data, so they run alone on their shard."""
 
 
 class Refusal(Exception):
@@ -281,7 +285,7 @@ class Node:
                 if epoch == floor["epoch"] == version.epoch:
                     if version.revision >= revision and version.generation >= floor["generation"]:
                         self.check_owner(use, shard_id, token)
-                        if use in ("export", "drop"):
+                        if use in ("export", *EXCLUSIVE):
                             self.store_floor(floor | {"generation": version.generation})
                         if not any(must_wait(request, other) for other in self.running):
                             self.running.append(request)
@@ -323,8 +327,8 @@ class Node:
     # --- Tasks
 
     def watch_tasks(self):
-        stream, cancelled = self.call("WatchTasks", floor=self.floor, grace_seconds=0), {}
-        with ThreadPoolExecutor(8) as threads:
+        cancelled = {}
+        with self.open_tasks() as stream, ThreadPoolExecutor(8) as threads:
             try:
                 for task in stream:
                     if task.HasField("cancel"):
@@ -336,19 +340,13 @@ class Node:
                 for event in list(cancelled.values()):
                     event.set()
 
+    @contextmanager
+    def open_tasks(self, **declared):
+        yield self.call("WatchTasks", floor=self.floor, grace_seconds=0, **declared)
+
     def run_task(self, stream, task, cancelled):
-        result = {"succeeded": True}
         try:
-            match task.WhichOneof("kind"):
-                case "copy":
-                    self.copy(task, cancelled[task.id])
-                case "drop":
-                    with self.gate("drop", task.drop.ticket) as shard_id:
-                        (self.folder / f"{shard_id}.shard").unlink(missing_ok=True)
-                case "list_shards":
-                    result["shard_ids"] = self.shards()
-                case _:
-                    result = {"error": "unknown task"}
+            result = {"succeeded": True, **self.do_task(task, cancelled[task.id])}
         except FAILURES as error:
             result = {"error": str(error)}
         del cancelled[task.id]
@@ -356,6 +354,20 @@ class Node:
             self.call("FinishTask", task_id=task.id, **result)
         except grpc.RpcError:
             stream.cancel()
+
+    def do_task(self, task, cancelled):
+        """Returns the fields of its result."""
+        match task.WhichOneof("kind"):
+            case "copy":
+                self.copy(task, cancelled)
+            case "drop":
+                with self.gate("drop", task.drop.ticket) as shard_id:
+                    self.drop(shard_id)
+            case "list_shards":
+                return {"shard_ids": self.shards()}
+            case _:
+                raise Refusal("UNKNOWN_TASK")
+        return {}
 
     def copy(self, task, cancelled):
         body = self.fetch(task.copy)
@@ -381,9 +393,15 @@ class Node:
         with self.disk:
             self.replace_file(f"{shard_id}.shard", keep_newest(self.rows(shard_id) + rows))
 
+    def drop(self, shard_id):
+        (self.folder / f"{shard_id}.shard").unlink(missing_ok=True)
+
     def replace_file(self, name, value):
+        self.replace_text(name, json.dumps(value))
+
+    def replace_text(self, name, text):
         with (new := self.folder / f"{name}.new").open("w") as file:
-            print(json.dumps(value), file=file, flush=True)
+            print(text, file=file, flush=True)
             os.fsync(file.fileno())
         new.replace(self.folder / name)
         os.fsync(self.directory)
@@ -392,7 +410,9 @@ class Node:
 def must_wait(request, other):
     (use, shard_id, epoch, token), (other_use, other_shard, other_epoch, other_token) = request, other
     is_older_write = other_use == "write" and (other_token < token or other_epoch != epoch)
-    return shard_id == other_shard and ("drop" in (use, other_use) or (use == "export" and is_older_write))
+    return shard_id == other_shard and (
+        use in EXCLUSIVE or other_use in EXCLUSIVE or (use == "export" and is_older_write)
+    )
 
 
 def read_database(used, database):
@@ -413,7 +433,7 @@ def keep_newest(rows):
 
 
 def read_shard(used, group, shard):
-    for owner in shard.owners:
+    for owner in sorted(shard.owners, key=lambda owner: owner.damaged):
         if owner.serves and not (node := used.nodes[owner.node_id]).down:
             with suppress(*FAILURES):
                 return decode_pages(ask(node.host, "read", used.ticket(group, shard, node.id)))

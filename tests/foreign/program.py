@@ -1,4 +1,4 @@
-"""The node of `node.py` as a process, for ``etcdmeta node test``: ``python -m tests.foreign.program --help``.
+"""The node of `checked_node.py` as a process, for ``etcdmeta node test``: ``python -m tests.foreign.program --help``.
 
 It understands only lines with one field and without escapes. ``--mistake`` switches on one of `MISTAKES`.
 """
@@ -8,6 +8,7 @@ import threading
 import time
 from pathlib import Path
 
+from tests.foreign.checked_node import CheckedNode
 from tests.foreign.mistakes import MISTAKES
 from tests.foreign.node import Node, PeerHandler, Point, compile_service
 
@@ -40,8 +41,10 @@ def main():
     parser.add_argument("folder", type=Path)
     parser.add_argument("agent")
     parser.add_argument("--mistake", choices=MISTAKES)
+    parser.add_argument("--unchecked", action="store_true", help="run the node of node.py, which notices no damage")
     options = parser.parse_args()
-    kind = MISTAKES[options.mistake].node if options.mistake else Node
+    correct = Node if options.unchecked else CheckedNode
+    kind = MISTAKES[options.mistake].node if options.mistake else correct
     service = compile_service(SCHEMAS, options.folder / "descriptors")
     kind(service, options.agent, options.host, options.folder, handler=ClientHandler)
     threading.Event().wait()

@@ -143,6 +143,12 @@ def test_invalid_requests_change_nothing(etcd_store, start_agent, client):
         ("WatchTasks", {"floor": floor, "grace_seconds": math.nan}, errors.InvalidInput),
         ("WatchTasks", {"floor": floor, "grace_seconds": -1}, errors.InvalidInput),
         ("WatchTasks", {"floor": floor, "copies_at_once": 65}, errors.InvalidInput),
+        ("WatchTasks", {"floor": floor, "can_share": True}, errors.InvalidInput),
+        ("WatchTasks", {"floor": floor, "damaged": [{"shard_id": 1}]}, errors.InvalidInput),
+        ("WatchTasks", {"floor": floor, "can_salvage": True, "damaged": [{"reason": "gone"}]}, errors.InvalidInput),
+        ("WatchTasks", {"floor": floor, "verify_every_seconds": 0}, errors.InvalidInput),
+        ("WatchTasks", {"floor": floor, "verify_every_seconds": math.nan}, errors.InvalidInput),
+        ("ReportDamage", {"damaged": [{"shard_id": 1}]}, errors.NotFound),
         ("WatchShardMap", {"cluster": "another"}, errors.WrongCluster),
     ]:
         assert refusal(call, name, **fields) is expected, (name, fields)
@@ -171,7 +177,7 @@ def test_only_the_agents_certificate_acts_for_its_node(meta_store, service, stac
     meta_store.create_database("metrics")
 
     assert own("CreateFloor", host="db-1:8088").node_id == 1
-    for name in ("CreateFloor", "WatchTasks", "ReportProgress", "FinishTask"):
+    for name in ("CreateFloor", "WatchTasks", "ReportProgress", "FinishTask", "ReportDamage"):
         assert refusal(router, name) is errors.PermissionDenied
     router("CreateGroup", database=b"metrics")
     assert meta_store.history(limit=1)[0].actor == "database via n1, router.example"

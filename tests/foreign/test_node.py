@@ -14,7 +14,6 @@ from http.client import HTTPConnection
 from importlib import resources
 from pathlib import Path
 
-import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from etcdmeta import errors, point_hash
@@ -26,17 +25,6 @@ from tests.agent.client import expect_error, wait_until
 from tests.foreign import node as foreign
 
 NOW = time.time_ns()
-
-
-@pytest.fixture
-def start_node(service, stack):
-    def start(agent, kind=foreign.Node, **options):
-        node = kind(service, agent.address, agent.config.host, agent.config.data_dir / "shards", **options)
-        stack.callback(node.close)
-        wait_until(lambda: agent.store.latest().node(node.id).uses_gate, "the gate is recorded")
-        return node
-
-    return start
 
 
 def point(number):

@@ -4,48 +4,67 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from etcdmeta.errors import Refused
-from etcdmeta.replication.tickets import Ticket, require_trusted
+from etcdmeta.replication.tickets import Destination, Ticket, require_trusted
 from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.services.copying import CopyJob, ShardTransfer
+from etcdmeta.services.sharing import OnProgress, ShareJob, ShareResult
 from etcdmeta.store import MetaStore
 
 _MAX_ERROR_LENGTH = 500
 
 
-@dataclass
-class RemoteGate:
-    """Stands for the gate in the database's process, which checks the ticket of each deletion."""
+class ShareProgress:
+    """Passes the progress of a share from the loop of the agent to that of `Copying`, in which it is made."""
 
-    node_id: int
+    def __init__(self, report: OnProgress) -> None:
+        self._report = report
+        self._loop = asyncio.get_running_loop()
+        self._rows_done = 0
+        self._pause: Future[None] | None = None
 
-    def drop(self, shard_id: int) -> AbstractAsyncContextManager[int]:
-        return nullcontext(shard_id)
+    async def advance(self, rows_done: int, timeout: float) -> None:
+        """Returns when the database may go on, or after ``timeout`` seconds. A repeated call adds no rows."""
+        if rows_done > self._rows_done:
+            more_rows, self._rows_done = rows_done - self._rows_done, rows_done
+            self._pause = asyncio.run_coroutine_threadsafe(self._pass_on(more_rows), self._loop)
+        if self._pause is not None:
+            await asyncio.wait([asyncio.wrap_future(self._pause)], timeout=timeout)
+
+    async def _pass_on(self, rows: int) -> None:
+        await self._report(rows)
 
 
 class OpenTask(NamedTuple):
-    """A task that the database has not finished. ``job``: if it is a copy."""
+    """A task that the database has not finished. ``job``: if it is a copy. ``progress``: if it is a share."""
 
     result: Future[pb.FinishTaskRequest]
     job: CopyJob | None
+    progress: ShareProgress | None = None
 
 
 class RemoteTransfer(ShardTransfer):
     """Turns each call into a task of ``node.proto``, and waits for its result. ``send`` must not block."""
 
-    def __init__(self, store: MetaStore, node_id: int, send: Callable[[pb.Task], object]) -> None:
+    def __init__(
+        self, store: MetaStore, node_id: int, send: Callable[[pb.Task], object], *, can_share: bool = False
+    ) -> None:
         self.open_tasks: dict[int, OpenTask] = {}
         """By id. Any thread may take one out, and set its result."""
         self.is_connected = True
         self._store = store
         self._node_id = node_id
         self._send = send
+        self._can_share = can_share
+
+    @property
+    def can_share(self) -> bool:
+        """Whether the database has declared the task."""
+        return self._can_share
 
     async def copy(self, job: CopyJob) -> None:
         source, ticket = job.source, str(job.ticket)
@@ -53,18 +72,40 @@ class RemoteTransfer(ShardTransfer):
         await self._run(pb.Task(copy=copy), job)
 
     async def drop(self, shard_id: int) -> None:
-        snapshot = self._store.latest()
-        cluster = require_trusted(snapshot)
-        # With this revision, the gate raises its floor to a map that is as new as the decision to delete.
-        ticket = Ticket(cluster.cluster_id, cluster.epoch, self._node_id, shard_id, 0, snapshot.revision)
-        await self._run(pb.Task(drop=pb.Task.Drop(shard_id=shard_id, ticket=str(ticket))))
+        await self._run(pb.Task(drop=pb.Task.Drop(shard_id=shard_id, ticket=self._make_own_ticket(shard_id))))
 
     async def shards(self) -> Collection[int]:
         return list((await self._run(pb.Task(list_shards=pb.Task.ListShards()))).shard_ids)
 
-    async def _run(self, task: pb.Task, job: CopyJob | None = None) -> pb.FinishTaskRequest:
+    async def salvage(self, shard_id: int) -> None:
+        await self._run(pb.Task(salvage=pb.Task.Salvage(shard_id=shard_id, ticket=self._make_own_ticket(shard_id))))
+
+    async def share(self, job: ShareJob) -> ShareResult:
+        share = pb.Task.Share(
+            shard_id=job.shard_id,
+            compare_with=_encode_owners(job.compare_with),
+            send_to=_encode_owners(job.send_to),
+            is_requested=job.is_requested,
+        )
+        differences = (await self._run(pb.Task(share=share), progress=ShareProgress(job.report))).differences
+        if strangers := {found.node_id for found in differences} - {owner.node_id for owner in job.compare_with}:
+            raise Refused(f"the database reports a difference for node {min(strangers)}, which is not in compare_with")
+        return ShareResult(
+            sent={found.node_id: found.sent_rows for found in differences if found.sent_rows},
+            withheld={found.node_id: found.withheld_rows for found in differences if found.withheld_rows},
+        )
+
+    def _make_own_ticket(self, shard_id: int) -> str:
+        """With its revision, the gate raises its floor to a map that is as new as the decision to remove data."""
+        snapshot = self._store.latest()
+        cluster = require_trusted(snapshot)
+        return str(Ticket(cluster.cluster_id, cluster.epoch, self._node_id, shard_id, 0, snapshot.revision))
+
+    async def _run(
+        self, task: pb.Task, job: CopyJob | None = None, progress: ShareProgress | None = None
+    ) -> pb.FinishTaskRequest:
         task.id = secrets.randbits(52) + 1  # random, so that a late result fits no task of another stream or agent
-        opened = self.open_tasks[task.id] = OpenTask(Future(), job)
+        opened = self.open_tasks[task.id] = OpenTask(Future(), job, progress)
         finished = asyncio.wrap_future(opened.result)
         if self.is_connected:
             self._send(task)
@@ -79,3 +120,7 @@ class RemoteTransfer(ShardTransfer):
             why = repr(result.error[:_MAX_ERROR_LENGTH]) if result.error else "a failure without a reason"
             raise Refused(f"the database reports {why}")
         return result
+
+
+def _encode_owners(owners: Iterable[Destination]) -> list[pb.Task.Share.Owner]:
+    return [pb.Task.Share.Owner(node_id=owner.node_id, host=owner.host, ticket=str(owner.ticket)) for owner in owners]

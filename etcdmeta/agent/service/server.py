@@ -83,6 +83,7 @@ class AgentServer:
             "WatchTasks": tasks.watch_tasks,
             "ReportProgress": tasks.report_progress,
             "FinishTask": tasks.finish_task,
+            "ReportDamage": tasks.report_damage,
         }
         authorizer = authorizer or CertificateAuthorizer(Rules(), None)
         standard_methods = StandardServices(cache, limits).methods()

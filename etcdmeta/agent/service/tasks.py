@@ -1,18 +1,20 @@
-"""The methods of ``node.proto`` for the database beside this agent: its first floor, and its tasks.
+"""The methods of ``node.proto`` for the database beside this agent: its first floor, its tasks and its damage.
 
 While the database watches its tasks, the agent runs `Copying` for it. So a node in another language copies, catches up,
-keeps, merges and deletes files by the same code as one in Python.
+heals, verifies, and keeps, merges and deletes files by the same code as one in Python.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 
 from etcdmeta.agent.service.dispatcher import Call
 from etcdmeta.agent.service.node_keys import is_own_process
-from etcdmeta.agent.service.remote_transfer import OpenTask, RemoteGate, RemoteTransfer
+from etcdmeta.agent.service.remote_gate import RemoteDamageGate, RemoteGate
+from etcdmeta.agent.service.remote_transfer import OpenTask, RemoteTransfer
 from etcdmeta.agent.service.watchcache import WatchCache
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.tls import ServerCertificates
@@ -28,6 +30,7 @@ from etcdmeta.replication.gate_file import Floor
 from etcdmeta.replication.gate_start import ShardFiles, check_identity, create_floor
 from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.services.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS, Copying
+from etcdmeta.services.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.store import MetaStore
 
 MAX_COPIES_AT_ONCE = 64
@@ -48,6 +51,8 @@ class TaskMethods:
         self._certificates = certificates
         self._transfer: RemoteTransfer | None = None
         """That of the open stream."""
+        self._damage_gate: RemoteDamageGate | None = None
+        """That of the open stream, if the database can salvage."""
         self._copying: Copying | None = None
         """That of the latest stream."""
 
@@ -69,6 +74,8 @@ class TaskMethods:
 
     async def watch_tasks(self, call: Call, request: pb.WatchTasksRequest) -> None:
         node_id, (at_once, grace) = self._identify(call), _parse_options(request)
+        _check_declarations(request)
+        verify_every = _parse_period(request)
         floor = Floor(*(getattr(request.floor, name) for name in Floor._fields))
         check_identity(floor, self._store.latest(), node_id, _FLOOR_NAME)
         self._require_no_stream()
@@ -76,18 +83,23 @@ class TaskMethods:
             raise Unavailable("the tasks of the previous stream are still ending", remedy="try again in a moment")
         outbox = asyncio.Queue[pb.Task]()  # small: `Copying` waits for the result of each task
         loop = asyncio.get_running_loop()
-        transfer = RemoteTransfer(self._store, node_id, lambda task: loop.call_soon_threadsafe(outbox.put_nowait, task))
+        send = partial(loop.call_soon_threadsafe, outbox.put_nowait)
+        transfer = RemoteTransfer(self._store, node_id, send, can_share=request.can_share)
+        damage_gate = RemoteDamageGate(node_id) if request.can_salvage else None
+        if damage_gate is not None:
+            _add_damage(damage_gate, request.damaged)
         copying = Copying(
             self._store,
             node_id,
             transfer,
-            gate=RemoteGate(node_id),
+            gate=damage_gate or RemoteGate(node_id),
             fence=self._info.fence,
             at_once=at_once,
             grace=None if grace == math.inf else grace,
             look_every=min(DROP_INTERVAL_SECONDS, max(_CHECK_SECONDS, grace)),
+            verify_every=verify_every,
         )
-        self._transfer, self._copying = transfer, copying
+        self._transfer, self._damage_gate, self._copying = transfer, damage_gate, copying
         try:
             copying.start()
             await call.write(b"")
@@ -96,16 +108,19 @@ class TaskMethods:
                 if (task := await _next_task(outbox)) is not None:
                     await call.write(task.SerializeToString())
         finally:
-            self._transfer, transfer.is_connected = None, False
+            self._transfer = self._damage_gate = None
+            transfer.is_connected = False
             copying.stop(timeout=0)
         raise Unavailable("the agent has stopped copying shards", remedy="watch again; its log has the cause")
 
     async def report_progress(self, call: Call, request: pb.ReportProgressRequest) -> pb.ReportProgressResponse:
-        job = self._open_tasks(call, request.task_id)[request.task_id].job
+        task = self._open_tasks(call, request.task_id)[request.task_id]
         if (least := min(request.bytes_done, request.bytes_total)) < 0:
             raise InvalidInput(f"invalid number of bytes: {least}", value=least, remedy="leave out what is unknown")
-        if job is not None:
-            await job.report(
+        if task.progress is not None:
+            await task.progress.advance(request.rows_done, call.remaining_seconds())
+        if task.job is not None:
+            await task.job.report(
                 request.bytes_done if request.HasField("bytes_done") else None,
                 request.bytes_total if request.HasField("bytes_total") else None,
             )
@@ -117,6 +132,18 @@ class TaskMethods:
             raise InvalidInput("a task that has succeeded cannot have an error", remedy="set only one of the two")
         tasks.pop(request.task_id).result.set_result(request)
         return pb.FinishTaskResponse()
+
+    async def report_damage(self, call: Call, request: pb.ReportDamageRequest) -> pb.ReportDamageResponse:
+        node_id = self._identify(call)
+        if self._damage_gate is None:
+            raise NotFound(
+                f"node {node_id} has no open stream of tasks with can_salvage",
+                value=node_id,
+                rule="the agent knows a node's damage only while that stream is open",
+                remedy="call WatchTasks with can_salvage, and list all damaged shards in its request",
+            )
+        _add_damage(self._damage_gate, request.damaged)
+        return pb.ReportDamageResponse()
 
     def _open_tasks(self, call: Call, task_id: int) -> dict[int, OpenTask]:
         """Raises `NotFound` unless this task is among them."""
@@ -174,3 +201,37 @@ def _parse_options(request: pb.WatchTasksRequest) -> tuple[int, float]:
     if math.isnan(grace) or grace < 0:
         raise InvalidInput(f"invalid grace_seconds: {grace}", value=grace, rule="at least 0; infinity keeps all files")
     return at_once, grace
+
+
+def _check_declarations(request: pb.WatchTasksRequest) -> None:
+    if (request.can_share or request.damaged) and not request.can_salvage:
+        field = "can_share" if request.can_share else "damaged"
+        raise InvalidInput(
+            f"WatchTasks has {field}, but not can_salvage",
+            value=field,
+            rule="a node that shares rows or reports damage must be able to remove the damaged parts",
+            remedy="do the task Salvage, and set can_salvage",
+        )
+
+
+def _parse_period(request: pb.WatchTasksRequest) -> float | None:
+    """The ``verify_every`` of `Copying`."""
+    if not request.HasField("verify_every_seconds"):
+        return DEFAULT_VERIFY_EVERY_SECONDS
+    seconds = request.verify_every_seconds
+    if math.isnan(seconds) or seconds <= 0:
+        raise InvalidInput(
+            f"invalid verify_every_seconds: {seconds}",
+            value=seconds,
+            rule="greater than 0; infinity verifies only on request",
+            remedy="leave it out to verify all shards within a week",
+        )
+    return None if seconds == math.inf else seconds
+
+
+def _add_damage(gate: RemoteDamageGate, damaged: Sequence[pb.Damage]) -> None:
+    """A missing reason is not refused: the node could then open no stream, and nothing would heal."""
+    if any(damage.shard_id == 0 for damage in damaged):
+        raise InvalidInput("damage without a shard", value=0, rule="ids count from 1", remedy="set shard_id")
+    for damage in damaged:
+        gate.report_damage(damage.shard_id, damage.reason)

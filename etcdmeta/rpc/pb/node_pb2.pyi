@@ -103,16 +103,20 @@ class MapShard(_message.Message):
     def __init__(self, id: _Optional[int] = ..., token: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[MapOwner, _Mapping]]] = ...) -> None: ...
 
 class MapOwner(_message.Message):
-    __slots__ = ("node_id", "serves", "takes_writes", "attempt")
+    __slots__ = ("node_id", "serves", "takes_writes", "attempt", "damaged", "damage_accepted")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     SERVES_FIELD_NUMBER: _ClassVar[int]
     TAKES_WRITES_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    DAMAGE_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     serves: bool
     takes_writes: bool
     attempt: int
-    def __init__(self, node_id: _Optional[int] = ..., serves: bool = ..., takes_writes: bool = ..., attempt: _Optional[int] = ...) -> None: ...
+    damaged: bool
+    damage_accepted: bool
+    def __init__(self, node_id: _Optional[int] = ..., serves: bool = ..., takes_writes: bool = ..., attempt: _Optional[int] = ..., damaged: bool = ..., damage_accepted: bool = ...) -> None: ...
 
 class CurrentVersionRequest(_message.Message):
     __slots__ = ("cluster",)
@@ -184,19 +188,35 @@ class CreateFloorRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., host: _Optional[str] = ..., shard_files: _Optional[_Union[CreateFloorRequest.ShardFiles, str]] = ...) -> None: ...
 
 class WatchTasksRequest(_message.Message):
-    __slots__ = ("cluster", "floor", "copies_at_once", "grace_seconds")
+    __slots__ = ("cluster", "floor", "copies_at_once", "grace_seconds", "can_salvage", "can_share", "damaged", "verify_every_seconds")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     COPIES_AT_ONCE_FIELD_NUMBER: _ClassVar[int]
     GRACE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CAN_SALVAGE_FIELD_NUMBER: _ClassVar[int]
+    CAN_SHARE_FIELD_NUMBER: _ClassVar[int]
+    DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    VERIFY_EVERY_SECONDS_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     floor: Floor
     copies_at_once: int
     grace_seconds: float
-    def __init__(self, cluster: _Optional[str] = ..., floor: _Optional[_Union[Floor, _Mapping]] = ..., copies_at_once: _Optional[int] = ..., grace_seconds: _Optional[float] = ...) -> None: ...
+    can_salvage: bool
+    can_share: bool
+    damaged: _containers.RepeatedCompositeFieldContainer[Damage]
+    verify_every_seconds: float
+    def __init__(self, cluster: _Optional[str] = ..., floor: _Optional[_Union[Floor, _Mapping]] = ..., copies_at_once: _Optional[int] = ..., grace_seconds: _Optional[float] = ..., can_salvage: bool = ..., can_share: bool = ..., damaged: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ..., verify_every_seconds: _Optional[float] = ...) -> None: ...
+
+class Damage(_message.Message):
+    __slots__ = ("shard_id", "reason")
+    SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    shard_id: int
+    reason: str
+    def __init__(self, shard_id: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "copy", "drop", "list_shards", "cancel")
+    __slots__ = ("id", "copy", "drop", "list_shards", "cancel", "salvage", "share")
     class Copy(_message.Message):
         __slots__ = ("shard_id", "source_id", "source_host", "ticket")
         SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -221,48 +241,104 @@ class Task(_message.Message):
     class Cancel(_message.Message):
         __slots__ = ()
         def __init__(self) -> None: ...
+    class Salvage(_message.Message):
+        __slots__ = ("shard_id", "ticket")
+        SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+        TICKET_FIELD_NUMBER: _ClassVar[int]
+        shard_id: int
+        ticket: str
+        def __init__(self, shard_id: _Optional[int] = ..., ticket: _Optional[str] = ...) -> None: ...
+    class Share(_message.Message):
+        __slots__ = ("shard_id", "compare_with", "send_to", "is_requested")
+        class Owner(_message.Message):
+            __slots__ = ("node_id", "host", "ticket")
+            NODE_ID_FIELD_NUMBER: _ClassVar[int]
+            HOST_FIELD_NUMBER: _ClassVar[int]
+            TICKET_FIELD_NUMBER: _ClassVar[int]
+            node_id: int
+            host: str
+            ticket: str
+            def __init__(self, node_id: _Optional[int] = ..., host: _Optional[str] = ..., ticket: _Optional[str] = ...) -> None: ...
+        SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+        COMPARE_WITH_FIELD_NUMBER: _ClassVar[int]
+        SEND_TO_FIELD_NUMBER: _ClassVar[int]
+        IS_REQUESTED_FIELD_NUMBER: _ClassVar[int]
+        shard_id: int
+        compare_with: _containers.RepeatedCompositeFieldContainer[Task.Share.Owner]
+        send_to: _containers.RepeatedCompositeFieldContainer[Task.Share.Owner]
+        is_requested: bool
+        def __init__(self, shard_id: _Optional[int] = ..., compare_with: _Optional[_Iterable[_Union[Task.Share.Owner, _Mapping]]] = ..., send_to: _Optional[_Iterable[_Union[Task.Share.Owner, _Mapping]]] = ..., is_requested: bool = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     COPY_FIELD_NUMBER: _ClassVar[int]
     DROP_FIELD_NUMBER: _ClassVar[int]
     LIST_SHARDS_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
+    SALVAGE_FIELD_NUMBER: _ClassVar[int]
+    SHARE_FIELD_NUMBER: _ClassVar[int]
     id: int
     copy: Task.Copy
     drop: Task.Drop
     list_shards: Task.ListShards
     cancel: Task.Cancel
-    def __init__(self, id: _Optional[int] = ..., copy: _Optional[_Union[Task.Copy, _Mapping]] = ..., drop: _Optional[_Union[Task.Drop, _Mapping]] = ..., list_shards: _Optional[_Union[Task.ListShards, _Mapping]] = ..., cancel: _Optional[_Union[Task.Cancel, _Mapping]] = ...) -> None: ...
+    salvage: Task.Salvage
+    share: Task.Share
+    def __init__(self, id: _Optional[int] = ..., copy: _Optional[_Union[Task.Copy, _Mapping]] = ..., drop: _Optional[_Union[Task.Drop, _Mapping]] = ..., list_shards: _Optional[_Union[Task.ListShards, _Mapping]] = ..., cancel: _Optional[_Union[Task.Cancel, _Mapping]] = ..., salvage: _Optional[_Union[Task.Salvage, _Mapping]] = ..., share: _Optional[_Union[Task.Share, _Mapping]] = ...) -> None: ...
 
 class ReportProgressRequest(_message.Message):
-    __slots__ = ("cluster", "task_id", "bytes_done", "bytes_total")
+    __slots__ = ("cluster", "task_id", "bytes_done", "bytes_total", "rows_done")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     BYTES_DONE_FIELD_NUMBER: _ClassVar[int]
     BYTES_TOTAL_FIELD_NUMBER: _ClassVar[int]
+    ROWS_DONE_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     task_id: int
     bytes_done: int
     bytes_total: int
-    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., bytes_done: _Optional[int] = ..., bytes_total: _Optional[int] = ...) -> None: ...
+    rows_done: int
+    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., bytes_done: _Optional[int] = ..., bytes_total: _Optional[int] = ..., rows_done: _Optional[int] = ...) -> None: ...
 
 class ReportProgressResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class FinishTaskRequest(_message.Message):
-    __slots__ = ("cluster", "task_id", "succeeded", "error", "shard_ids")
+    __slots__ = ("cluster", "task_id", "succeeded", "error", "shard_ids", "differences")
+    class Difference(_message.Message):
+        __slots__ = ("node_id", "sent_rows", "withheld_rows")
+        NODE_ID_FIELD_NUMBER: _ClassVar[int]
+        SENT_ROWS_FIELD_NUMBER: _ClassVar[int]
+        WITHHELD_ROWS_FIELD_NUMBER: _ClassVar[int]
+        node_id: int
+        sent_rows: int
+        withheld_rows: int
+        def __init__(self, node_id: _Optional[int] = ..., sent_rows: _Optional[int] = ..., withheld_rows: _Optional[int] = ...) -> None: ...
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     SHARD_IDS_FIELD_NUMBER: _ClassVar[int]
+    DIFFERENCES_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     task_id: int
     succeeded: bool
     error: str
     shard_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., succeeded: bool = ..., error: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    differences: _containers.RepeatedCompositeFieldContainer[FinishTaskRequest.Difference]
+    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., succeeded: bool = ..., error: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ..., differences: _Optional[_Iterable[_Union[FinishTaskRequest.Difference, _Mapping]]] = ...) -> None: ...
 
 class FinishTaskResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ReportDamageRequest(_message.Message):
+    __slots__ = ("cluster", "damaged")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    damaged: _containers.RepeatedCompositeFieldContainer[Damage]
+    def __init__(self, cluster: _Optional[str] = ..., damaged: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ...) -> None: ...
+
+class ReportDamageResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

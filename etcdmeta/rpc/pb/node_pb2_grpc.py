@@ -74,6 +74,11 @@ class DataNodeStub(object):
                 request_serializer=etcdmeta_dot_agent_dot_v1_dot_node__pb2.FinishTaskRequest.SerializeToString,
                 response_deserializer=etcdmeta_dot_agent_dot_v1_dot_node__pb2.FinishTaskResponse.FromString,
                 _registered_method=True)
+        self.ReportDamage = channel.unary_unary(
+                '/etcdmeta.agent.v1.DataNode/ReportDamage',
+                request_serializer=etcdmeta_dot_agent_dot_v1_dot_node__pb2.ReportDamageRequest.SerializeToString,
+                response_deserializer=etcdmeta_dot_agent_dot_v1_dot_node__pb2.ReportDamageResponse.FromString,
+                _registered_method=True)
 
 
 class DataNodeServicer(object):
@@ -129,6 +134,7 @@ class DataNodeServicer(object):
 
     def ReportProgress(self, request, context):
         """Reports the progress of a copy, for display. The agent stores it at most every 5 s. Errors may be ignored.
+        For a share, wait for the answer before you go on: the agent delays it to throttle the work.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -137,6 +143,14 @@ class DataNodeServicer(object):
     def FinishTask(self, request, context):
         """Ends a task. The agent commits its result as soon as it can. NOT_FOUND: the task has ended already, with its stream
         or by an earlier call. So a repeated call gets NOT_FOUND, and the first result counts.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportDamage(self, request, context):
+        """Adds to the damaged shards that the open stream of tasks has listed. It needs no etcd: the agent commits the damage
+        as soon as it can. NOT_FOUND: no stream with `can_salvage` is open. The agent forgets all reports with the stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -184,6 +198,11 @@ def add_DataNodeServicer_to_server(servicer, server):
                     servicer.FinishTask,
                     request_deserializer=etcdmeta_dot_agent_dot_v1_dot_node__pb2.FinishTaskRequest.FromString,
                     response_serializer=etcdmeta_dot_agent_dot_v1_dot_node__pb2.FinishTaskResponse.SerializeToString,
+            ),
+            'ReportDamage': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportDamage,
+                    request_deserializer=etcdmeta_dot_agent_dot_v1_dot_node__pb2.ReportDamageRequest.FromString,
+                    response_serializer=etcdmeta_dot_agent_dot_v1_dot_node__pb2.ReportDamageResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -402,6 +421,33 @@ class DataNode(object):
             '/etcdmeta.agent.v1.DataNode/FinishTask',
             etcdmeta_dot_agent_dot_v1_dot_node__pb2.FinishTaskRequest.SerializeToString,
             etcdmeta_dot_agent_dot_v1_dot_node__pb2.FinishTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportDamage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdmeta.agent.v1.DataNode/ReportDamage',
+            etcdmeta_dot_agent_dot_v1_dot_node__pb2.ReportDamageRequest.SerializeToString,
+            etcdmeta_dot_agent_dot_v1_dot_node__pb2.ReportDamageResponse.FromString,
             options,
             channel_credentials,
             insecure,
