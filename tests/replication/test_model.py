@@ -1,6 +1,13 @@
 import pytest
 
-from tests.replication.model import INGREDIENTS, check, first_states
+from tests.replication.model import (
+    FOR_DAMAGE,
+    INGREDIENTS,
+    acknowledged_states,
+    check,
+    check_damage_ingredient,
+    first_states,
+)
 
 NEED_THREE_NODES = ("new round after a mark", "tombstone")
 
@@ -19,3 +26,22 @@ def test_each_ingredient_is_needed(ingredient):
     else:
         lost, _ = check(nodes=2, attempts=2, without=ingredient)
     assert "acknowledge" in lost
+
+
+def test_damage_loses_no_point():
+    lost, states = check(nodes=2, attempts=1, first=acknowledged_states(2), faults=1)
+    assert lost == []
+    steps = {step for step, _ in filter(None, states.values())}
+    assert {"step back 0", "salvage 0", "accept the loss 0", "send 0", "drop 0"} <= steps
+
+
+@pytest.mark.long
+def test_damage_during_a_write_loses_no_point():
+    lost, _ = check(nodes=2, attempts=1, faults=1)
+    assert lost == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ingredient", FOR_DAMAGE)
+def test_each_ingredient_against_damage_is_needed(ingredient):
+    assert check_damage_ingredient(ingredient) != []
