@@ -67,7 +67,7 @@ COMMANDS: tuple[TopLevelCommand, ...] = (
     TopLevelCommand(
         "shard",
         "Shards and their owners: what is wrong, and how to fix it.",
-        ("shard", "shard_explain", "shard_map", "shard_owners"),
+        ("shard", "shard_explain", "shard_map", "shard_owners", "shard_verify"),
     ),
     TopLevelCommand("plan", "Plans: sets of shard moves between nodes."),
     TopLevelCommand("cq", "Continuous queries."),

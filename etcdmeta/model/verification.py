@@ -2,6 +2,14 @@
 
 from etcdmeta.model.entities import FrozenModel, Id, Record
 
+# With these limits a record has at most about 350 KB, and usually a few.
+MAX_REQUESTED_SHARDS = 10_000
+MAX_SPANS = 256
+MAX_RECORDED_FINDINGS = 32
+"""So many differences, and so many problems, in `Verification.findings`."""
+MAX_ANSWERED_DIFFERENCES = 1_000
+MAX_ANSWERED_PROBLEMS = 100
+
 
 class VerifiedSpan(FrozenModel):
     """The node has shared each of its shards in this range of ids, without a problem, at ``time`` or later."""
@@ -16,7 +24,7 @@ class Finding(FrozenModel):
 
     - ``node_id``: the owner that lacked rows, 0 if there is none. It has the ``sent_rows`` now. It still lacks the
       ``withheld_rows``, because they have no checksum.
-    - ``problem``: why the shard is not verified. Empty if it is.
+    - ``problem``: why the shard is not verified. Empty if the finding reports rows that were sent.
     """
 
     shard_id: Id
@@ -30,7 +38,8 @@ class Finding(FrozenModel):
 class VerificationAnswer(FrozenModel):
     """How far a node is with the request that has the number ``request``. ``done`` and ``total`` count shards.
 
-    ``failed_shards`` is complete once it ``is_finished``. The number of ``findings`` is limited.
+    The node works in the order of the request, so ``failed_shards`` has all that failed among the first ``done``. The
+    number of ``findings`` is limited.
     """
 
     request: int
@@ -50,7 +59,7 @@ class Verification(Record):
     - ``verified``: covers only shards that the node served at ``revision`` and ``reported_at``, in ``epoch``.
     - ``findings``: the latest differences, and the problems that remain. Their number is limited.
     - ``repaired_rows``: how many rows the node has ever given to owners that lacked them.
-    - ``request``: the number of an operator's latest request, for the ``requested_shards``. None of them means all.
+    - ``request``: the number of an operator's latest request, for the ``requested_shards``.
     """
 
     node_id: Id

@@ -1,0 +1,279 @@
+"""Has the nodes compare their copies of shards now, and collects their answers."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
+
+from etcdmeta.admin.operator import Operator
+from etcdmeta.commands.verification import RequestVerification
+from etcdmeta.errors import InvalidInput, Refused, WaitTimedOut
+from etcdmeta.model.moves import describe_down
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.verification import MAX_REQUESTED_SHARDS, Finding, Verification, VerificationAnswer
+from etcdmeta.model.verified import find_current_record
+from etcdmeta.report.text import list_some
+from etcdmeta.report.verification import Difference, VerificationProgress, VerificationResult
+from etcdmeta.services.shard_copies import ShardCopies, find_obstacle, read_shards
+from etcdmeta.store import MetaStore
+from etcdmeta.store.reading import require_cluster
+
+PATIENCE_SECONDS = 60.0
+_MAX_ROUNDS = 3
+"""How often a shard is asked for if its owners keep changing."""
+
+
+def verify_shards(
+    store: MetaStore,
+    shard_ids: Collection[int] | None = None,
+    *,
+    report: Callable[[VerificationProgress], object] = lambda _progress: None,
+    patience: float = PATIENCE_SECONDS,
+    timeout: float | None = None,
+) -> VerificationResult:
+    """Give each serving owner of these shards, or of all, the rows that any other node has. Writes may continue.
+
+    Returns when no node can do any more; check ``is_complete``. ``report`` gets the progress. A node that makes no
+    progress for ``patience`` seconds counts as one that does not answer.
+
+    Raises `InvalidInput`, `ShardNotFound`, `ReadOnly`, `Refused` if the cluster is restored meanwhile, and
+    `WaitTimedOut` after ``timeout`` seconds. The nodes then finish what they were asked for.
+    """
+    _check_arguments(shard_ids, patience)
+    operator = Operator(store, timeout)
+    snapshot = require_cluster(store, store.read_consistent(timeout))
+    for shard_id in shard_ids or ():
+        snapshot.row_of_shard(shard_id)
+    run = _Run(operator, snapshot, patience, report)
+    shards = _read_selected(snapshot, shard_ids)
+    selected = set(shards if shard_ids is None else shard_ids)
+    deleted = selected.difference(shards)
+    problems: dict[int, str] = {}
+    for _ in range(_MAX_ROUNDS):
+        failures = run.ask_all(snapshot, shards)
+        snapshot = run.read_current()
+        current = _read_selected(snapshot, shards)
+        deleted |= shards.keys() - current.keys()
+        changed = {i: shard for i, shard in current.items() if shard.intact_attempts() != shards[i].intact_attempts()}
+        problems.update({i: problem for i, problem in failures.items() if i in current and i not in changed})
+        shards = changed
+        if not shards:
+            break
+    problems.update(dict.fromkeys(shards, "the owners kept changing during the comparison"))
+    verified = sorted(selected.difference(problems, deleted))
+    if shard_ids is not None:  # otherwise retention could make any long run incomplete
+        problems.update(dict.fromkeys(deleted, "the shard was deleted"))
+    differences = [each for each in run.list_differences(snapshot) if each.shard_id in selected]
+    return VerificationResult(verified, dict(sorted(problems.items())), differences, run.list_warnings())
+
+
+def _check_arguments(shard_ids: object, patience: object) -> None:
+    is_list = isinstance(shard_ids, Collection) and all(type(each) is int for each in shard_ids)
+    if shard_ids is not None and (not is_list or isinstance(shard_ids, str | bytes)):
+        shown = repr(shard_ids)[:100]
+        raise InvalidInput(f"invalid shards: {shown}", value=shown, rule="a list of ids, or None for all")
+    if not (isinstance(patience, int | float) and patience > 0):
+        raise InvalidInput(f"invalid patience: {patience!r}", value=repr(patience), rule="seconds, more than 0")
+
+
+def _read_selected(snapshot: Snapshot, shard_ids: Collection[int] | None) -> dict[int, ShardCopies]:
+    """These shards or all, without those that are deleted."""
+    tables = snapshot.tables
+    wanted = None if shard_ids is None else set(shard_ids)
+    group_ids = tables.groups if wanted is None else {tables.shards.get(shard_id, 0) for shard_id in wanted}
+    found = {}
+    for row in filter(None, map(tables.groups.get, group_ids)):
+        _, _, _, database_id, policy_id = row
+        if tables.policy(database_id, policy_id) is not None:
+            found.update({shard.id: shard for shard in read_shards(row) if wanted is None or shard.id in wanted})
+    return found
+
+
+class _Run:
+    """One call of `verify_shards`. It has several rounds if owners change."""
+
+    def __init__(
+        self, operator: Operator, start: Snapshot, patience: float, report: Callable[[VerificationProgress], object]
+    ) -> None:
+        self._operator = operator
+        self._start = start
+        self._patience = patience
+        self._report = report
+        self._inquiries: list[_Inquiry] = []
+        self._unshared_leftovers: defaultdict[tuple[int, str], set[int]] = defaultdict(set)
+
+    def ask_all(self, snapshot: Snapshot, shards: Mapping[int, ShardCopies]) -> dict[int, str]:
+        """Returns why some of the shards are not verified."""
+        obstacles = {i: obstacle for i, shard in shards.items() if (obstacle := find_obstacle(snapshot, shard))}
+        holders = _find_holders(snapshot, {i: shard for i, shard in shards.items() if i not in obstacles})
+        inquiries = [_Inquiry(self._operator, node_id, ids, self._patience) for node_id, ids in sorted(holders.items())]
+        self._inquiries += inquiries
+        self._wait_for_answers()
+        reasons: defaultdict[int, list[str]] = defaultdict(list)
+        for inquiry in inquiries:
+            for shard_id, problem in inquiry.problems.items():
+                if shards[shard_id].copy_of(inquiry.node_id) is None:
+                    self._unshared_leftovers[inquiry.node_id, problem].add(shard_id)
+                else:
+                    reasons[shard_id].append(problem)
+        return obstacles | {shard_id: "; ".join(texts) for shard_id, texts in reasons.items()}
+
+    def _wait_for_answers(self) -> None:
+        shown = None
+        for snapshot in self._operator.watch_snapshots():
+            self._require_same_epoch(snapshot)
+            for inquiry in self._inquiries:
+                inquiry.advance(snapshot)
+            parts = [inquiry.progress() for inquiry in self._inquiries]
+            progress = VerificationProgress(
+                done=sum(part.done for part in parts),
+                total=sum(part.total for part in parts),
+                compared_rows=sum(part.compared_rows for part in parts),
+            )
+            if progress != shown:
+                self._report(progress)
+                shown = progress
+            if all(inquiry.has_ended for inquiry in self._inquiries):
+                return
+        raise WaitTimedOut(
+            f"only {progress.done:,} of {pluralize(progress.total, 'copy', 'copies')} were compared in time",
+            remedy="use a longer timeout; the nodes continue, and `etcdmeta history` shows what they find",
+        )
+
+    def read_current(self) -> Snapshot:
+        snapshot = self._operator.store.read_consistent()
+        self._require_same_epoch(snapshot)
+        return snapshot
+
+    def _require_same_epoch(self, snapshot: Snapshot) -> None:
+        if snapshot.position.epoch != self._start.position.epoch:
+            raise Refused(
+                "the cluster was restored during the verification",
+                remedy="run `etcdmeta shard verify` again when the cluster is released",
+            )
+
+    def list_differences(self, snapshot: Snapshot) -> list[Difference]:
+        """Includes what nodes have sent in the background meanwhile, because their answers cannot have it."""
+        earlier = set(_list_recorded_differences(self._start))
+        found = set(_list_recorded_differences(snapshot)) - earlier
+        found.update((inquiry.node_id, each) for inquiry in self._inquiries for each in inquiry.findings())
+        return sorted(
+            Difference(each.shard_id, each.node_id, source, each.sent_rows, each.withheld_rows)
+            for source, each in found
+            if each.sent_rows or each.withheld_rows
+        )
+
+    def list_warnings(self) -> list[str]:
+        warnings = [
+            f"the leftover files of node {node_id} were not compared (shard {list_some(sorted(ids))}): {problem}"
+            for (node_id, problem), ids in self._unshared_leftovers.items()
+        ]
+        if unlisted := sum(inquiry.count_unlisted_rows() for inquiry in self._inquiries):
+            warnings.append(f"{pluralize(unlisted, 'more missing row')} were sent; `etcdmeta history` says where")
+        return warnings
+
+
+def _find_holders(snapshot: Snapshot, shards: Mapping[int, ShardCopies]) -> dict[int, set[int]]:
+    """By node id, the shards of which it may have rows: as an owner of any status, or in leftover files."""
+    holders: defaultdict[int, set[int]] = defaultdict(set)
+    for shard in shards.values():
+        for copy in shard.copies:
+            holders[copy.node_id].add(shard.id)
+    for leftovers in filter(None, (snapshot.leftovers(node.id) for node in snapshot.nodes())):
+        listed = {shard_id for batch in leftovers.batches for shard_id in batch.shards if shard_id in shards}
+        if wanted := listed.difference(leftovers.discarded):
+            holders[leftovers.node_id] |= wanted
+    return holders
+
+
+def _list_recorded_differences(snapshot: Snapshot) -> Iterator[tuple[int, Finding]]:
+    for record in filter(None, (find_current_record(snapshot, node.id) for node in snapshot.nodes())):
+        yield from ((record.node_id, finding) for finding in record.findings if finding.sent_rows)
+
+
+class _Inquiry:
+    """The requests to one node, one after the other, and its answers."""
+
+    def __init__(self, operator: Operator, node_id: int, shard_ids: Collection[int], patience: float) -> None:
+        self.node_id = node_id
+        self.problems: dict[int, str] = {}
+        """Why the node has not shared a shard."""
+        self._operator = operator
+        self._patience = patience
+        self._total = len(shard_ids)
+        self._unasked = sorted(shard_ids)
+        self._awaited: set[int] = set()
+        self._request = 0
+        self._order: tuple[int, ...] = ()
+        """All shards of that request. It may be that of another caller."""
+        self._answers: dict[int, VerificationAnswer] = {}
+        """The latest one for each request."""
+        self._heard_at = math.inf
+
+    @property
+    def has_ended(self) -> bool:
+        return not (self._unasked or self._awaited)
+
+    def progress(self) -> VerificationProgress:
+        done = self._total - len(self._unasked) - len(self._awaited)
+        return VerificationProgress(done, self._total, sum(each.compared_rows for each in self._answers.values()))
+
+    def findings(self) -> list[Finding]:
+        return [finding for answer in self._answers.values() for finding in answer.findings]
+
+    def count_unlisted_rows(self) -> int:
+        listed = sum(finding.sent_rows for finding in self.findings())
+        return sum(answer.sent_rows for answer in self._answers.values()) - listed
+
+    def advance(self, snapshot: Snapshot) -> None:
+        """Takes what the node has answered, and then asks for more, keeps waiting, or gives up."""
+        record = snapshot.verification(self.node_id)
+        if record is not None and self._awaited:
+            self._take_answer(record)
+            if record.request > self._request:
+                self._follow_newer_request(record)
+                self._take_answer(record)
+        if self.has_ended:
+            return
+        if snapshot.is_live(self.node_id) is False:
+            self._give_up(describe_down(snapshot, self.node_id))
+        elif record is None:
+            self._give_up(f"node {self.node_id} cannot compare rows: its database is too old, or has not opted in")
+        elif not self._awaited:
+            self._ask()
+        elif time.monotonic() - self._heard_at >= self._patience:
+            self._give_up(f"node {self.node_id} has not answered for {self._patience:g} s")
+
+    def _ask(self) -> None:
+        self._order, self._unasked = tuple(self._unasked[:MAX_REQUESTED_SHARDS]), self._unasked[MAX_REQUESTED_SHARDS:]
+        outcome = self._operator.store.execute(RequestVerification(node_id=self.node_id, shard_ids=self._order))
+        self._request, self._awaited = outcome.result["request"], set(self._order)
+        self._heard_at = time.monotonic()
+
+    def _take_answer(self, record: Verification) -> None:
+        answer = record.answer
+        if answer is None or answer.request != self._request or answer == self._answers.get(answer.request):
+            return
+        self._answers[answer.request], self._heard_at = answer, time.monotonic()
+        reasons = {finding.shard_id: finding.problem for finding in answer.findings if finding.problem}
+        for shard_id in self._awaited.intersection(answer.failed_shards):
+            reason = reasons.get(shard_id) or f"`etcdmeta shard verify {shard_id}` shows why it failed"
+            self.problems[shard_id] = f"node {self.node_id}: {reason}"
+        self._awaited.difference_update(self._order[: answer.done])
+
+    def _follow_newer_request(self, record: Verification) -> None:
+        """Another caller has replaced the request. The answer to it counts for the shards that both have named."""
+        self._request, self._order = record.request, record.requested_shards
+        replaced = f"another request to node {self.node_id} has replaced this one"
+        if not self._awaited.issubset(self._order):
+            # Asking again would replace the other request in turn.
+            self.problems.update(dict.fromkeys([*self._awaited.difference(self._order), *self._unasked], replaced))
+            self._awaited.intersection_update(self._order)
+            self._unasked = []
+
+    def _give_up(self, problem: str) -> None:
+        self.problems.update(dict.fromkeys([*self._awaited, *self._unasked], problem))
+        self._awaited, self._unasked = set(), []

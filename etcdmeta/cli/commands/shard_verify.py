@@ -1,0 +1,62 @@
+"""``etcdmeta shard verify``: compare the copies of shards, and fill their gaps."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated
+
+import typer
+
+from etcdmeta.admin.verification import PATIENCE_SECONDS, verify_shards
+from etcdmeta.cli.commands.shard import app
+from etcdmeta.cli.commands.shard_options import OptionalShardIds
+from etcdmeta.cli.runtime import exit_codes
+from etcdmeta.cli.runtime.app import subcommand
+from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.report.verification import VerificationProgress, make_verification_listing
+
+_SECONDS_BETWEEN_NOTES = 10.0
+
+
+@subcommand(
+    app,
+    "verify",
+    epilog="Each node that has rows of a shard sends the serving owners those that they lack, at full speed. Nothing "
+    "is deleted, and writes can continue. Without IDs, the table has only the shards with a finding. Ctrl-C ends only "
+    "the waiting.\n\nExit code: 0 all are verified, 8 some are not, 124 not done before --timeout.",
+)
+def verify(
+    session: CliSession,
+    ids: OptionalShardIds = None,
+    patience: Annotated[
+        float, typer.Option(metavar="SECONDS", min=1, help="How long to wait for a node that does not answer.")
+    ] = PATIENCE_SECONDS,
+) -> int:
+    """Compare the copies of shards, and fill their gaps."""
+    store, noted_at = session.store(), time.monotonic()
+
+    def show(progress: VerificationProgress) -> None:
+        nonlocal noted_at
+        if session.status_line.enabled:
+            session.status_line.draw(progress.describe())
+        elif time.monotonic() - noted_at >= _SECONDS_BETWEEN_NOTES:
+            noted_at = time.monotonic()
+            session.note(progress.describe())
+
+    try:
+        result = verify_shards(store, ids or None, report=show, patience=patience, timeout=session.remaining_seconds())
+    finally:
+        session.status_line.draw("")
+    _, info = session.read_snapshot()
+    output = session.output
+    listing = make_verification_listing(result, only_findings=output.is_table and not ids)
+    if listing.items or not output.is_table:
+        output.print_listing(listing, info)
+    else:
+        for warning in listing.warnings:
+            session.note(warning, level="warning")
+    output.print_message(result.describe())
+    if result.is_complete:
+        return 0
+    session.note(f"Next: `etcdmeta shard explain {min(result.problems)}`")
+    return exit_codes.PARTLY_DONE

@@ -1,0 +1,272 @@
+"""The commands that change a node's `Verification` record (schemas/README.md, "Checked copies")."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, ClassVar
+
+from etcdmeta.commands.base import (
+    Command,
+    CommandContext,
+    PreparedTransaction,
+    TransactionBuilder,
+    check_reason,
+    unchanged,
+)
+from etcdmeta.commands.node import get_unremoved_node
+from etcdmeta.errors import InvalidInput, Refused
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.verification import (
+    MAX_ANSWERED_DIFFERENCES,
+    MAX_ANSWERED_PROBLEMS,
+    MAX_RECORDED_FINDINGS,
+    MAX_REQUESTED_SHARDS,
+    MAX_SPANS,
+    Finding,
+    Verification,
+    VerificationAnswer,
+    VerifiedSpan,
+)
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+
+PackedFinding = tuple[int, int, int, int, int, str]
+"""The fields of a `Finding`, in their order. Agents take lists, but no nested objects."""
+
+
+class RequestVerification(Command):
+    """Asks a node to share its rows of these shards now. This replaces an earlier request.
+
+    Compares: ``mod(verification/N)``.
+    Writes: ``verification/N``.
+    Result: ``node_id``, ``request`` (its number).
+    Errors: `NodeNotFound`, `InvalidInput`, `Refused` (the node cannot share its rows).
+    """
+
+    NAME: ClassVar[str] = "request verification"
+
+    node_id: int
+    shard_ids: tuple[int, ...]
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        count = len(self.shard_ids)
+        if not 0 < count <= MAX_REQUESTED_SHARDS:
+            raise InvalidInput(
+                f"a request cannot name {count:,} shards",
+                value=count,
+                rule=f"it names 1 to {MAX_REQUESTED_SHARDS:,}",
+                remedy="`etcdmeta shard verify` sends as many requests as it needs",
+            )
+        _check_numbers(self.shard_ids)
+        record = _read_record(context.snapshot, self.node_id)
+        if not record.mod_revision:
+            raise Refused(
+                f"node {self.node_id} cannot compare its rows",
+                value=self.node_id,
+                rule="only a database that can share its rows takes part in verification",
+                remedy="upgrade the database of this node",
+            )
+        request = record.request + 1
+        shards = f"shard {self.shard_ids[0]}" if count == 1 else pluralize(count, "shard")
+        builder = _update(record, request=request, requested_shards=self.shard_ids)
+        result = {"node_id": self.node_id, "request": request}
+        return builder.build(f"node {self.node_id} is asked to verify {shards}", result)
+
+
+class AnswerVerification(Command):
+    """Reports how far a node is with a request; see `VerificationAnswer`. Nothing changes if it was replaced.
+
+    Compares: ``mod(verification/N)``.
+    Writes: ``verification/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound`, `InvalidInput`, `Refused` (another epoch).
+    """
+
+    NAME: ClassVar[str] = "answer verification"
+
+    node_id: int
+    epoch: int
+    request: int
+    done: int
+    compared_rows: int = 0
+    sent_rows: int = 0
+    failed_shards: tuple[int, ...] = ()
+    findings: tuple[PackedFinding, ...] = ()
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        _check_numbers((self.request, self.done, self.compared_rows, self.sent_rows, *self.failed_shards))
+        _check_count("failed shards", len(self.failed_shards), MAX_REQUESTED_SHARDS)
+        _check_count("findings", len(self.findings), MAX_ANSWERED_DIFFERENCES + MAX_ANSWERED_PROBLEMS)
+        record = _read_in_epoch(context.snapshot, self.node_id, self.epoch)
+        result = {"node_id": self.node_id}
+        if record.request != self.request:
+            return unchanged(f"request {self.request} to node {self.node_id} was replaced", result)
+        total = len(record.requested_shards)
+        answer = VerificationAnswer(
+            request=self.request,
+            done=self.done,
+            total=total,
+            compared_rows=self.compared_rows,
+            sent_rows=self.sent_rows,
+            is_finished=self.done >= total,
+            failed_shards=self.failed_shards,
+            findings=tuple(map(_unpack_finding, self.findings)),
+        )
+        verified = self.done - len(self.failed_shards)
+        summary = f"node {self.node_id} has verified {verified:,} of {pluralize(total, 'requested shard')}"
+        if self.failed_shards:
+            summary += f"; {len(self.failed_shards):,} failed"
+        last = record.answer
+        is_outdated = last is not None and last.request == self.request and last.done > self.done
+        if is_outdated or answer == last:
+            return unchanged(summary, result)
+        return _update(record, answer=answer).build(summary, result)
+
+
+class ReportFinding(Command):
+    """Records that a node has sent rows which the owner ``lacking`` lacked, or that it has a lasting ``problem``.
+
+    ``at``, the time of the finding, identifies it: if the command is repeated, the rows are not counted again. A
+    problem replaces an earlier one of the same shard and owner.
+
+    Compares: ``mod(verification/N)``.
+    Writes: ``verification/N``.
+    Result: ``shard_id``, ``node_id`` (the owner that lacked rows, or else the reporting node), ``reported_by``.
+    Errors: `NodeNotFound`, `InvalidInput`, `Refused` (another epoch).
+    """
+
+    NAME: ClassVar[str] = "report finding"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    node_id: int
+    epoch: int
+    shard_id: int
+    at: int
+    lacking: int = 0
+    sent_rows: int = 0
+    withheld_rows: int = 0
+    problem: str = ""
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        packed = self.shard_id, self.at, self.lacking, self.sent_rows, self.withheld_rows, self.problem
+        finding = _unpack_finding(packed)
+        if bool(self.sent_rows) == bool(self.problem):
+            raise InvalidInput("invalid finding", value=self.shard_id, rule="it has either sent rows or a problem")
+        record = _read_in_epoch(context.snapshot, self.node_id, self.epoch)
+        result = {"shard_id": self.shard_id, "node_id": self.lacking or self.node_id, "reported_by": self.node_id}
+        if finding in record.findings:
+            return unchanged(self._describe(), result)
+        findings, repaired_rows = _add_finding(record.findings, finding), record.repaired_rows + self.sent_rows
+        _check_numbers([repaired_rows])
+        return _update(record, findings=findings, repaired_rows=repaired_rows).build(self._describe(), result)
+
+    def _describe(self) -> str:
+        if self.problem:
+            return f"shard {self.shard_id}: node {self.node_id} cannot verify it: {self.problem}"
+        rows = pluralize(self.sent_rows, "row")
+        return f"shard {self.shard_id}: node {self.lacking} lacked {rows}, which node {self.node_id} has sent"
+
+
+class ReportVerified(Command):
+    """Records when a node has shared its shards, according to what it knew at ``revision`` and at the time ``at``.
+
+    ``spans``: first shard, last shard and time of each `VerifiedSpan`. ``solved``: the shards whose problems are over.
+
+    Compares: ``mod(verification/N)``.
+    Writes: ``verification/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound`, `InvalidInput`, `Refused` (another epoch).
+    """
+
+    NAME: ClassVar[str] = "report verified"
+
+    node_id: int
+    epoch: int
+    revision: int
+    at: int
+    spans: tuple[tuple[int, int, int], ...] = ()
+    solved: tuple[int, ...] = ()
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        _check_count("spans", len(self.spans), MAX_SPANS)
+        _check_times((self.revision, self.at))
+        spans = tuple(_make_span(*span) for span in self.spans)
+        record = _read_in_epoch(context.snapshot, self.node_id, self.epoch)
+        findings = tuple(each for each in record.findings if not (each.problem and each.shard_id in self.solved))
+        builder = _update(record, revision=self.revision, reported_at=self.at, verified=spans, findings=findings)
+        summary = f"node {self.node_id} has reported when it verified its shards"
+        return builder.build(summary, {"node_id": self.node_id})
+
+
+def pack_finding(each: Finding) -> PackedFinding:
+    return each.shard_id, each.time, each.node_id, each.sent_rows, each.withheld_rows, each.problem
+
+
+def _unpack_finding(packed: PackedFinding) -> Finding:
+    shard_id, time, node_id, sent, withheld, problem = packed
+    _check_numbers((shard_id, node_id, sent, withheld))
+    _check_times([time])
+    check_reason(problem)
+    return Finding(
+        shard_id=shard_id, time=time, node_id=node_id, sent_rows=sent, withheld_rows=withheld, problem=problem
+    )
+
+
+def _make_span(first_shard: int, last_shard: int, time: int) -> VerifiedSpan:
+    _check_numbers((first_shard, last_shard))
+    _check_times([time])
+    return VerifiedSpan(first_shard=first_shard, last_shard=last_shard, time=time)
+
+
+def _add_finding(findings: tuple[Finding, ...], new: Finding) -> tuple[Finding, ...]:
+    """Differences and problems have a limit each, so that many of one kind cannot hide the other."""
+    differences = [each for each in findings if not each.problem]
+    problems = [each for each in findings if each.problem]
+    if new.problem:
+        problems = [each for each in problems if (each.shard_id, each.node_id) != (new.shard_id, new.node_id)]
+        problems.append(new)
+    else:
+        differences.append(new)
+    return (*differences[-MAX_RECORDED_FINDINGS:], *problems[-MAX_RECORDED_FINDINGS:])
+
+
+def _read_record(snapshot: Snapshot, node_id: int) -> Verification:
+    """A record without a ``mod_revision`` if the node has none."""
+    node = get_unremoved_node(snapshot, node_id)
+    snapshot.require_readable(f"the verification record of node {node.id}", "verification", node.id)
+    return snapshot.verification(node.id) or Verification(node_id=node.id)
+
+
+def _read_in_epoch(snapshot: Snapshot, node_id: int, epoch: int) -> Verification:
+    """The record without what it says about another epoch, in which the same ids may have meant other shards."""
+    if snapshot.cluster is None or snapshot.cluster.epoch != epoch:
+        raise Refused("the cluster was restored in the meantime", value=epoch, rule="a report applies to one epoch")
+    record = _read_record(snapshot, node_id)
+    if record.epoch == epoch:
+        return record
+    return record.model_copy(update={"epoch": epoch, "revision": 0, "reported_at": 0, "verified": (), "findings": ()})
+
+
+def _update(record: Verification, **changes: Any) -> TransactionBuilder:
+    key = keys.verification(record.node_id)
+    if record.mod_revision:
+        return TransactionBuilder().update(key, record, **changes)
+    return TransactionBuilder().require_absent(key).put(key, encode_record(record.model_copy(update=changes)))
+
+
+def _check_numbers(numbers: Iterable[int]) -> None:
+    for number in numbers:
+        if not 0 <= number < 2**64:
+            raise InvalidInput(f"invalid id or count: {number}", value=number, rule="it is an unsigned 64-bit integer")
+
+
+def _check_times(times: Iterable[int]) -> None:
+    for time in times:
+        if not -(2**63) <= time < 2**63:
+            raise InvalidInput(f"invalid time or revision: {time}", value=time, rule="it is a signed 64-bit integer")
+
+
+def _check_count(what: str, count: int, limit: int) -> None:
+    if count > limit:
+        raise InvalidInput(f"too many {what}: {count:,}", value=count, rule=f"a report has at most {limit:,}")

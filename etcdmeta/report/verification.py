@@ -1,0 +1,153 @@
+"""The result of `etcdmeta shard verify`, and its items."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from etcdmeta.model.names import pluralize
+from etcdmeta.report.items import Id, Item, OptionalText
+from etcdmeta.report.listing import GREEN, MAGENTA, RED, Column, LazyItems, Listing, problem_column
+
+
+class VerificationProgress(NamedTuple):
+    """``done`` and ``total`` count copies: a shard once for each node that was asked to compare it."""
+
+    done: int
+    total: int
+    compared_rows: int
+
+    def describe(self) -> str:
+        copies = pluralize(self.total, "copy", "copies")
+        return f"verifying: {self.done:,} of {copies}, {pluralize(self.compared_rows, 'row')} compared"
+
+
+class Difference(NamedTuple):
+    """The owner ``node_id`` lacked rows that the node ``source`` has.
+
+    It has the ``sent_rows`` now. It still lacks the ``withheld_rows``, because nothing proves that they are intact.
+    """
+
+    shard_id: int
+    node_id: int
+    source: int
+    sent_rows: int
+    withheld_rows: int
+
+
+@dataclass(frozen=True, slots=True)
+class VerificationResult:
+    """What `verify_shards` has found.
+
+    - ``verified``: the shards whose serving owners all have the rows that any owner had.
+    - ``problems``: for each other shard, why it is not verified.
+    - ``warnings``: former owners that could not share their files, and differences that are too many to be listed.
+    """
+
+    verified: Sequence[int]
+    problems: Mapping[int, str]
+    differences: Sequence[Difference]
+    warnings: Sequence[str] = ()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all shards are verified."""
+        return not self.problems
+
+    @property
+    def sent_rows(self) -> int:
+        return sum(difference.sent_rows for difference in self.differences)
+
+    def describe(self) -> str:
+        """``verified 11 of 12 shards; 900 missing rows were sent``."""
+        text = f"verified {len(self.verified):,} of {pluralize(len(self.verified) + len(self.problems), 'shard')}"
+        if self.sent_rows:
+            return f"{text}; sent {pluralize(self.sent_rows, 'missing row')}"
+        return f"{text}; nothing was missing" if self.verified and self.is_complete else text
+
+
+class MissingRowsItem(Item):
+    """Rows that the owner ``node`` lacked, and that the node ``source`` has.
+
+    It has the ``sentRows`` now. It still lacks the ``withheldRows``, because they have no checksum.
+    """
+
+    node: Id
+    source: Id
+    sent_rows: int
+    withheld_rows: int
+
+
+class VerifiedShardItem(Item, kind="ShardVerificationList", plural="shards"):
+    """The verification of a shard. ``problem`` says why it is not ``verified``; more may be ``missing`` then."""
+
+    shard: Id
+    verified: bool
+    missing: list[MissingRowsItem]
+    problem: OptionalText
+
+
+def make_verification_listing(result: VerificationResult, *, only_findings: bool = False) -> Listing[VerifiedShardItem]:
+    """``only_findings``: leave out the verified shards of which no row was missing."""
+    missing: defaultdict[int, list[MissingRowsItem]] = defaultdict(list)
+    for difference in result.differences:
+        missing[difference.shard_id].append(MissingRowsItem.of(difference, node=difference.node_id))
+    shard_ids = {*result.problems, *(missing if only_findings else result.verified)}
+    sources = [
+        {
+            "shard": i,
+            "verified": i not in result.problems,
+            "missing": missing.get(i, []),
+            "problem": result.problems.get(i),
+        }
+        for i in sorted(shard_ids)
+    ]
+    return Listing(
+        VerifiedShardItem,
+        LazyItems(VerifiedShardItem, sources),
+        columns=(
+            Column("SHARD", lambda item: item.shard, right=True),
+            Column("RESULT", _name_result, style=_choose_colour),
+            Column("MISSING", _describe_missing),
+            problem_column(lambda item: item.problem or ""),
+        ),
+        csv_cells={"missing": _describe_missing_for_csv},
+        summary={
+            "complete": result.is_complete,
+            "verified": len(result.verified),
+            "notVerified": len(result.problems),
+            "sentRows": result.sent_rows,
+        },
+        warnings=result.warnings,
+    )
+
+
+def _name_result(item: VerifiedShardItem) -> str:
+    if not item.verified:
+        return "not verified"
+    return "repaired" if item.missing else "verified"
+
+
+def _choose_colour(item: VerifiedShardItem) -> str:
+    if not item.verified:
+        return RED
+    return MAGENTA if item.missing else GREEN
+
+
+def _describe_missing(item: VerifiedShardItem) -> str:
+    if not item.missing:
+        return "nothing" if item.verified else "?"
+    return ", ".join(map(_describe_rows, item.missing))
+
+
+def _describe_rows(rows: MissingRowsItem) -> str:
+    if rows.sent_rows:
+        return f"n{rows.node} lacked {pluralize(rows.sent_rows, 'row')} of n{rows.source}"
+    return f"n{rows.node} lacks {pluralize(rows.withheld_rows, 'row')} of n{rows.source}"
+
+
+def _describe_missing_for_csv(item: VerifiedShardItem) -> str:
+    """``n2:n1:900:0``: the node, the source, and the numbers of sent and withheld rows."""
+    return ",".join(f"n{rows.node}:n{rows.source}:{rows.sent_rows}:{rows.withheld_rows}" for rows in item.missing)
