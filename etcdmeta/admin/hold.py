@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 from etcdmeta.admin.prepared import PreparedChange
 from etcdmeta.commands.hold import ReleaseCluster, file_releases
 from etcdmeta.errors import NodeUnavailable
-from etcdmeta.model.kept_files import MergeStatus, unmerged_files
+from etcdmeta.model.kept_files import MergeStatus, unmerged_files, was_restored
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import describe_kept_files, describe_release
@@ -20,7 +20,8 @@ from etcdmeta.store.reading import require_cluster
 
 def kept_files(store: MetaStore) -> list[KeptFilesItem]:
     """The files from before a restore that each node keeps."""
-    return list(make_files_listing(require_cluster(store, store.snapshot())).items)
+    snapshot = require_cluster(store, store.snapshot())
+    return list(make_files_listing(snapshot).items) if was_restored(snapshot) else []
 
 
 def merge(

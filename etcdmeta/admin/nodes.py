@@ -25,6 +25,7 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission, plan_replacement
 from etcdmeta.placement.layout import NO_TARGET, PlanDraft
 from etcdmeta.report.hold_notices import describe_removed_files
+from etcdmeta.report.leftover_notices import describe_files_of_removed_node
 from etcdmeta.report.plan_review import (
     abort_question,
     describe_left_out,
@@ -104,6 +105,7 @@ class NodeChange:
                 store.start_plan(plan.id, timeout=operator.seconds_left())
         if plan is None and self.removes:
             remove_without_moves(operator, self)
+            operator.note(describe_files_of_removed_node(self.snapshot.node(self.node_ids[0])))
             return []
         if plan is None:
             for node_id in self.node_ids:
@@ -116,10 +118,12 @@ class NodeChange:
         run.start(self.zone_label)
         if wait:
             run.wait()
+            run.note_left_files()
             run.require_done()
             require_drained(store.latest(), self.node_ids)
         else:
             run.detach()
+            run.note_left_files()
         return run.plans
 
 
@@ -323,7 +327,8 @@ def _describe_forced_removal(snapshot: Snapshot, node_id: int, allow_last: bool)
     lost = [
         shard.id
         for _, shard, owner in owned
-        if (allow_last or not owner.serves) and all(other.node_id == node_id for other in shard.serving_owners())
+        if (allow_last or not owner.serves)
+        and all(other.node_id == node_id for other in shard.intact_owners() or shard.serving_owners())
     ]
     if lost:
         data = describe_shard_data(snapshot, lost)

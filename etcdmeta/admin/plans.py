@@ -20,6 +20,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission
 from etcdmeta.placement.layout import NO_TARGET
+from etcdmeta.report.leftover_notices import describe_plan_files
 from etcdmeta.report.plan_review import find_plan_obstacles, review_plan
 from etcdmeta.report.plan_view import resume_command
 from etcdmeta.report.text import list_some
@@ -48,6 +49,7 @@ def run_plan(
     for warning in dict.fromkeys([*warnings, *run.notices]):
         operator.warn(warning)
     run.wait()
+    run.note_left_files()
     run.require_done()
     require_drained(store.latest(), run.drained_nodes)
     return run.plans
@@ -121,6 +123,11 @@ class PlanRun:
         for warning in filter(None, [missing, *find_plan_obstacles(self._store.latest(), plan)]):
             self._operator.warn(warning)
         return plan.state in RUNNING_STATES and not missing
+
+    def note_left_files(self) -> None:
+        """Say which files stay on the nodes from which the plans take shards."""
+        for sentence in describe_plan_files(self._store.latest(), self.plans):
+            self._operator.note(sentence)
 
     def require_done(self) -> None:
         """Raise `PlanConflict` if a plan was paused or aborted."""

@@ -1,4 +1,7 @@
-"""`Leftovers`: the record in which a node lists its files of shards that it no longer owns."""
+"""`Leftovers`: the record in which a node lists its files of shards that it no longer owns.
+
+`etcdmeta.model.leftover_files` has the rules.
+"""
 
 from etcdmeta.model.entities import FrozenModel, Id, Record
 
@@ -6,7 +9,8 @@ from etcdmeta.model.entities import FrozenModel, Id, Record
 class LeftoverBatch(FrozenModel):
     """Shards whose files share a fate.
 
-    - ``delete_at``: when the grace period ends, by the node's clock. None if only an operator can end it.
+    - ``delete_at``: when the grace period ends, by the node's clock. None if it has not begun, because the shards are
+      in a deleted group that is not pruned yet, or if the node keeps files forever.
     - ``problem``: why the node cannot hand the files over, so that they stay. Empty if there is none.
     """
 
@@ -29,3 +33,8 @@ class Leftovers(Record):
     due: tuple[int, ...] = ()
     discarded: tuple[int, ...] = ()
     grace: int | None = None
+
+    @property
+    def shard_ids(self) -> set[int]:
+        """All shards that are listed."""
+        return {shard_id for batch in self.batches for shard_id in batch.shards}

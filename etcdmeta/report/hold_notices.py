@@ -11,6 +11,7 @@ from etcdmeta.model.kept_files import kept_files, merge_status, nodes_ignoring_h
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.leftover_notices import find_hand_over_warnings, find_stuck_files, name_shards
 from etcdmeta.report.text import list_some
 
 HELD = "held after a restore: owners may lack points; plans, repair and retention wait"
@@ -38,6 +39,7 @@ def find_file_warnings(snapshot: Snapshot) -> Iterator[str]:
         yield f"it is unknown which files from before the restore are on {list_some(unknown)}: not reported"
     if old := [f"n{node_id}" for node_id in nodes_ignoring_hold(snapshot)]:
         yield f"older agents ignore the hold, and may run plans and retention: upgrade or stop {list_some(old)}"
+    yield from find_hand_over_warnings(snapshot)
 
 
 def describe_kept_files(kept: Mapping[int, Collection[int]]) -> str:
@@ -46,7 +48,7 @@ def describe_kept_files(kept: Mapping[int, Collection[int]]) -> str:
 
 
 def describe_removed_files(snapshot: Snapshot, node_ids: Collection[int]) -> list[str]:
-    """Return warnings about the files from before a restore that leave the cluster with these nodes."""
+    """Return warnings about the files that leave the cluster with these nodes, and may have the only copy of points."""
     by_node, unmerged, warnings = kept_files(snapshot), unmerged_files(snapshot), []
     for node_id in node_ids:
         if shard_ids := sorted(unmerged.get(node_id, ())):
@@ -57,6 +59,11 @@ def describe_removed_files(snapshot: Snapshot, node_ids: Collection[int]) -> lis
             )
         elif snapshot.is_held and by_node.get(node_id, ()) is None:
             warnings.append(f"node {node_id} has not reported its files since the restore: it may have the only copies")
+        if stuck := [shard_id for ids in find_stuck_files(snapshot, node_id).values() for shard_id in ids]:
+            warnings.append(
+                f"node {node_id} could not hand over its files of {name_shards(stuck)}, which may have the only copy "
+                "of points; a removed node does not try again; see `etcdmeta cluster files`"
+            )
     return warnings
 
 

@@ -16,7 +16,8 @@ from etcdmeta.commands.replication import SetGateUse
 from etcdmeta.errors import EtcdMetaError, Fenced, Refused, StoreClosed, TooStale
 from etcdmeta.model.epochs import MAX_ID_MARGIN
 from etcdmeta.model.file_report import FileReport
-from etcdmeta.model.kept_files import find_owner, next_report, was_restored
+from etcdmeta.model.kept_files import next_report, was_restored
+from etcdmeta.model.leftover_files import Origin, find_leftovers, find_places
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.services.sharing import Sharing
@@ -73,13 +74,15 @@ class NodeFiles:
 class Findings(NamedTuple):
     """The shards with files, in one epoch: those that are ``kept``, and the other ones that the node does not own.
 
-    ``is_reported``: False if the node's stored report is not up to date.
+    ``is_reported``: False if the node's stored report is not up to date. ``deleted``: the shards that are not kept, and
+    of which the node is still an owner, but in a group that is marked as deleted.
     """
 
     epoch: int
     unowned: Collection[int] = ()
     kept: Collection[int] = ()
     is_reported: bool = True
+    deleted: Collection[int] = ()
 
 
 class FileInventory:
@@ -121,16 +124,18 @@ class FileInventory:
         snapshot = files.store.latest()
         if self._cluster_id is None and snapshot.cluster is not None:
             self._cluster_id = snapshot.cluster.cluster_id
-        if not was_restored(snapshot) and not find_unowned(snapshot, files.node_id, shard_ids):
+        origins = find_leftovers(snapshot, files.node_id, shard_ids)
+        if not was_restored(snapshot) and (snapshot.unreadable or not origins):
             return Findings(snapshot.position.epoch)
         snapshot = read_as_member(files.store, files.node_id, files.fence)
         if snapshot.cluster is None or snapshot.cluster.cluster_id != self._cluster_id:
             raise Refused(f"cluster {self._cluster_id} was replaced by another one with the same name")
-        epoch, unowned = snapshot.cluster.epoch, find_unowned(snapshot, files.node_id, shard_ids)
+        epoch, unowned = snapshot.cluster.epoch, find_unowned(snapshot, files.node_id, origins)
         if unowned is None:
             raise Refused("some records cannot be decoded, and any of them could name this node as an owner")
+        deleted = {shard_id for shard_id, origin in origins.items() if origin is Origin.DELETED} - unowned
         if not was_restored(snapshot) and not self._ledger_shows_restore(snapshot):
-            return Findings(epoch, unowned)
+            return Findings(epoch, unowned, deleted=deleted)
         stored = snapshot.file_report(files.node_id)
         previous = stored or (self._unstored if self._unstored and self._unstored.epoch == epoch else None)
         store = files.store
@@ -143,7 +148,9 @@ class FileInventory:
             self._skip_ids(max(unskipped))
         is_reported = report == stored or self._store_report(report)
         self._unstored = None if is_reported else report
-        return Findings(epoch, unowned.difference(report.kept), report.kept, is_reported)
+        return Findings(
+            epoch, unowned.difference(report.kept), report.kept, is_reported, deleted.difference(report.kept)
+        )
 
     def _ledger_shows_restore(self, snapshot: Snapshot) -> bool:
         """Older releases can accept a restore without any other trace. The ledger is read once in an epoch."""
@@ -205,4 +212,7 @@ def find_unowned(snapshot: Snapshot, node_id: int, shard_ids: Collection[int]) -
 
     None if this is unknown, because there are unreadable records, and any of them could be the shard's group.
     """
-    return None if snapshot.unreadable else {i for i in shard_ids if find_owner(snapshot, node_id, i) is None}
+    if snapshot.unreadable:
+        return None
+    owned = {shard_id for shard_id, place in find_places(snapshot, shard_ids).items() if node_id in place.node_ids}
+    return set(shard_ids) - owned

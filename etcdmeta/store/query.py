@@ -15,15 +15,18 @@ from pydantic.alias_generators import to_camel
 from etcdmeta import __version__
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.database import DropDatabase
+from etcdmeta.commands.leftovers import DiscardShardFiles
 from etcdmeta.commands.policy import DropPolicy
 from etcdmeta.commands.query import DropContinuousQuery
+from etcdmeta.commands.shard import RemoveOwner
 from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.commands.user import CreateUser, SetPassword
-from etcdmeta.errors import InvalidInput, NotFound, SubscriptionExists
+from etcdmeta.errors import InvalidInput, NotFound, SubscriptionExists, UnknownCommand
 from etcdmeta.influxql.results import Series, StatementResult
 from etcdmeta.influxql.show import show_metadata
 from etcdmeta.influxql.statements import DataAccess, DropShard, NewContinuousQuery, NewPassword, Show, Statement
 from etcdmeta.model.entities import User
+from etcdmeta.model.leftover_files import can_hand_over
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.store.command_methods import check_same_password
@@ -65,7 +68,7 @@ class StatementExecutor:
             return self._show(action)
         commands = self.commands(statement, timeout)
         try:
-            outcomes = self.commit(commands) if self.commit else self.store.execute_all(commands, timeout=timeout)
+            outcomes = self._commit(commands, timeout)
         except NotFound as error:
             if not isinstance(action, IDEMPOTENT_DROPS):
                 raise
@@ -84,7 +87,22 @@ class StatementExecutor:
                     f"shard {action.shard_id} stays in its group, without owners, and takes no points: "
                     "`etcdmeta shard repair` gives it an empty copy",
                 )
+                if len(outcomes) < len(commands):
+                    warnings += (
+                        "an older agent cannot discard its files, so its points would return with a new owner: "
+                        f"`etcdmeta cluster delete-files --shard {action.shard_id} --discard` through a newer one",
+                    )
         return StatementResult((), warnings, changed, "; ".join(outcome.summary for outcome in outcomes))
+
+    def _commit(self, commands: Sequence[Command], timeout: float | None) -> tuple[Outcome, ...]:
+        """An older agent gets only the commands that it knows."""
+        try:
+            return self.commit(commands) if self.commit else self.store.execute_all(commands, timeout=timeout)
+        except UnknownCommand:
+            known = [command for command in commands if not isinstance(command, DiscardShardFiles)]
+            if len(known) == len(commands):
+                raise
+            return self._commit(known, timeout)
 
     def commands(self, statement: Statement, timeout: float | None = None) -> list[Command]:
         """The commands that a statement would execute now. Raises `InvalidInput` for a statement about data."""
@@ -102,8 +120,10 @@ class StatementExecutor:
                 return [CreateUser(name=action.user, password_hash=hash_password(action.password), admin=action.admin)]
             case NewPassword():
                 return [SetPassword(name=action.user, password_hash=hash_password(action.password))]
-            case NewContinuousQuery() | DropShard():
+            case NewContinuousQuery():
                 return action.commands(self.store.read_consistent(timeout))
+            case DropShard():
+                return _drop_shard(action, self.store.read_consistent(timeout))
             case _:
                 return [action]
 
@@ -127,6 +147,18 @@ class StatementExecutor:
             }
             modules.append(_module("database", counts, database=database.name))
         return modules
+
+
+def _drop_shard(action: DropShard, snapshot: Snapshot) -> list[Command]:
+    """If the shard stays in its group, no node may hand over its files later, because that would undo the drop."""
+    commands, shard_id = action.commands(snapshot), action.shard_id
+    owners = {command.node_id for command in commands if isinstance(command, RemoveOwner)}
+    for node in snapshot.nodes() if owners else ():
+        record = snapshot.leftovers(node.id)
+        has_files = node.id in owners or (record is not None and shard_id in record.shard_ids)
+        if has_files and can_hand_over(snapshot, node.id):
+            commands.append(DiscardShardFiles(shard_id=shard_id, node_id=node.id, epoch=snapshot.position.epoch))
+    return commands
 
 
 def _diagnostics(snapshot: Snapshot, freshness: Freshness) -> list[Series]:

@@ -1,4 +1,4 @@
-"""``etcdmeta cluster files``, ``merge``, ``release`` and ``release-files``: the steps after a restore."""
+"""``etcdmeta cluster files`` and ``delete-files``; ``merge``, ``release`` and ``release-files`` after a restore."""
 
 from __future__ import annotations
 
@@ -9,37 +9,87 @@ from typing import Annotated
 import typer
 
 from etcdmeta.admin.hold import incomplete_merge, prepare_file_release, prepare_release
+from etcdmeta.admin.leftovers import prepare_file_deletion
 from etcdmeta.cli.commands.cluster import app, make_listing
 from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, subcommand
-from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.model.advice import Advice
-from etcdmeta.model.kept_files import merge_status
+from etcdmeta.model.kept_files import merge_status, was_restored
 from etcdmeta.model.names import pluralize
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.kept_files import make_files_listing
+from etcdmeta.report.leftover_files import LEFTOVER_COLUMNS, PROBLEM_COLUMN, advise_on_leftovers, make_leftover_rows
+from etcdmeta.report.leftover_notices import describe_released_files
 from etcdmeta.services.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
 
 
 @subcommand(
     app,
     "files",
-    epilog="KEPT: shards of which the node has files, although it does not serve them. UNLISTED: those that the "
-    "restored metadata does not have. UNMERGED: those whose owners may lack points of these files. ?: the node has "
-    "not reported, because its database does not run or uses an older version.",
+    epilog="LEFTOVER: why the node no longer needs the files; the shard has moved, its group is deleted, or it was "
+    "dropped. DELETION: when the grace period ends. That of a deleted group begins after pruning, when retention has "
+    "removed its record. Nodes of an older release list no leftover files.\n\n"
+    "After a restore, KEPT: shards of which the node has files, although it does not serve them. UNLISTED: those "
+    "that the restored metadata does not have. UNMERGED: those whose owners may lack points of these files. ?: the "
+    "node has not reported, because its database does not run or uses an older version.",
 )
 def files(session: CliSession) -> None:
-    """List the files that nodes keep after a restore."""
+    """List leftover files, and those kept after a restore."""
     snapshot, info = session.read_snapshot()
     output, listing = session.output, make_files_listing(snapshot)
-    output.print_listing(listing, info)
+    rows = [row for item in listing.items for row in make_leftover_rows(snapshot, item.node, item.leftovers or [])]
+    if not output.is_table or not rows:
+        output.print_listing(listing, info)
+    elif was_restored(snapshot):
+        output.print_listing(listing, info)
+        output.print_lines([""])
+    if output.is_table and rows:
+        problems = [PROBLEM_COLUMN] if any(row.item.problem for row in rows) else []
+        output.print_table([*LEFTOVER_COLUMNS, *problems], rows)
+    elif output.is_table:
+        session.note("no node lists leftover files")
     advice = advise_on_hold(snapshot)
     if not advice and any(item.kept for item in listing.items):
         advice = [Advice("etcdmeta cluster release-files", "if you do not need them")]
+    advice += advise_on_leftovers(rows)
     if output.is_table and not session.quiet and advice:
         output.print_lines(["", *next_lines(advice, output.render_options())])
+
+
+@subcommand(
+    app,
+    "delete-files",
+    YES,
+    DRY_RUN,
+    epilog="A node keeps the files of shards that were moved, deleted or dropped for its grace period, a day by "
+    "default; cluster files lists them. Before it deletes the files of a shard that still exists, it gives the owners "
+    "the points that they lack, if its database can do that. If this hand-over fails, the files stay.",
+)
+def delete_files(
+    session: CliSession,
+    nodes: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="Id or host. Default: all.")] = None,
+    shard: Annotated[list[int] | None, typer.Option(metavar="ID", help="Only this shard; can be repeated.")] = None,
+    discard: Annotated[
+        bool, typer.Option("--discard", help="Skip the hand-over, and give up the points that the owners lack.")
+    ] = False,
+) -> None:
+    """Have leftover files deleted now. Asks for confirmation."""
+    store, timeout = session.store(), session.remaining_seconds()
+    with session.show_progress("waiting for the nodes to list their files"):
+        change = prepare_file_deletion(store, *(nodes or ()), shards=shard or None, discard=discard, timeout=timeout)
+    for warning in change.warnings:
+        session.note(warning, level="warning")
+    if not change.commands:
+        session.note("no node has listed such files; nothing changed")
+    elif session.dry_run or session.flags.get("yes"):
+        session.note(f"without --dry-run {change.question}" if session.dry_run else change.question)
+    execute(session, *change.commands, show=make_files_listing, question=change.question)
+    if change.commands and not session.dry_run:
+        session.note("the nodes do that in the background; `etcdmeta cluster files` shows what is left, and why")
 
 
 @subcommand(
@@ -112,3 +162,5 @@ def release_files(
     elif session.dry_run:
         session.note(change.question)
     execute(session, *change.commands, show=make_files_listing, question=change.question)
+    released = {each.node_id: each.shard_ids for each in change.commands if isinstance(each, ReleaseFiles)}
+    note_remaining_data(session, describe_released_files(session.store().latest(), released))

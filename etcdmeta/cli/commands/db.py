@@ -8,13 +8,14 @@ import typer
 
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
-from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.snapshot import DatabaseView
 from etcdmeta.report.databases import make_database_item, make_database_listing
+from etcdmeta.report.leftover_notices import describe_dropped_files
 from etcdmeta.store.arguments import to_optional_duration
 
 app = command_group("db")
@@ -83,6 +84,7 @@ def drop(session: CliSession, name: Name) -> None:
     affected = f"; {pluralize(item.granted_users, 'user')} would lose privileges" if item.granted_users else ""
     question = f"this drops database {item.name!r} with {', '.join(parts)}{affected}"
     execute(session, DropDatabase(name=name), show=dropped, question=question)
+    note_remaining_data(session, describe_dropped_files(snapshot, snapshot.database(name).policies()))
 
 
 def format_details(view: DatabaseView) -> list[str]:

@@ -12,7 +12,7 @@ import typer
 
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
-from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.parse import select_policies
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
@@ -27,11 +27,12 @@ from etcdmeta.commands.group_maintenance import (
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ShardGroup
-from etcdmeta.model.health import CATCHING_UP
+from etcdmeta.model.health import CATCHING_UP, DAMAGED
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.report.groups import GroupItem, GroupOwnerItem, format_group_state, make_group_listing
+from etcdmeta.report.leftover_notices import describe_deleted_files
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.parse import parse_id, parse_policy, parse_time_argument
 
@@ -101,7 +102,8 @@ def create(
     epilog="Expired groups are deleted automatically. After a policy was shortened or a clock has jumped, these are "
     "at most 10 groups or 5 % (whichever is more) every 30 minutes. "
     "--expired deletes the rest at once. If the clock of this machine is ahead, the clocks of the nodes "
-    "count. The files and records of a deleted group are removed after a day.",
+    "count. The record of a deleted group is removed after one to two days, and its files after the nodes' grace "
+    "period from then on; cluster delete-files frees the space at once.",
 )
 def delete(
     session: CliSession,
@@ -129,6 +131,7 @@ def delete(
     snapshot, _ = session.read_snapshot()
     question = _describe_deletion(make_group_listing(snapshot, map(snapshot.group, numbers)).items)
     _change_groups(session, [DeleteShardGroup(group_id=number) for number in numbers], numbers, question)
+    note_remaining_data(session, describe_deleted_files(snapshot, numbers))
 
 
 @subcommand(app, "precreate", DRY_RUN)
@@ -225,6 +228,8 @@ def format_details(item: GroupItem) -> list[str]:
 
 
 def _format_owner(owner: GroupOwnerItem) -> str:
+    if owner.damage:
+        return f"n{owner.node_id}:{DAMAGED} ({owner.damage})"
     reason = f" ({owner.reason})" if owner.reason else ""
     return f"n{owner.node_id}:{CATCHING_UP if owner.catching_up else owner.status}{reason}"
 
@@ -267,6 +272,7 @@ def _delete_expired(session: CliSession, policies: Sequence[str]) -> None:
     if due and session.dry_run:
         session.note(f"without --dry-run {question}")
     _change_groups(session, commands, due, question)
+    note_remaining_data(session, describe_deleted_files(snapshot, due))
 
 
 def _describe_expiry(due: Sequence[tuple[PolicyView, ShardGroup]]) -> str:

@@ -24,14 +24,15 @@ from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.node import AddNode, LabelNode
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.advice import advise_on_lost_node
-from etcdmeta.model.health import NodeCondition
+from etcdmeta.model.health import NodeCondition, shown_reason
 from etcdmeta.model.labels import find_label_warnings, parse_label_changes, parse_labels, show_label
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
+from etcdmeta.model.states import UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import format_time
 from etcdmeta.report.nodes import NodeItem, format_node_state, format_since, list_nodes, make_node_listing, or_unknown
+from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 
 app = command_group("node")
 
@@ -220,7 +221,7 @@ def _find_owned_shards(snapshot: Snapshot, node_id: int) -> list[_OwnedShard]:
     found = []
     for cohort in evaluate_node_shards(snapshot, node_id, time.time_ns()).cohorts:
         owner = next(owner for owner in cohort.first.owners if owner.node_id == node_id)
-        status, reason = owner.shown_status, f" ({owner.record.reason})" if owner.record.reason else ""
+        status, reason = owner.shown_status, f" ({why})" if (why := shown_reason(owner.record)) else ""
         for name, shards in cohort.members.items():
             policy = format_policy(*name)
             for _, group_id, shard_id in shards:
@@ -242,4 +243,4 @@ def _count_by_policy(owned: Sequence[_OwnedShard]) -> list[str]:
 
 def _urgency(owned: _OwnedShard) -> tuple[int, int]:
     """Sort key: the worst status first."""
-    return -OWNER_STATUSES.get(owned.status, UNKNOWN_STATUS).symbol.severity, owned.shard_id
+    return -OWNER_SYMBOLS.get(owned.status, UNKNOWN_STATUS.symbol).severity, owned.shard_id

@@ -32,7 +32,7 @@ from etcdmeta.cli.commands.plan_run import (
 )
 from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, Force, Reason, subcommand
-from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
 from etcdmeta.cli.runtime.operator import CliOperator
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession, confirm
@@ -44,6 +44,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.states import NodeState
 from etcdmeta.report.hold_notices import describe_removed_files
+from etcdmeta.report.leftover_notices import describe_cancelled_files, describe_files_of_removed_node
 from etcdmeta.report.nodes import list_nodes
 from etcdmeta.report.plan_review import describe_left_out
 
@@ -114,6 +115,7 @@ def undrain(
     change = prepare_undrain(store, *node_ids, abort=abort, reason=reason, timeout=session.remaining_seconds())
     commands = change.commands
     plans = [store.latest().plan(command.plan_id) for command in commands if isinstance(command, AbortPlan)]
+    cancelled = [describe_cancelled_files(store.latest(), plan) for plan in plans]
     drained_by_plan = {node_id for plan in plans for node_id in plan.subjects}
     if session.dry_run:  # commands that depend on an abort cannot be prepared before it
         commands = [c for c in commands if not isinstance(c, UndrainNode) or c.node_id not in drained_by_plan]
@@ -122,6 +124,7 @@ def undrain(
     elif plans:
         confirm(session, change.question)
     execute(session, *commands, show=list_nodes(*node_ids), only_changes=bool(plans))
+    note_remaining_data(session, *cancelled)
     for node in store.snapshot().nodes() if session.output.is_table else ():
         if node.id in drained_by_plan and node.takes_shards:
             session.output.print_message(f"node {node.id} ({node.host}) takes new shards again")
@@ -299,6 +302,7 @@ def _print_removal_steps(session: CliSession, node: Node, *, owned: int = 0) -> 
     if node.state != NodeState.REMOVED:
         losing = f"{pluralize(owned, 'shard')} {'loses' if owned == 1 else 'lose'} it as an owner, " if owned else ""
         session.note(f"then {losing}node {node.id} is removed, and another node can use the address {node.host}")
+        note_remaining_data(session, describe_files_of_removed_node(node))
 
 
 def _print_removed_node(session: CliSession, node: Node, what: str) -> None:
@@ -306,3 +310,4 @@ def _print_removed_node(session: CliSession, node: Node, what: str) -> None:
     snapshot, info = session.read_snapshot()
     message = f"node {node.id} ({node.host}) {what} (generation {snapshot.generation})"
     session.output.print_result(message, list_nodes(node.id)(snapshot), info)
+    note_remaining_data(session, describe_files_of_removed_node(node))

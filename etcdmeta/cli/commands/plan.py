@@ -30,7 +30,7 @@ from etcdmeta.cli.display.plan_screen import move_lines, plan_lines
 from etcdmeta.cli.display.table import HEALTH_COLOURS, RenderOptions
 from etcdmeta.cli.display.text import to_ascii, wrap_text
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, Reason, command_group, subcommand
-from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.cli.runtime.terminal import print_screens
@@ -43,6 +43,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication, plan_undo
+from etcdmeta.report.leftover_notices import describe_cancelled_files
 from etcdmeta.report.listing import Listing, SnapshotInfo
 from etcdmeta.report.parse import parse_id, parse_policy
 from etcdmeta.report.plan_review import abort_question, find_plan_obstacles, removal_question
@@ -250,6 +251,7 @@ def abort(
         store.plan(command)  # raises errors before the user is asked
         confirm(session, abort_question(snapshot, record))
         store.execute(command, timeout=session.remaining_seconds())
+        note_remaining_data(session, describe_cancelled_files(snapshot, record))
     return run_plan(session, plan, PlanOptions(detach=detach), aborting=True)
 
 

@@ -203,6 +203,8 @@ def run_plan(
         finally:
             session.status_line.draw("")
     _print_result(session, run.plans, count_moves=is_watched)
+    if is_watched or options.detach:
+        run.note_left_files()
     if options.detach:
         if run.detach() and session.output.is_table:
             session.note(f"an agent carries it out; `{resume_command(run.plans[0])}` shows the progress")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from operator import itemgetter
 from typing import Annotated
 
@@ -12,10 +13,11 @@ from pydantic import JsonValue
 
 from etcdmeta.cli.display.text import escape_unprintable
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
-from etcdmeta.cli.runtime.execute import make_item, print_dry_run
+from etcdmeta.cli.runtime.execute import make_item, note_remaining_data, print_dry_run
 from etcdmeta.cli.runtime.exit_codes import PARTLY_DONE, report_error
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.commands.database import DropDatabase
+from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.policy import AlterPolicy, DropPolicy
 from etcdmeta.commands.query import DropContinuousQuery
 from etcdmeta.commands.subscription import DropSubscription
@@ -28,6 +30,13 @@ from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.reading import MAX_TEXT_BYTES, as_binary, read_text
 from etcdmeta.report.items import Item
+from etcdmeta.report.leftover_notices import (
+    describe_deleted_files,
+    describe_dropped_files,
+    describe_dropped_shard,
+    describe_expiring_files,
+    describe_surplus_copies,
+)
 from etcdmeta.report.listing import Column, Listing
 
 _EPILOG = """\b
@@ -84,6 +93,7 @@ def query(
     snapshot, _ = session.read_snapshot()
     if session.dry_run:
         _dry_run(session, statements)
+        _note_remaining_data(session, statements, snapshot)
         return 0
     if losses := [f"{each.text} {loss}" for each in statements if (loss := _describe_loss(each, snapshot))]:
         confirm(session, escape_unprintable("; ".join(losses)))
@@ -102,6 +112,7 @@ def query(
     finally:
         if results:
             _print_results(session, statements, results)
+            _note_remaining_data(session, statements[: len(results)], snapshot)
     return 0
 
 
@@ -126,6 +137,29 @@ def _describe_loss(statement: Statement, snapshot: Snapshot) -> str:
     except NotFound:  # the statement reports that itself
         return ""
     return ""
+
+
+def _note_remaining_data(session: CliSession, statements: Sequence[Statement], before: Snapshot) -> None:
+    for statement in statements:
+        with suppress(NotFound):  # the statement has changed nothing, or an earlier one has created its object
+            note_remaining_data(session, *_describe_remaining_data(statement, before))
+
+
+def _describe_remaining_data(statement: Statement, before: Snapshot) -> list[str]:
+    match action := statement.action:
+        case DropDatabase():
+            return [describe_dropped_files(before, before.database(action.name).policies())]
+        case DropPolicy():
+            return [describe_dropped_files(before, [before.policy(action.database, action.name)])]
+        case AlterPolicy():
+            policy = before.policy(action.database, action.name)
+            return [describe_expiring_files(policy, action.duration), describe_surplus_copies(policy, action.replicas)]
+        case DropShard():
+            commands = action.commands(before)
+            if group_ids := [each.group_id for each in commands if isinstance(each, DeleteShardGroup)]:
+                return [describe_deleted_files(before, group_ids)]
+            return [describe_dropped_shard(before, action.shard_id)] if commands else []
+    return []
 
 
 def _dry_run(session: CliSession, statements: Sequence[Statement]) -> None:

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
-import time
 from typing import Annotated
 
 import typer
 
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
-from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.parse import parse_full_policy
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.names import format_policy, pluralize
-from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.report.databases import PolicyItem, make_policy_listing
+from etcdmeta.report.leftover_notices import (
+    describe_dropped_files,
+    describe_expiring_files,
+    describe_surplus_copies,
+    find_expiring_groups,
+)
 from etcdmeta.report.text import format_period
 from etcdmeta.store.arguments import to_optional_duration
 
@@ -107,7 +111,8 @@ def alter(
         group_duration=to_optional_duration(shard_duration),
         default=default,
     )
-    question = _describe_expiry(session.read_snapshot()[0].policy(database, name), command.duration)
+    before = session.read_snapshot()[0].policy(database, name)
+    question = _describe_expiry(before, command.duration)
     if question and session.dry_run:
         session.note(f"without --dry-run {question}")
     execute(
@@ -116,16 +121,14 @@ def alter(
         show=lambda snap: make_policy_listing([snap.policy(database, new_name or name)]),
         question=question,
     )
+    note_remaining_data(session, describe_expiring_files(before, command.duration, new_name))
+    note_remaining_data(session, describe_surplus_copies(before, replicas, new_name))
 
 
 def _describe_expiry(policy: PolicyView, duration: Duration | None) -> str:
     """Return a sentence for `confirm` if the new duration lets more shard groups expire; otherwise ""."""
-    if duration is None:
-        return ""
-    now = time.time_ns()
-    kept = (group for group in policy.groups() if not is_expired(group.end, policy.duration, now))
-    groups = [group for group in kept if is_expired(group.end, duration, now)]
-    if not groups:
+    groups = find_expiring_groups(policy, duration)
+    if duration is None or not groups:
         return ""
     return (
         f"with a duration of {duration.influxql()}, retention deletes {pluralize(len(groups), 'shard group')} of "
@@ -141,6 +144,7 @@ def drop(session: CliSession, policy: Policy) -> None:
     dropped = make_policy_listing([snapshot.policy(database, name)])
     command = DropPolicy(database=database, name=name)
     execute(session, command, show=dropped, question=_describe_drop(dropped.items[0]))
+    note_remaining_data(session, describe_dropped_files(snapshot, [snapshot.policy(database, name)]))
 
 
 @subcommand(app, "set-default", DRY_RUN)

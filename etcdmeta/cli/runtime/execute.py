@@ -71,6 +71,12 @@ def execute(
     _print_outcomes(session, outcomes, show)
 
 
+def note_remaining_data(session: CliSession, *sentences: str) -> None:
+    """Say what a command leaves in place: sentences from `etcdmeta.report.leftover_notices`, which may be empty."""
+    for sentence in filter(None, sentences):
+        session.note(f"without --dry-run {sentence}" if session.dry_run else sentence)
+
+
 def _print_outcomes(session: CliSession, outcomes: Sequence[Outcome], show: ListingFactory | Listing[Any]) -> None:
     output = session.output
     for outcome in outcomes:

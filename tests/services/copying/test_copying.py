@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from etcdmeta.embedded import Cluster
-from etcdmeta.errors import CopyCancelled, TooStale
+from etcdmeta.errors import CopyCancelled
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -457,35 +457,26 @@ def test_copy_waits_for_the_deletion_of_old_files(local: World, tmp_path: Path) 
     assert place.has_same_files(2)
 
 
-@pytest.mark.parametrize("case", ["owned again", "unreadable record", "etcd unavailable", "new epoch"])
-def test_files_stay_if_ownership_is_uncertain(
-    local: World, tmp_path: Path, case: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("case", ["owned again", "unreadable record", "new epoch"])
+def test_files_stay_if_ownership_is_uncertain(local: World, tmp_path: Path, case: str) -> None:
     place, seconds = StorageNodes(local.open(), tmp_path), [0.0]
     unowned = UnownedShards(place.store, 2, 60.0, lambda: seconds[0])
-    assert unowned.find_droppable([1, 99]) == []
+    assert unowned.find_expired([1, 99]) == []
     seconds[0] = 60.0
     match case:
         case "owned again":
             place.store.begin_copy(1, 1, 2)
-            assert unowned.find_droppable([1]) == []
+            assert unowned.find_expired([1]) == []
         case "unreadable record":
             group = place.store.snapshot().group_of_shard(1)
             local.commit(Put(keys.group(group.database_id, group.policy_id, group.start, group.id), b"\xff"))
             place.store.wait_for(lambda snapshot: snapshot.unreadable, TIMEOUT)
-            assert unowned.find_droppable([1, 99]) == []
-        case "etcd unavailable":
-            monkeypatch.setattr(place.store, "read_consistent", refuse)
-            with pytest.raises(TooStale):
-                unowned.find_droppable([99])
+            assert unowned.find_expired([1, 99]) == []
         case "new epoch":
             record = place.store.snapshot().cluster
             assert record is not None
             local.commit(Put(keys.CLUSTER, encode_record(record.model_copy(update={"epoch": record.epoch + 1}))))
             place.store.wait_for(lambda s: s.cluster and s.cluster.epoch != record.epoch, TIMEOUT)
-            assert unowned.find_droppable([99]) == []
+            assert unowned.find_expired([99]) == []
             seconds[0] = 120.0
-
-
-def refuse(*_: object, **__: object) -> None:
-    raise TooStale("the snapshot is not proven to be current")
+            assert unowned.find_expired([99]) == [99]

@@ -1,0 +1,205 @@
+"""Commands for the files of shards that a node no longer owns (schemas/README.md, "Leftover files")."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, ClassVar
+
+from etcdmeta.commands.base import (
+    Command,
+    CommandContext,
+    PreparedTransaction,
+    TransactionBuilder,
+    check_reason,
+    unchanged,
+)
+from etcdmeta.commands.node import get_unremoved_node
+from etcdmeta.errors import InvalidInput, Refused
+from etcdmeta.model.leftover_files import DEFAULT_GRACE, Origin, find_leftovers, find_listed_leftovers
+from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+
+
+class ReportLeftovers(Command):
+    """Stores the list of a node's leftover files. What operators said about other shards is forgotten.
+
+    ``seen``: the mod revision of the record from which the node made the list, 0 if it had none in this epoch.
+
+    Compares: ``mod(leftovers/N)``.
+    Writes: ``leftovers/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound`, `InvalidInput`, `Refused` (there was a restore, or the record has changed).
+    """
+
+    NAME: ClassVar[str] = "report leftovers"
+
+    node_id: int
+    epoch: int
+    seen: int = 0
+    batches: tuple[LeftoverBatch, ...] = ()
+    grace: int | None = None
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        snapshot = context.snapshot
+        self._check_values()
+        record = _get_record(snapshot, self.node_id, self.epoch)
+        listed = {shard_id for batch in self.batches for shard_id in batch.shards}
+        summary = f"node {self.node_id} has leftover files of {pluralize(len(listed), 'shard')}"
+        result = {"node_id": self.node_id}
+        if (record.batches, record.grace) == (self.batches, self.grace):
+            return unchanged(summary, result)
+        if record.mod_revision != self.seen:
+            raise Refused(
+                f"the list of node {self.node_id} was changed in the meantime",
+                value=self.seen,
+                rule="a report must not undo what the node has not seen yet",
+                remedy="nothing needs to be done: the node looks again",
+            )
+        due, discarded = _sort(listed.intersection(record.due)), _sort(listed.intersection(record.discarded))
+        builder = _update(snapshot, record, batches=self.batches, grace=self.grace, due=due, discarded=discarded)
+        return builder.build(summary, result)
+
+    def _check_values(self) -> None:
+        for batch in self.batches:
+            check_reason(batch.problem)
+            _check_numbers(batch.shards, "id", 2**64)
+            _check_numbers([batch.delete_at or 0], "time", 2**63)
+        _check_numbers([self.grace or 0], "grace period", 2**63)
+
+
+class DeleteLeftovers(Command):
+    """Ends the grace period of a node's leftover files. Shards that it has not listed, or owns again, are ignored.
+
+    With ``discard``, the node also skips the hand-over. Ownership is not compared, because the node checks it again
+    directly before it deletes.
+
+    Compares: ``mod(leftovers/N)``.
+    Writes: ``leftovers/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound`, `Refused` (there was a restore).
+    """
+
+    NAME: ClassVar[str] = "delete leftovers"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    node_id: int
+    epoch: int
+    shard_ids: tuple[int, ...]
+    discard: bool = False
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        snapshot = context.snapshot
+        record = _get_record(snapshot, self.node_id, self.epoch)
+        origins = find_listed_leftovers(snapshot, self.node_id)
+        chosen = origins.keys() & set(self.shard_ids)
+        given_up = {shard_id for shard_id in chosen if self.discard and origins[shard_id] is Origin.MOVED}
+        files, result = f"its leftover files of {pluralize(len(chosen), 'shard')}", {"node_id": self.node_id}
+        if not chosen:
+            return unchanged(f"node {self.node_id} has no such leftover files", result)
+        if chosen.issubset(record.due) and given_up.issubset(record.discarded):
+            return unchanged(f"node {self.node_id} was already asked to delete {files}", result)
+        due, discarded = _sort(chosen.union(record.due)), _sort(given_up.union(record.discarded))
+        summary = f"asked node {self.node_id} to delete {files}" + (", without a hand-over" if given_up else "")
+        return _update(snapshot, record, due=due, discarded=discarded).build(summary, result)
+
+
+class DiscardShardFiles(Command):
+    """Says that nobody wants the points in a node's files of a shard. The node deletes them after its grace period.
+
+    ``DROP SHARD`` sends this together with the removal of the owners. A hand-over would bring the dropped points back
+    as soon as the shard has an owner again. The shard is added to the node's list, until the node makes a new one.
+
+    Compares: ``mod(leftovers/N)``.
+    Writes: ``leftovers/N``.
+    Result: ``shard_id``, ``node_id``.
+    Errors: `NodeNotFound`, `Refused` (the node owns the shard, or there was a restore).
+    """
+
+    NAME: ClassVar[str] = "discard shard files"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    shard_id: int
+    node_id: int
+    epoch: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        snapshot = context.snapshot
+        _check_numbers([self.shard_id], "id", 2**64)
+        record = _get_record(snapshot, self.node_id, self.epoch)
+        if not find_leftovers(snapshot, self.node_id, [self.shard_id]):
+            raise Refused(
+                f"node {self.node_id} owns shard {self.shard_id}",
+                value=self.shard_id,
+                rule="only the files of a former owner can be discarded",
+            )
+        summary = f"node {self.node_id} will not hand over its files of shard {self.shard_id}"
+        result = {"shard_id": self.shard_id, "node_id": self.node_id}
+        if self.shard_id in record.discarded:
+            return unchanged(summary, result)
+        grace = record.grace if record.mod_revision else DEFAULT_GRACE
+        batches = record.batches
+        if self.shard_id not in record.shard_ids:
+            delete_at = None if grace is None else context.now + grace
+            batches = (*batches, LeftoverBatch(delete_at=delete_at, shards=(self.shard_id,)))
+        discarded = _sort([*record.discarded, self.shard_id])
+        return _update(snapshot, record, batches=batches, discarded=discarded, grace=grace).build(summary, result)
+
+
+class ReportHandOver(Command):
+    """Tells the history that a former owner had rows which the owners lacked. ``sent``: pairs of node id and rows.
+
+    Writes: nothing but the entry in the ledger.
+    Result: ``shard_id``, ``node_id``, ``rows``.
+    Errors: `NodeNotFound`, `InvalidInput`.
+    """
+
+    NAME: ClassVar[str] = "report hand-over"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    shard_id: int
+    node_id: int
+    sent: tuple[tuple[int, int], ...]
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        node = get_unremoved_node(context.snapshot, self.node_id)
+        _check_numbers([self.shard_id, *(number for pair in self.sent for number in pair)], "number", 2**64)
+        gifts = ", ".join(f"{pluralize(rows, 'row')} to node {node_id}" for node_id, rows in self.sent)
+        result = {"shard_id": self.shard_id, "node_id": node.id, "rows": sum(rows for _, rows in self.sent)}
+        return TransactionBuilder().build(f"node {node.id} handed over shard {self.shard_id}: {gifts}", result)
+
+
+def _get_record(snapshot: Snapshot, node_id: int, epoch: int) -> Leftovers:
+    """The node's record in this epoch, or an empty one."""
+    node = get_unremoved_node(snapshot, node_id)
+    if snapshot.cluster is None or snapshot.cluster.epoch != epoch:
+        raise Refused(
+            "the cluster was restored in the meantime",
+            value=epoch,
+            rule="after a restore, the same id can mean another shard",
+            remedy="`etcdmeta cluster files` shows the current state",
+        )
+    snapshot.require_readable(f"the leftover files of node {node.id}", "leftovers", node.id)
+    return snapshot.leftovers(node.id) or Leftovers(node_id=node.id, epoch=epoch)
+
+
+def _update(snapshot: Snapshot, record: Leftovers, **changes: Any) -> TransactionBuilder:
+    """Writes the record with changed fields. It may replace one of an earlier epoch."""
+    key, row = keys.leftovers(record.node_id), snapshot.tables.leftovers.get(record.node_id)
+    builder = TransactionBuilder().put(key, encode_record(record.model_copy(update=changes)))
+    if row is None:
+        return builder.require_absent(key)
+    _, mod_revision, _ = row
+    return builder.require_mod_revision(key, mod_revision)
+
+
+def _sort(shard_ids: Iterable[int]) -> tuple[int, ...]:
+    return tuple(sorted(shard_ids))
+
+
+def _check_numbers(numbers: Iterable[int], what: str, limit: int) -> None:
+    for number in numbers:
+        if not 0 <= number < limit:
+            raise InvalidInput(f"invalid {what}: {number}", value=number, rule=f"it is between 0 and {limit - 1}")

@@ -1,0 +1,130 @@
+"""The leftover files that nodes have listed, as items and as a table."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from etcdmeta.model.advice import Advice
+from etcdmeta.model.leftover_files import Origin, ShardPlace, find_origin, find_places
+from etcdmeta.model.names import format_policy
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.items import Id, Item, OptionalText, Time
+from etcdmeta.report.leftover_notices import DELETE_FILES, format_delete_command
+from etcdmeta.report.listing import Column, problem_column
+from etcdmeta.report.text import format_time_to_second, list_some
+
+
+class LeftoverItem(Item):
+    """Files of shards that a node no longer owns, and that share a fate.
+
+    - ``origin``: moved (the shard exists on other nodes), deleted (its group is marked as deleted), or dropped (the
+      metadata does not have it any more; then ``database`` and ``policy`` are null).
+    - ``deleteAt``: when the last of their grace periods ends, by the node's clock. Null if the node keeps files until
+      an operator deletes them, or if the period has not begun, because the deleted group is not pruned yet.
+    - ``due``: an operator has ended the grace period. ``discarded``: they need no hand-over.
+    - ``problem``: why they cannot be handed over, and so stay.
+    """
+
+    origin: str
+    database: str | None
+    policy: str | None
+    shards: list[Id]
+    delete_at: Time | None
+    due: bool
+    discarded: bool
+    problem: OptionalText
+
+
+class _Kind(NamedTuple):
+    """What the shards of one item have in common."""
+
+    origin: Origin
+    database: str | None
+    policy: str | None
+    has_time: bool
+    due: bool
+    discarded: bool
+    problem: str
+
+
+def make_leftover_items(snapshot: Snapshot, node_id: int) -> list[LeftoverItem] | None:
+    """None if the node has never listed any. Shards that it owns again by now are left out."""
+    record = snapshot.leftovers(node_id)
+    if record is None:
+        return None
+    places, due, discarded = find_places(snapshot, record.shard_ids), set(record.due), set(record.discarded)
+    names = {(db.id, policy.id): (db.name, policy.name) for db in snapshot.databases() for policy in db.policies()}
+
+    def name(place: ShardPlace | None) -> tuple[str | None, str | None]:
+        return (None, None) if place is None else names[place.database_id, place.policy_id]
+
+    shards: dict[_Kind, list[int]] = defaultdict(list)
+    times: dict[_Kind, int] = {}
+    for batch in record.batches:
+        for shard_id in batch.shards:
+            place = places.get(shard_id)
+            if (origin := find_origin(place, node_id)) is None:
+                continue
+            problem = batch.problem if origin is Origin.MOVED and shard_id not in discarded else ""
+            has_time = batch.delete_at is not None
+            kind = _Kind(origin, *name(place), has_time, shard_id in due, shard_id in discarded, problem)
+            shards[kind].append(shard_id)
+            if batch.delete_at is not None:
+                times[kind] = max(batch.delete_at, times.get(kind, batch.delete_at))
+    items = [LeftoverItem.of(kind, shards=sorted(ids), delete_at=times.get(kind)) for kind, ids in shards.items()]
+    return sorted(items, key=lambda item: (not item.problem, item.shards[0]))
+
+
+class LeftoverRow(NamedTuple):
+    """One row of the table. ``fate``: when the files are deleted, in words."""
+
+    node_id: int
+    item: LeftoverItem
+    fate: str
+
+
+def make_leftover_rows(snapshot: Snapshot, node_id: int, items: list[LeftoverItem]) -> list[LeftoverRow]:
+    return [LeftoverRow(node_id, item, _describe_fate(snapshot, node_id, item)) for item in items]
+
+
+def _describe_fate(snapshot: Snapshot, node_id: int, item: LeftoverItem) -> str:
+    record = snapshot.leftovers(node_id)
+    if item.problem:
+        return "after a hand-over"
+    if snapshot.is_live(node_id) is False:
+        return "node is down"
+    if item.due:
+        return "now"
+    if item.delete_at is not None:
+        return format_time_to_second(item.delete_at)
+    return "on request" if record is None or record.grace is None else "after pruning"
+
+
+def _describe_source(row: LeftoverRow) -> str | None:
+    item = row.item
+    return None if item.database is None or item.policy is None else format_policy(item.database, item.policy)
+
+
+LEFTOVER_COLUMNS: tuple[Column[LeftoverRow], ...] = (
+    Column("NODE", lambda row: f"n{row.node_id}", right=True),
+    Column("LEFTOVER", lambda row: row.item.origin),
+    Column("DB.POLICY", _describe_source, can_shorten=True),
+    Column("SHARDS", lambda row: list_some(row.item.shards, 3)),
+    Column("DELETION", lambda row: row.fate),
+)
+PROBLEM_COLUMN: Column[LeftoverRow] = problem_column(lambda row: row.item.problem or "")
+
+
+def advise_on_leftovers(rows: Sequence[LeftoverRow]) -> list[Advice]:
+    """How to free the space. ``--discard`` is offered only for the first files that cannot be handed over."""
+    advice = []
+    if any(not (row.item.due or row.item.problem) for row in rows):
+        advice.append(Advice(DELETE_FILES, "to free the space now"))
+    if stuck := next((row for row in rows if row.item.problem), None):
+        shard_id = stuck.item.shards[0]
+        advice.append(Advice(f"etcdmeta shard explain {shard_id}", "shows what the shard needs"))
+        command = format_delete_command({stuck.node_id: [shard_id]})
+        advice.append(Advice(f"{command} --discard", "gives up the points that its owners lack"))
+    return advice

@@ -1,0 +1,246 @@
+"""What commands say about the files that they leave in place: which, until when, and how to delete them now.
+
+Each ``describe_…`` function returns one sentence, or "" if no files stay. The snapshot must still have the shards.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.entities import Node, ShardGroup
+from etcdmeta.model.health import format_seconds
+from etcdmeta.model.leftover_files import DEFAULT_GRACE, Origin, can_hand_over, find_leftovers
+from etcdmeta.model.moves import MoveState, find_live_shard, move_state
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.plans import MovePlan, PlanState
+from etcdmeta.model.retention import is_expired
+from etcdmeta.model.shard_index import nodes_of
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.states import NodeState
+from etcdmeta.quoting import quote_arguments
+from etcdmeta.report.text import format_time_to_second, list_some
+
+ShardsByNode = Mapping[int, Collection[int]]
+
+DELETE_FILES = "etcdmeta cluster delete-files"
+_UNTIL_PRUNED = "until retention removes the records of the groups, in one to two days"
+_MAX_NODE_ARGUMENTS = 5
+
+
+def describe_dropped_files(snapshot: Snapshot, policies: Iterable[PolicyView]) -> str:
+    """For dropping these policies, or their database."""
+    group_ids = [group_id for policy in policies for group_id in policy.group_ids(include_deleted=True)]
+    files = _find_files_of_groups(snapshot, group_ids)
+    return _describe(snapshot, files, _describe_grace(snapshot, files, time.time_ns()), f"`{DELETE_FILES}`")
+
+
+def describe_deleted_files(snapshot: Snapshot, group_ids: Iterable[int]) -> str:
+    """For marking these shard groups as deleted."""
+    files = _find_files_of_groups(snapshot, group_ids)
+    return _describe(snapshot, files, _describe_wait_for_pruning(snapshot, files), f"`{DELETE_FILES}`")
+
+
+def describe_expiring_files(policy: PolicyView, duration: int | None, new_name: str | None = None) -> str:
+    """For a shorter duration of the policy, by which more of its groups expire."""
+    snapshot = policy.snapshot
+    files = _find_files_of_groups(snapshot, [group.id for group in find_expiring_groups(policy, duration)])
+    name = quote_arguments(format_policy(policy.database.name, new_name or policy.name))
+    steps = f"`etcdmeta group delete --expired {name}`, then `{DELETE_FILES}`"
+    text = _describe(snapshot, files, _describe_wait_for_pruning(snapshot, files), steps)
+    return text and f"the expired groups are served until retention deletes them, a few every 30 min; then {text}"
+
+
+def find_expiring_groups(policy: PolicyView, duration: int | None) -> list[ShardGroup]:
+    """The groups that have not expired yet, but would with this duration. None stands for the current one."""
+    if duration is None:
+        return []
+    now = time.time_ns()
+    kept = (group for group in policy.groups() if not is_expired(group.end, policy.duration, now))
+    return [group for group in kept if is_expired(group.end, duration, now)]
+
+
+def describe_moved_files(snapshot: Snapshot, files: ShardsByNode, *, is_done: bool = True) -> str:
+    """For taking shards from nodes. ``files``: their ids by node id. ``is_done``: False if a plan will do that."""
+    files = {node_id: shard_ids for node_id, shard_ids in files.items() if shard_ids}
+    command = format_delete_command(files)
+    until = _describe_grace(snapshot, files, time.time_ns() if is_done else None)
+    sharing = {node_id: shard_ids for node_id, shard_ids in files.items() if can_hand_over(snapshot, node_id)}
+    if is_done and any(_lacks_other_owner(snapshot, node_id, shard_ids) for node_id, shard_ids in sharing.items()):
+        until += ", and for as long as no owner serves the shard and can take their points"
+        command += " --discard"
+    if is_done:
+        return _describe(snapshot, files, until, f"`{command}`")
+    return _describe(snapshot, files, f"{until} after the move", f"`{command}`", when="sooner")
+
+
+def describe_dropped_shard(snapshot: Snapshot, shard_id: int) -> str:
+    """For ``DROP SHARD``, if its group stays. These files need no hand-over."""
+    files = {owner.node_id: [shard_id] for owner in snapshot.shard(shard_id).owners}
+    until = _describe_grace(snapshot, files, time.time_ns())
+    return _describe(snapshot, files, until, f"`{DELETE_FILES} --shard {shard_id}`")
+
+
+def describe_files_of_removed_node(node: Node) -> str:
+    """For removing a node. Only members of the cluster delete files."""
+    return (
+        f"all files of node {node.id} stay on its machine ({node.host}), because a removed node deletes nothing; "
+        "to free the space, stop the node and delete its data there"
+    )
+
+
+def describe_plan_files(snapshot: Snapshot, plans: Collection[MovePlan]) -> list[str]:
+    """For plans that have ended, or continue without the caller. Returns up to one sentence for each kind of files."""
+    removed = {node.id: node for plan in plans for node in _find_removed_subjects(snapshot, plan)}
+    is_done = all(plan.has_ended for plan in plans)
+    files: dict[int, list[int]] = defaultdict(list)
+    for plan in plans:
+        will_go_on = plan.state in {PlanState.RUNNING, PlanState.PAUSED}
+        for move in snapshot.plan_moves(plan.id):
+            has_old_owner = move.from_node and move.from_node not in removed
+            if has_old_owner and (will_go_on or move_state(snapshot, move) is MoveState.DONE):
+                files[move.from_node].append(move.shard_id)
+    moved = describe_moved_files(snapshot, files, is_done=is_done)
+    return [text for text in (moved, *map(describe_files_of_removed_node, removed.values())) if text]
+
+
+def describe_cancelled_files(snapshot: Snapshot, plan: MovePlan) -> str:
+    """For aborting a plan, which leaves the files of its unfinished copies. The snapshot is from before."""
+    files: dict[int, list[int]] = defaultdict(list)
+    for move in snapshot.plan_moves(plan.id):
+        if move_state(snapshot, move) in {MoveState.COPYING, MoveState.FAILED}:
+            files[move.to_node].append(move.shard_id)
+    text = describe_moved_files(snapshot, files)
+    return text and f"of the cancelled copies, {text}"
+
+
+def describe_surplus_copies(policy: PolicyView, replicas: int | None, new_name: str | None = None) -> str:
+    """For a lower replication factor of the policy, which applies only to new shard groups."""
+    if replicas is None or replicas >= policy.replicas or not policy.group_count():
+        return ""
+    name = quote_arguments(format_policy(policy.database.name, new_name or policy.name))
+    return (
+        "existing shards keep all their copies until they expire; to remove the surplus ones now: "
+        f"`etcdmeta plan replication {name} --apply`"
+    )
+
+
+def describe_released_files(snapshot: Snapshot, files: ShardsByNode) -> str:
+    """For giving up files that were kept after a restore."""
+    until = _describe_grace(snapshot, files, time.time_ns())
+    return _describe(snapshot, files, until, f"`{format_delete_command(files)}`", is_released=True)
+
+
+def format_delete_command(files: ShardsByNode) -> str:
+    """The narrowest short command that covers these files."""
+    shard_ids = _all_shards(files)
+    nodes = sorted(files) if len(files) <= _MAX_NODE_ARGUMENTS else []
+    shard = [f"--shard {min(shard_ids)}"] if len(shard_ids) == 1 else []
+    return " ".join([DELETE_FILES, *map(str, nodes), *shard])
+
+
+def _describe(
+    snapshot: Snapshot, files: ShardsByNode, until: str, steps: str, *, when: str = "now", is_released: bool = False
+) -> str:
+    if not files:
+        return ""
+    shard_ids = _all_shards(files)
+    shards = f"shard {min(shard_ids)}" if len(shard_ids) == 1 else pluralize(len(shard_ids), "shard")
+    text = f"the files of {shards} stay on {name_nodes(files)} {until}; to delete them {when}: {steps}"
+    if snapshot.is_held and not is_released:
+        return f"{text}; those from before the restore stay until you release them, see `etcdmeta cluster files`"
+    return text
+
+
+def _describe_grace(snapshot: Snapshot, node_ids: Collection[int], start: int | None) -> str:
+    """``for 24 h, until 2026-11-24T10:00:00Z``. ``start``: when the grace period begins, None if that is unknown."""
+    by_text: dict[str, list[int]] = defaultdict(list)
+    for node_id in sorted(node_ids):
+        record = snapshot.leftovers(node_id)
+        grace = DEFAULT_GRACE if record is None else record.grace
+        if grace is None:
+            text = "until an operator deletes them"
+        elif record is None:
+            text = "for the grace period, a day by default"
+        elif start is None:
+            text = f"for {format_seconds(grace / SECOND)}"
+        else:
+            text = f"for {format_seconds(grace / SECOND)}, until {format_time_to_second(start + grace)}"
+        by_text[text].append(node_id)
+    if len(by_text) == 1:
+        return next(iter(by_text))
+    return " and ".join(f"{text} ({name_nodes(nodes)})" for text, nodes in by_text.items())
+
+
+def _describe_wait_for_pruning(snapshot: Snapshot, files: ShardsByNode) -> str:
+    return f"{_UNTIL_PRUNED}, and then {_describe_grace(snapshot, files, None)}"
+
+
+def _find_files_of_groups(snapshot: Snapshot, group_ids: Iterable[int]) -> ShardsByNode:
+    files: dict[int, list[int]] = defaultdict(list)
+    for group_id in group_ids:
+        value, *_ = snapshot.tables.groups[group_id]
+        for shard_id, pattern in snapshot.decoder.group_patterns(value).shards:
+            for node_id in nodes_of(pattern):
+                files[node_id].append(shard_id)
+    members = {node.id for node in snapshot.nodes()}
+    return {node_id: shard_ids for node_id, shard_ids in files.items() if node_id in members}
+
+
+def _find_removed_subjects(snapshot: Snapshot, plan: MovePlan) -> Iterator[Node]:
+    """The nodes that the plan has removed, or will remove."""
+    for node in filter(None, map(snapshot.find_node, plan.subjects)):
+        will_be_removed = plan.will_remove_subjects and plan.state in {PlanState.RUNNING, PlanState.PAUSED}
+        if will_be_removed or node.state == NodeState.REMOVED:
+            yield node
+
+
+def _lacks_other_owner(snapshot: Snapshot, node_id: int, shard_ids: Iterable[int]) -> bool:
+    """Whether one of the shards has no serving owner except perhaps this node."""
+    shards = (found[1] for shard_id in shard_ids if (found := find_live_shard(snapshot, shard_id)))
+    return any(all(owner.node_id == node_id for owner in shard.serving_owners()) for shard in shards)
+
+
+def _all_shards(files: ShardsByNode) -> set[int]:
+    return {shard_id for shard_ids in files.values() for shard_id in shard_ids}
+
+
+def name_shards(shard_ids: Collection[int]) -> str:
+    """``shard 7``, ``shards 7, 8, 9 and 2 more``."""
+    return f"{'shard' if len(shard_ids) == 1 else 'shards'} {list_some(sorted(shard_ids), 3)}"
+
+
+def name_nodes(node_ids: Iterable[int]) -> str:
+    """``n1, n2``."""
+    return list_some([f"n{node_id}" for node_id in sorted(node_ids)])
+
+
+# --- Files that cannot be handed over
+
+
+def find_stuck_files(snapshot: Snapshot, node_id: int) -> dict[str, list[int]]:
+    """The shards whose files the node cannot hand over, by the reason."""
+    record = snapshot.leftovers(node_id)
+    stuck: dict[str, list[int]] = defaultdict(list)
+    for batch in record.batches if record else ():
+        if record and batch.problem:
+            origins = find_leftovers(snapshot, node_id, set(batch.shards).difference(record.discarded))
+            stuck[batch.problem] += sorted(shard_id for shard_id, origin in origins.items() if origin is Origin.MOVED)
+    return {problem: shard_ids for problem, shard_ids in stuck.items() if shard_ids}
+
+
+def find_hand_over_warnings(snapshot: Snapshot) -> Iterator[str]:
+    """One warning for all nodes, with the most common reason."""
+    by_node = {node.id: stuck for node in snapshot.nodes() if (stuck := find_stuck_files(snapshot, node.id))}
+    causes = [(shard_ids, problem) for stuck in by_node.values() for problem, shard_ids in stuck.items()]
+    if not causes:
+        return
+    _, problem = max(causes, key=lambda cause: len(cause[0]))
+    shards = name_shards({shard_id for shard_ids, _ in causes for shard_id in shard_ids})
+    others = ", among other reasons" if any(other != problem for _, other in causes) else ""
+    yield (
+        f"leftover files of {shards} stay on {name_nodes(by_node)}, because they cannot be handed over: "
+        f"{problem}{others}; see `etcdmeta cluster files`"
+    )
