@@ -19,7 +19,7 @@ from etcdmeta.commands.base import (
 from etcdmeta.errors import ClusterHeld, InvalidInput, NotFound, Refused
 from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.model.file_report import FileReport, MergeState
-from etcdmeta.model.kept_files import kept_files, still_kept
+from etcdmeta.model.kept_files import kept_files, still_kept, still_released
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
@@ -98,9 +98,11 @@ class ReportFiles(Command):
         _check_ids((*self.shards, *self.kept))
         node = snapshot.node(self.node_id)
         report = snapshot.file_report(node.id) or FileReport(node_id=node.id, epoch=self.epoch)
-        kept = still_kept(snapshot, report, self.kept)
+        kept, released = still_kept(snapshot, report, self.kept), still_released(snapshot, report)
         merge = MergeState.NONE if self.is_final else report.merge
-        builder = _update(snapshot, report, shards=self.shards, kept=kept, is_final=self.is_final, merge=merge)
+        builder = _update(
+            snapshot, report, shards=self.shards, kept=kept, released=released, is_final=self.is_final, merge=merge
+        )
         return builder.build(f"node {node.id} keeps files of {pluralize(len(kept), 'shard')} from before the restore")
 
 
@@ -136,10 +138,11 @@ def file_releases(
 ) -> list[ReleaseFiles]:
     """The commands that release the kept files of some nodes and shards, None for all. Raises `NotFound`."""
     epoch, missing, commands = snapshot.position.epoch, set(shard_ids or ()), []
+    wanted = None if shard_ids is None else set(shard_ids)
     for node_id in node_ids or ():
         _require_report(snapshot, node_id, epoch)
     for node_id, kept in kept_files(snapshot).items():
-        chosen = tuple(i for i in kept or () if shard_ids is None or i in shard_ids)
+        chosen = tuple(i for i in kept or () if wanted is None or i in wanted)
         if chosen and (node_ids is None or node_id in node_ids):
             commands.append(ReleaseFiles(node_id=node_id, epoch=epoch, shard_ids=chosen))
             missing.difference_update(chosen)

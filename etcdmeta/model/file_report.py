@@ -21,6 +21,8 @@ class FileReport(Record):
     - ``kept``: those that it must not delete. ``released``: those that an operator has given up.
     - ``is_final``: made while the cluster was not held. Files of shards that the node loses later are not kept.
     - ``failure``: why one of the `failed` steps failed.
+
+    A report that would exceed the size of a record is stored packed, see `etcdmeta.records.packed_reports`.
     """
 
     node_id: Id

@@ -39,7 +39,16 @@ def kept_files(snapshot: Snapshot) -> dict[int, tuple[int, ...] | None]:
 def still_kept(snapshot: Snapshot, report: FileReport, more: Iterable[int] = ()) -> tuple[int, ...]:
     """The kept shards of a report and ``more``, without those that were released or that the node serves by now."""
     shard_ids = sorted({*report.kept, *more}.difference(report.released))
-    return tuple(i for i in shard_ids if not ((owner := find_owner(snapshot, report.node_id, i)) and owner.serves))
+    return _without_served(snapshot, report.node_id, shard_ids)
+
+
+def still_released(snapshot: Snapshot, report: FileReport) -> tuple[int, ...]:
+    """The released shards that the node does not serve by now. Nobody has given up the files of a new copy."""
+    return _without_served(snapshot, report.node_id, report.released)
+
+
+def _without_served(snapshot: Snapshot, node_id: int, shard_ids: Iterable[int]) -> tuple[int, ...]:
+    return tuple(i for i in shard_ids if not ((owner := find_owner(snapshot, node_id, i)) and owner.serves))
 
 
 def find_owner(snapshot: Snapshot, node_id: int, shard_id: int) -> ShardOwner | None:
@@ -59,6 +68,7 @@ def next_report(
     cluster = snapshot.cluster
     assert cluster is not None
     report = previous or FileReport(node_id=node_id, epoch=cluster.epoch)
+    report = report.model_copy(update={"released": still_released(snapshot, report)})
     if report.is_final and not cluster.held:
         return report.model_copy(update={"kept": still_kept(snapshot, report)})
     boundary = cluster.highest_shard_before_restore if cluster.epoch_start else None  # older releases store none

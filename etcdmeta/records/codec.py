@@ -48,6 +48,7 @@ from etcdmeta.model.verification import Finding, Verification, VerificationAnswe
 from etcdmeta.records import keys
 from etcdmeta.records.group_patterns import read_group_patterns
 from etcdmeta.records.keys import RecordKind, format_key
+from etcdmeta.records.packed_reports import pack_report, read_packed_lists, unpack_report
 from etcdmeta.records.pb import records_pb2 as pb
 
 SCHEMA_VERSION = 1
@@ -59,6 +60,8 @@ R = TypeVar("R", bound=Record)
 
 MAX_VALUE_BYTES = 1 << 20
 """Maximum size of a record: a transaction holds at most 1 MiB (invariant I5, schemas/README.md)."""
+_MAX_PLAIN_REPORT_BYTES = MAX_VALUE_BYTES - 4096
+"""It leaves room for the keys in the transaction, and for the text of a failure that an older release adds."""
 
 
 # --- Records
@@ -102,6 +105,8 @@ def encode_record(record: Record) -> bytes:
     set_fields(message, type(record), vars(record))
     if isinstance(record, MovePlan):
         set_fields(message, PlanLimits, vars(record.limits))
+    if isinstance(message, pb.FileReport):
+        pack_report(message, _MAX_PLAIN_REPORT_BYTES)
     return encode_message(message)
 
 
@@ -192,6 +197,8 @@ def decode_record(model: type[R], row: Row | PolicyChildRow, ids: Iterable[int |
     """
     format_ = _FORMATS[model]
     message: Any = format_.message.FromString(row[0])
+    if model is FileReport:
+        unpack_report(message)
     fields = _read_group(message, message.shards) if model is ShardGroup else _read_fields(message, model)
     fields.update(zip(format_.ids, ids, strict=False))
     return model(stored=row[0], mod_revision=row[1], create_revision=row[2], **fields)
@@ -382,8 +389,12 @@ def summarise_group(m: pb.ShardGroup) -> GroupSummary:
 def check_value(kind: RecordKind, value: bytes) -> None:
     """Raises ValueError if the value cannot be decoded as a record of this kind."""
     message_type = _MESSAGE_TYPES.get(kind)
-    if message_type is not None:
-        parse_message(message_type, value)
+    message = None if message_type is None else parse_message(message_type, value)
+    if isinstance(message, pb.FileReport) and message.packed:
+        try:
+            read_packed_lists(message.packed)
+        except DecodeError as error:
+            raise ValueError(f"not a valid FileReport message: {error}") from None
 
 
 _MESSAGE_TYPES: dict[RecordKind, type[Message]] = {

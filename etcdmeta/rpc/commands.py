@@ -5,6 +5,8 @@ People can write this form, too, for example for grpcurl:
 - Durations are integer nanoseconds or text (``720h``, ``30d``, ``INF``). Times are integer nanoseconds or RFC 3339.
 - Integers beyond 2^53 are decimal text, because a Struct stores numbers as doubles. Such an integer that is sent as a
   number is refused, because it may have been rounded.
+- An ascending list of integers may be an object ``{"gaps": […]}``: its first number, then the difference of each number
+  to the one before it. It is written only if the command would be too large otherwise.
 - Bytes are base64. Text that is not valid UTF-8 (names from old imports) is an object ``{"base64": "…"}``.
 
 Fields that have their default value are left out. So an older agent understands a newer caller, unless that uses a new
@@ -16,10 +18,12 @@ Commands contain hashes of passwords and of nodes' secrets. Errors therefore nev
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from functools import cache
 from importlib import import_module
+from itertools import accumulate, pairwise
 from pkgutil import iter_modules
 from types import UnionType
 from typing import Any, Final, Union, get_args, get_origin
@@ -50,6 +54,10 @@ TIME_FIELDS: Final = frozenset({"as_of", "at", "deleted_before", "now", "until"}
 _MAX_EXACT_INTEGER: Final = 2**53
 """A double holds every integer up to this one exactly."""
 _BASE64_KEY: Final = "base64"
+_GAPS_KEY: Final = "gaps"
+_GAP: Final = re.compile(r"[0-9]{1,20}")
+_MAX_PLAIN_BYTES: Final = 4 * 2**20 - 4096
+"""A larger command does not fit into a request that agents accept by default."""
 _MAX_SHOWN_LENGTH: Final = 60
 
 
@@ -58,8 +66,15 @@ def command_to_wire(command: Command) -> pb.Command:
     if COMMANDS.get(command.NAME) is not type(command):
         raise _unknown_command(command.NAME)
     message = pb.Command(name=command.NAME)
-    for name, value in command.model_dump(exclude_defaults=True).items():
+    values = command.model_dump(exclude_defaults=True)
+    for name, value in values.items():
         _write_value(message.fields.fields[name], value)
+    id_lists = {name: value for name, value in values.items() if _is_ascending_list(value)}
+    if id_lists and message.ByteSize() > _MAX_PLAIN_BYTES:
+        # An id beyond 2^53 is text, and takes twice the space of a number. Nearly all gaps are numbers.
+        for name, ids in id_lists.items():
+            gaps = [later - earlier for earlier, later in pairwise((0, *ids))]
+            _write_value(message.fields.fields[name], {_GAPS_KEY: gaps})
     return message
 
 
@@ -99,6 +114,11 @@ def _unknown_command(name: str) -> UnknownCommand:
 
 
 # --- Encoding values.
+
+
+def _is_ascending_list(value: Any) -> bool:
+    is_list = isinstance(value, tuple) and len(value) > 1 and all(type(item) is int for item in value)
+    return is_list and all(earlier < later for earlier, later in pairwise(value))
 
 
 def _write_value(into: struct_pb2.Value, value: Any) -> None:
@@ -229,11 +249,20 @@ def _list_reader(read: _Reader) -> _Reader:
     """Returns a reader for lists whose items are read with ``read``."""
 
     def read_list(what: str, value: struct_pb2.Value) -> Any:
+        if set(value.struct_value.fields) == {_GAPS_KEY}:
+            return _read_gaps(what, value.struct_value.fields[_GAPS_KEY])
         if value.WhichOneof("kind") != "list_value":
             return _read_scalar(what, value)
         return tuple(read(what, item) for item in value.list_value.values)
 
     return read_list
+
+
+def _read_gaps(what: str, value: struct_pb2.Value) -> tuple[int, ...]:
+    gaps = [str(_read_scalar(what, item)) for item in value.list_value.values]
+    if not gaps or not all(_GAP.fullmatch(gap) for gap in gaps):
+        raise _invalid_value(what, "gaps are a list of integers that are not negative and have at most 64 bits")
+    return tuple(accumulate(map(int, gaps)))
 
 
 def _read_encoded_text(what: str, fields: struct_pb2.Struct) -> str:

@@ -11,7 +11,7 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 
 from etcdmeta.commands.hold import HoldCluster, ReportMerge, RequestMerge
 from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed, WaitTimedOut
@@ -26,6 +26,8 @@ log = logging.getLogger(__name__)
 REPORT_SECONDS = 5.0
 """A node that has steps to do reports at this interval, also if none has ended."""
 PATIENCE_SECONDS = 30.0
+MAX_STEPS_IN_COMMAND = 50_000
+"""With ids of any size, such a command stays below the 4 MiB that an agent accepts."""
 _CHECK_SECONDS = 0.2
 
 
@@ -185,12 +187,25 @@ class ShardMerger:
         return snapshot.is_held and snapshot.position.epoch == epoch and snapshot.is_live(step.source) is not False
 
     async def _report(self, epoch: int, results: Mapping[MergeStep, str]) -> None:
-        files, failures = self._files, {step: why for step, why in results.items() if why}
-        command = ReportMerge(
-            node_id=files.node_id,
+        files = self._files
+
+        def commit() -> None:
+            for command in merge_reports(files.node_id, epoch, results):
+                files.store.execute(command, fence=files.fence())
+
+        await asyncio.to_thread(commit)
+
+
+def merge_reports(node_id: int, epoch: int, results: Mapping[MergeStep, str]) -> Iterator[ReportMerge]:
+    """The commands that report steps, and at least one. ``results``: why each step has failed, or ""."""
+    steps = list(results)
+    for begin in range(0, len(steps) or 1, MAX_STEPS_IN_COMMAND):
+        part = steps[begin : begin + MAX_STEPS_IN_COMMAND]
+        failed = [step for step in part if results[step]]
+        yield ReportMerge(
+            node_id=node_id,
             epoch=epoch,
-            merged=tuple(step[:2] for step in results if step not in failures),
-            failed=tuple(step[:2] for step in failures),
-            failure=next((f"shard {step.shard_id} from n{step.source}: {why}" for step, why in failures.items()), ""),
+            merged=tuple((step.shard_id, step.source) for step in part if not results[step]),
+            failed=tuple((step.shard_id, step.source) for step in failed),
+            failure=next((f"shard {step.shard_id} from n{step.source}: {results[step]}" for step in failed), ""),
         )
-        await asyncio.to_thread(lambda: files.store.execute(command, fence=files.fence()))

@@ -1,0 +1,137 @@
+"""File reports of 100,000 shards fit into a record and into the requests to an agent, and mislead no older release."""
+
+import random
+import zlib
+
+import pytest
+
+from etcdmeta.agent.limits import Limits
+from etcdmeta.commands.hold import ReleaseFiles, ReportFiles
+from etcdmeta.errors import InvalidInput
+from etcdmeta.model.file_report import FileReport, MergeState
+from etcdmeta.model.kept_files import MergeStep, next_report
+from etcdmeta.records import codec, keys
+from etcdmeta.records.pb import records_pb2 as pb
+from etcdmeta.rpc.commands import command_from_wire, command_to_wire
+from etcdmeta.services.merging import merge_reports
+
+SHARDS = 100_000
+IDS = tuple(range(2**40, 2**40 + 900, 3))
+STEPS = [(shard_id, source) for shard_id in IDS for source in (2, 2**63)]
+MERGED, FAILED = STEPS[::3], STEPS[1::3]
+REPORT = FileReport(
+    node_id=1,
+    epoch=7,
+    shards=IDS,
+    kept=IDS[:100],
+    released=IDS[-50:],
+    is_final=True,
+    merge=MergeState.RUNNING,
+    merged_shards=tuple(shard_id for shard_id, _ in MERGED),
+    merged_sources=tuple(source for _, source in MERGED),
+    failed_shards=tuple(shard_id for shard_id, _ in FAILED),
+    failed_sources=tuple(source for _, source in FAILED),
+    failure="no answer",
+)
+ONLY_STEPS_PACKED, ALL_PACKED = 4000, 1000
+"""Limits in bytes at which `REPORT` has these forms."""
+
+
+def decode(value):
+    return codec.decode_record(FileReport, (value, 0, 0), (1,))
+
+
+@pytest.fixture
+def encode(monkeypatch):
+    """Encodes a report as if records had a smaller limit. Returns the message, of which older releases see a part."""
+
+    def encode_within(report, limit):
+        monkeypatch.setattr(codec, "_MAX_PLAIN_REPORT_BYTES", limit)
+        value = codec.encode_record(report)
+        assert decode(value).model_dump() == report.model_dump()
+        return pb.FileReport.FromString(value)
+
+    return encode_within
+
+
+def test_older_releases_see_all_or_fewer_steps_or_no_report(encode):
+    plain = encode(REPORT, 1 << 20)
+    assert (plain.packed, tuple(plain.merged_shards)) == (b"", REPORT.merged_shards)
+
+    without_steps = encode(REPORT, ONLY_STEPS_PACKED)
+    assert (without_steps.epoch, tuple(without_steps.shards), tuple(without_steps.kept)) == (7, IDS, REPORT.kept)
+    assert not without_steps.merged_shards
+
+    hidden = encode(REPORT, ALL_PACKED)
+    assert (hidden.epoch, hidden.kept) == (0, [])
+    assert encode(decode(hidden.SerializeToString()), 1 << 20) == plain, "a report that fits again is plain again"
+
+
+def test_what_an_older_release_writes_over_packed_steps_counts(encode):
+    message = encode(REPORT, ONLY_STEPS_PACKED)
+    message.merged_shards.append(FAILED[0][0])
+    message.merged_sources.append(FAILED[0][1])
+    report = decode(message.SerializeToString())
+    assert (report.merged, report.failed) == ({*MERGED, FAILED[0]}, set(FAILED[1:]))
+    message.merge = MergeState.REQUESTED
+    assert decode(message.SerializeToString()).failed == set()
+
+
+@pytest.mark.parametrize(
+    "packed",
+    [
+        b"not zlib",
+        zlib.compress(pb.PackedLists(ids=[1]).SerializeToString())[:-2],
+        zlib.compress(b"\xff"),
+        zlib.compress(pb.PackedLists(ids=[1], epoch=1, kept=[1]).SerializeToString()),
+        zlib.compress(pb.PackedLists(ids=[2**63, 2**63]).SerializeToString()),
+    ],
+)
+def test_a_report_with_invalid_packed_lists_is_quarantined(packed):
+    with pytest.raises(ValueError, match="not a valid FileReport"):
+        codec.check_value(keys.RecordKind.FILE_REPORT, pb.FileReport(packed=packed).SerializeToString())
+
+
+@pytest.mark.parametrize("gaps", [[], [-1], [1.5], ["x"], [None], "1"])
+def test_invalid_gaps_are_refused(gaps):
+    message = command_to_wire(ReportFiles(node_id=1, epoch=1))
+    message.fields.update({"kept": {"gaps": gaps}})
+    with pytest.raises(InvalidInput, match="kept"):
+        command_from_wire(message)
+
+
+def test_a_released_shard_is_forgotten_once_the_node_serves_it(site):
+    store = site.store
+    store.accept_restore()
+    epoch = store.snapshot().position.epoch
+    store.execute(ReportFiles(node_id=2, epoch=epoch, shards=(1, 2), kept=(1, 2), is_final=True))
+    store.release_files(2, [1, 2])
+    store.begin_copy(1, 1, 2)
+    store.finish_copy(1, 2, attempt=1)
+    snapshot = store.snapshot()
+    assert next_report(snapshot, 2, snapshot.file_report(2), {1, 2}, 10**6).released == (2,)
+    store.execute(ReportFiles(node_id=2, epoch=epoch, shards=(1, 2), is_final=True))
+    assert store.snapshot().file_report(2).released == (2,)
+
+
+@pytest.mark.long
+def test_every_step_of_100_000_shards_with_the_largest_ids_fails(site):
+    """Random ids of 64 bits cannot be compressed, so this is the worst case."""
+    store, draw = site.store, random.Random(1)
+    ids = tuple(sorted({draw.getrandbits(64) for _ in range(SHARDS)}))
+    results = {MergeStep(i, source, 1): "x" * 512 for i in ids for source in draw.sample(range(2, 20), 2)}
+    store.accept_restore()
+    epoch = store.snapshot().position.epoch
+
+    def execute(command):
+        message = command_to_wire(command)
+        assert message.ByteSize() < Limits().max_request_bytes - 4096
+        store.execute(command_from_wire(message), timeout=60)
+        return store.snapshot().file_report(1)
+
+    assert execute(ReportFiles(node_id=1, epoch=epoch, shards=ids, kept=ids)).kept == ids
+    for command in merge_reports(1, epoch, results):
+        report = execute(command)
+    assert report.failed == {(step.shard_id, step.source) for step in results}
+    report = execute(ReleaseFiles(node_id=1, epoch=epoch, shard_ids=ids[::2]))
+    assert (report.shards, report.kept, report.released) == (ids, ids[1::2], ids[::2])
