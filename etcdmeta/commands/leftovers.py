@@ -151,7 +151,8 @@ class DiscardShardFiles(Command):
 class ReportHandOver(Command):
     """Tells the history that a former owner had rows which the owners lacked. ``sent``: pairs of node id and rows.
 
-    Writes: nothing but the entry in the ledger.
+    Compares: ``mod(verification/N)``.
+    Writes: ``verification/N``, which counts the rows; without that record, only the entry in the ledger.
     Result: ``shard_id``, ``node_id``, ``rows``.
     Errors: `NodeNotFound`, `InvalidInput`.
     """
@@ -167,8 +168,12 @@ class ReportHandOver(Command):
         node = get_unremoved_node(context.snapshot, self.node_id)
         _check_numbers([self.shard_id, *(number for pair in self.sent for number in pair)], "number", 2**64)
         gifts = ", ".join(f"{pluralize(rows, 'row')} to node {node_id}" for node_id, rows in self.sent)
-        result = {"shard_id": self.shard_id, "node_id": node.id, "rows": sum(rows for _, rows in self.sent)}
-        return TransactionBuilder().build(f"node {node.id} handed over shard {self.shard_id}: {gifts}", result)
+        total, builder = sum(rows for _, rows in self.sent), TransactionBuilder()
+        if (record := context.snapshot.verification(node.id)) is not None:
+            _check_numbers([record.repaired_rows + total], "number", 2**64)
+            builder.update(keys.verification(node.id), record, repaired_rows=record.repaired_rows + total)
+        result = {"shard_id": self.shard_id, "node_id": node.id, "rows": total}
+        return builder.build(f"node {node.id} handed over shard {self.shard_id}: {gifts}", result)
 
 
 def _get_record(snapshot: Snapshot, node_id: int, epoch: int) -> Leftovers:

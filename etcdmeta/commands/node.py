@@ -409,7 +409,8 @@ class FinishNodeRemoval(Command):
     The record of the node stays as a tombstone, so its id is not used again. Its address becomes free.
 
     Compares: ``mod(node/N)``, and that no import changed, because an import can publish shards of this node.
-    Writes: ``node/N``, with state removed; deletes ``name/host/E``, ``live/N`` and ``leftovers/N``.
+    Writes: ``node/N``, with state removed; deletes ``name/host/E``, ``live/N``, ``leftovers/N`` and
+    ``verification/N``.
     Result: ``node_id``.
     Errors: `NodeNotFound`, `TransitionRefused` (the removal has not begun, or begins in the same batch),
     `NodeOwnsShards`, `RecordUnreadable` (a quarantined group may belong to the node).
@@ -428,6 +429,7 @@ class FinishNodeRemoval(Command):
             return unchanged(f"node {node.id} is already removed", result)
         builder = TransactionBuilder()
         finish_node_removal(builder, snapshot, node)
+        delete_node_reports(builder, snapshot, node.id)
         return builder.build(f"removed node {node.id} ({node.host})", result)
 
 
@@ -451,8 +453,14 @@ def finish_node_removal(builder: TransactionBuilder, snapshot: Snapshot, node: N
     builder.require_unchanged_range(*keys.IMPORTS_RANGE, snapshot.revision)
     set_node_state(builder, node, NodeState.REMOVED)
     builder.delete(keys.host_name(node.host)).delete(keys.liveness(node.id))
-    if node.id in snapshot.tables.leftovers:
-        builder.delete(keys.leftovers(node.id))
+
+
+def delete_node_reports(builder: TransactionBuilder, snapshot: Snapshot, node_id: int) -> None:
+    """Deletes what a removed node has reported about its files. Nothing reads that, but every cache would keep it."""
+    if node_id in snapshot.tables.leftovers:
+        builder.delete(keys.leftovers(node_id))
+    if node_id in snapshot.tables.verifications:
+        builder.delete(keys.verification(node_id))
 
 
 def owned_shards(snapshot: Snapshot, node_id: int) -> list[int]:

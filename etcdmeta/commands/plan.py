@@ -26,7 +26,7 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.hold import require_not_held
-from etcdmeta.commands.node import finish_node_removal, record_failed_copies, set_node_state
+from etcdmeta.commands.node import delete_node_reports, finish_node_removal, record_failed_copies, set_node_state
 from etcdmeta.commands.shard import ShardEdit, begin_copy, change_status, remove_owner
 from etcdmeta.errors import InvalidInput, MoveBlocked, NodeUnavailable, PlanConflict
 from etcdmeta.model.entities import Node
@@ -426,6 +426,10 @@ class AbortPlan(Command):
         return _change_state(builder, plan, after, context.now, note=self.reason)
 
 
+_MAX_SUBJECTS_WITH_REPORTS = 16
+"""If a plan removes more nodes, their reports stay, because the transaction has no room to delete them (I5)."""
+
+
 class FinishPlan(Command):
     """Ends a plan that has nothing left to do.
 
@@ -470,6 +474,8 @@ class FinishPlan(Command):
                 node = snapshot.node(node_id)
                 if node.state != NodeState.REMOVED:
                     finish_node_removal(builder, snapshot, node)
+                    if len(plan.subjects) <= _MAX_SUBJECTS_WITH_REPORTS:
+                        delete_node_reports(builder, snapshot, node.id)
                     removed += f"; removed node {node.id} ({node.host})"
             _mark_undone(builder, snapshot, plan, context.now)
         note = "" if after is PlanState.DONE else plan.note

@@ -198,9 +198,13 @@ def _find_removed_subjects(snapshot: Snapshot, plan: MovePlan) -> Iterator[Node]
 
 
 def _lacks_other_owner(snapshot: Snapshot, node_id: int, shard_ids: Iterable[int]) -> bool:
-    """Whether one of the shards has no serving owner except perhaps this node."""
-    shards = (found[1] for shard_id in shard_ids if (found := find_live_shard(snapshot, shard_id)))
-    return any(all(owner.node_id == node_id for owner in shard.serving_owners()) for shard in shards)
+    """Whether one of the shards will still exist without this node, but have no serving owner."""
+    for group, shard in filter(None, (find_live_shard(snapshot, shard_id) for shard_id in shard_ids)):
+        # A group is deleted together with its last owner.
+        group_stays = any(o.node_id != node_id or each.id != shard.id for each in group.shards for o in each.owners)
+        if group_stays and all(owner.node_id == node_id for owner in shard.serving_owners()):
+            return True
+    return False
 
 
 def _all_shards(files: ShardsByNode) -> set[int]:

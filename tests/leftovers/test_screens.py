@@ -1,0 +1,112 @@
+"""What the command line says about files that stay, and how an operator frees their space."""
+
+import re
+import shlex
+
+import pytest
+
+from etcdmeta.model.entities import Liveness
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+from etcdmeta.records.transaction import Put
+from tests.services.copying.storage import delete_liveness, report_live
+from tests.store.worlds import HOUR, NOW
+
+BY_DEFAULT = "stay on n1 for the grace period, a day by default; to delete them now: `etcdmeta cluster delete-files`"
+PRUNED = "stay on n1 until retention removes the records of the groups, in one to two days, and then for the grace"
+ON_MACHINE = "all files of node 3 stay on its machine (n3:1)"
+
+
+@pytest.fixture
+def _impatient(monkeypatch):
+    """For nodes that do not run."""
+    monkeypatch.setattr("etcdmeta.admin.leftovers.PATIENCE_SECONDS", 0.0)
+
+
+def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
+    monkeypatch.setattr("etcdmeta.admin.leftovers.PATIENCE_SECONDS", 60.0)
+    report_live(site.world, site.store, 2, 3)
+    delete_liveness(site.world, 2)
+    site.world.commit(Put(keys.liveness(3), encode_record(Liveness(node_id=3, instance=1, since=1, version="0.2.0"))))
+    disk = site.start(can_share=False)
+    said = site.run("db", "drop", "d", "--yes").err
+    assert f"the files of 3 shards {BY_DEFAULT}" in said
+    command = shlex.split(re.search("`etcdmeta (.*)`", said)[1])
+    result = site.run(*command, stdin="y\n", terminal=True)
+    assert "this deletes the files of 3 shards on n1 now (3 shards dropped)" in result.messages
+    assert "warning: down: n2" in result.messages
+    assert "warning: an older release runs on n3" in result.messages
+    assert "asked node 1 to delete its leftover files of 3 shards" in result.out
+    disk.wait_for()
+    site.wait_listed()
+    assert "no node lists leftover files" in site.run("cluster", "files").err
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("_impatient")
+def test_screens_say_which_files_stay_and_why(site):
+    site.move(1)
+    site.move(2)
+    site.report(1, 1, delete_at=NOW, problem="node 2 is down")
+    site.report(1, 2, 3, 90, 91, 92, 93, delete_at=NOW)  # it owns shard 3 again
+    assert site.run("cluster", "files").lines == [
+        "NODE  LEFTOVER  DB.POLICY  SHARDS                 DELETION              PROBLEM",
+        "  n1  moved     d.autogen  1                      after a hand-over     node 2 is down",
+        "  n1  moved     d.autogen  2                      2023-11-14T22:13:20Z",
+        "  n1  dropped   -          90, 91, 92 and 1 more  2023-11-14T22:13:20Z",
+        "",
+        "Next: etcdmeta cluster delete-files  # to free the space now",
+        "      etcdmeta shard explain 1  # shows what the shard needs",
+        "      etcdmeta cluster delete-files 1 --shard 1 --discard  # gives up the points that its owners lack",
+    ]
+    (item,) = site.run("cluster", "files", "-o", "json").items
+    assert (item["node"], item["kept"], [each["shards"][0] for each in item["leftovers"]]) == (
+        "1",
+        [],
+        ["1", "2", "90"],
+    )
+    assert site.run("cluster", "files", "-o", "csv").lines[1] == '1,n1:1,,,,"1,2,90,91,92,93"'
+    warning = "leftover files of shard 1 stay on n1, because they cannot be handed over: node 2 is down"
+    for command in (["health"], ["shard", "status"]):
+        assert any(warning in text for text in site.run(*command, "-o", "json").json["warnings"])
+    assert "node 1 could not hand over its files of shard 1" in site.run("node", "remove", "1", "--dry-run").err
+
+    generation = site.store.read_consistent().generation
+    said = site.run("cluster", "delete-files", "--dry-run").err
+    assert "6 shards on n1 now (4 shards dropped, 2 shards moved away); the owners first get the points" in said
+    assert "the files of shard 1 stay on n1 while they cannot be handed over: node 2 is down; --discard" in said
+    assert "no such leftover files of shard 3" in site.run("cluster", "delete-files", "--shard", "3", code=3).err
+    assert "there is no node '9'" in site.run("cluster", "delete-files", "9", code=3).err
+    assert "nothing changed" in site.run("cluster", "delete-files", "2").err
+    assert site.store.read_consistent().generation == generation
+
+
+@pytest.mark.long
+def test_commands_say_what_they_leave(site):
+    cases = {
+        "rp drop d.autogen": f"the files of 3 shards {BY_DEFAULT}",
+        "query 'DROP DATABASE d'": BY_DEFAULT,
+        "query 'DROP RETENTION POLICY autogen ON d'": BY_DEFAULT,
+        "query 'DROP SHARD 2'": f"the files of shard 2 {PRUNED}",
+        "query 'ALTER RETENTION POLICY autogen ON d DURATION 1d'": PRUNED,
+        "group delete 1 2": f"the files of 2 shards {PRUNED}",
+        "rp alter d.autogen --duration 1d --name new": "`etcdmeta group delete --expired d.new`, then `etcdmeta",
+        "node remove 3": ON_MACHINE,
+    }
+    for command, text in cases.items():
+        assert text in site.run(*shlex.split(command), "--dry-run").err, command
+    assert "stay" not in site.run("rp", "alter", "d.autogen", "--replicas", "2").err
+    assert (
+        "`etcdmeta plan replication d.autogen --apply`" in site.run("rp", "alter", "d.autogen", "--replicas", "1").err
+    )
+    assert ON_MACHINE in site.run("node", "remove", "3", "--yes").err
+
+    site.report(1, grace=5 * HOUR)
+    said = site.run("node", "drain", "1", "--detach", "--yes").err
+    assert (
+        "3 shards stay on n1 for 5 h after the move; to delete them sooner: `etcdmeta cluster delete-files 1`" in said
+    )
+    site.start(2)
+    said = site.run("plan", "apply", "1").err
+    assert re.search(r"3 shards stay on n1 for 5 h, until \S+Z; to delete them now: `etcdmeta cluster delete-f", said)
+    assert "stay" not in site.run("plan", "apply", "1").err
