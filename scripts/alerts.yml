@@ -184,7 +184,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} shards can be neither read nor written"
+          summary: "{{ $value }} shards have no intact copy that serves"
           description: "Run `etcdmeta shard status`, and follow the lines after Next."
       - alert: EtcdmetaShardsDegraded
         expr: max by (job) (etcdmeta_troubled_shards{trouble="too-few-copies"}) > 0
@@ -226,6 +226,40 @@ groups:
         annotations:
           summary: "running nodes still lack writes of {{ $value }} shards"
           description: "They catch up by themselves. `etcdmeta shard status --state catching-up` shows why a try has failed."
+      - alert: EtcdmetaCopyDamaged
+        expr: max by (job) (etcdmeta_troubled_shards{trouble="damaged-copy"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} shards have a damaged copy that has not healed yet"
+          description: "`etcdmeta shard status --state damaged` shows the damage, and why a try to heal has failed. Check the disk."
+      - alert: EtcdmetaRowsRepaired
+        expr: max by (job, node) (increase(etcdmeta_repaired_rows_total[1h])) > 0
+        labels:
+          severity: info
+        annotations:
+          summary: "node {{ $labels.node }} has given other owners rows that they lacked"
+          description: "They have them now. That is normal after a forced change; otherwise check their disks. `etcdmeta history --node {{ $labels.node }}` names them."
+      - alert: EtcdmetaCopiesDiffer
+        expr: max by (job) (etcdmeta_verification_problems{cause="withheld-rows"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the copies of {{ $value }} shards differ in rows without a checksum"
+          description: "`etcdmeta shard verify` brings them together, or names the shards that need a decision."
+      # A hand-over needs all serving owners, and a node that is down has its own alert.
+      - alert: EtcdmetaHandOverBlocked
+        expr: >-
+          max by (job) (etcdmeta_blocked_hand_overs) > 0
+          unless on (job) etcdmeta_nodes_down > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "the files of {{ $value }} former copies cannot be handed over, and still take space"
+          description: "`etcdmeta cluster files` shows why, and how to discard them."
       - alert: EtcdmetaPlanBlocked
         expr: max by (job) (etcdmeta_plans{state="blocked"}) > 0
         for: 10m

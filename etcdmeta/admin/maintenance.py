@@ -47,7 +47,9 @@ def ok_to_stop(
         answer = check(snapshot)
         return "" if answer else str(answer)
 
-    return check(_wait(store, find_missing, timeout, on_wait) if wait else _read(store, timeout))
+    return check(
+        wait_until_nothing_is_missing(store, find_missing, timeout, on_wait) if wait else _read(store, timeout)
+    )
 
 
 def start_maintenance(
@@ -96,7 +98,7 @@ def wait_until_back(
         absences = (describe_absence(snapshot, node_id, time.time_ns()) for node_id in find_node_ids(snapshot, nodes))
         return "; ".join(filter(None, absences))
 
-    return _wait(store, find_missing, timeout, on_wait)
+    return wait_until_nothing_is_missing(store, find_missing, timeout, on_wait)
 
 
 def find_node_ids(snapshot: Snapshot, nodes: Sequence[int | str]) -> list[int]:
@@ -114,7 +116,7 @@ def _left(deadline: float) -> float:
     return max(0.0, deadline - time.monotonic())
 
 
-def _wait(
+def wait_until_nothing_is_missing(
     store: MetaStore, find_missing: Callable[[Snapshot], str], timeout: float | None, on_wait: OnWait | None
 ) -> Snapshot:
     """The first consistent snapshot in which nothing is missing. Outlasts an outage: etcd may be restarting, too."""

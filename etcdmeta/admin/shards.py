@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
+from functools import partial
 
+from etcdmeta.admin.hints import names_cluster
+from etcdmeta.admin.maintenance import OnWait, wait_until_nothing_is_missing
+from etcdmeta.admin.operator import Operator
 from etcdmeta.admin.prepared import PreparedChange
+from etcdmeta.admin.verification import verify_shards
+from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import InvalidInput, NodeUnavailable
 from etcdmeta.model.advice import part_to_start
-from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.damage import must_step_back
+from etcdmeta.model.damaged_copies import find_shards_served_damaged
+from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import Move
@@ -19,7 +27,8 @@ from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import choose_first_owners
 from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data
 from etcdmeta.report.shard_status import check_no_plan_adds_owner
-from etcdmeta.report.text import describe_copy, format_time_to_second
+from etcdmeta.report.text import describe_copy, format_time_to_second, list_some
+from etcdmeta.report.verification import VerificationProgress, VerificationResult
 from etcdmeta.store import MetaStore
 from etcdmeta.store.arguments import parse_enum
 from etcdmeta.store.reading import require_cluster
@@ -92,6 +101,87 @@ def prepare_first_owners(
     return PreparedChange(store, commands, question, warnings, together=_OWNERS_PER_TRANSACTION)
 
 
+def prepare_damage_acceptance(store: MetaStore, shards: Collection[int] | None = None) -> PreparedChange:
+    """Prepare to give up the damaged parts of each shard whose only serving copy is damaged.
+
+    Its owner then serves the rest, and can be the source of a repair. Call `merge_after_damage` afterwards.
+    ``shards``: only these ids. There are no ``commands`` for a shard that has an intact owner, even one that is down,
+    nor if its damaged owner is down, or if the loss is accepted already. Raises `InvalidInput`, `ShardNotFound`.
+    """
+    snapshot = require_cluster(store, store.snapshot())
+    chosen, waiting = {}, []
+    for shard in _find_without_intact_copy(snapshot, shards):
+        owners = shard.serving_owners(snapshot)
+        if not owners:
+            waiting.append(shard.id)
+        elif not any(owner.damage_accepted for owner in owners):
+            chosen[shard.id] = owners[0]  # any other damaged owner shares its rows, and then heals from this one
+    warnings = []
+    if waiting:
+        data = describe_shard_data(snapshot, waiting)
+        warnings.append(f"the only serving copy of {data} is damaged, and its node is down: start it first")
+    if not chosen:
+        return PreparedChange(store, [], warnings=warnings)
+    commands = [AcceptDamage(shard_id=shard_id, node_id=owner.node_id) for shard_id, owner in chosen.items()]
+    store.plan(commands[0])  # raises errors before anybody is asked
+    others = {owner.node_id for shard_id in chosen for owner in snapshot.shard(shard_id).owners}
+    if down := sorted(node_id for node_id in others if snapshot.is_live(node_id) is False):
+        nodes = list_some([f"n{node_id}" for node_id in down])
+        warnings.append(f"owners that are down may have points that are damaged here: start {nodes} first, if you can")
+    causes = list_some(list(dict.fromkeys(f"n{owner.node_id}: {owner.damage}" for owner in chosen.values())))
+    question = (
+        f"the only serving copy of {describe_shard_data(snapshot, chosen)} is damaged ({causes}); this removes the "
+        "damaged parts and merges all copies; points that no node has intact are lost"
+    )
+    return PreparedChange(store, commands, question, warnings, together=_OWNERS_PER_TRANSACTION)
+
+
+def find_accepted_damage(snapshot: Snapshot, shards: Collection[int] | None = None) -> list[int]:
+    """The ids of the shards whose loss is accepted, and whose live owner has not removed the damaged parts yet."""
+    found = _find_without_intact_copy(snapshot, shards)
+    return [shard.id for shard in found if any(owner.damage_accepted for owner in shard.serving_owners(snapshot))]
+
+
+@names_cluster
+def merge_after_damage(
+    store: MetaStore, shards: Collection[int], *, timeout: float | None = None, on_wait: OnWait | None = None
+) -> VerificationResult:
+    """Wait until the owners have removed the damaged parts that were given up. Then bring all copies together.
+
+    Returns the result of `verify_shards`, which names the shards that could not be merged. The wait ends early for
+    an owner that goes down. ``on_wait`` is told the progress of both steps.
+    Raises `InvalidInput`, `ShardNotFound`, `WaitTimedOut`.
+    """
+    _check_shard_ids(shards)
+    operator = Operator(store, timeout)
+    wait_until_nothing_is_missing(store, partial(_describe_unhealed, shards), timeout, on_wait)
+
+    def report(progress: VerificationProgress) -> None:
+        if on_wait is not None:
+            on_wait(progress.describe())
+
+    return verify_shards(store, shards, report=report, timeout=operator.seconds_left())
+
+
+def _describe_unhealed(shard_ids: Collection[int], snapshot: Snapshot) -> str:
+    """A second damaged owner must step back first, because nothing can be compared with it while it serves."""
+    waiting = set()
+    for shard in map(snapshot.shard, find_shards_served_damaged(snapshot).intersection(shard_ids)):
+        for owner in shard.serving_owners(snapshot):
+            if owner.damage_accepted or (owner.damage and must_step_back(snapshot, shard, owner)):
+                waiting.add(shard.id)
+    return f"the damaged parts of {describe_shard_data(snapshot, waiting)} are not removed yet" if waiting else ""
+
+
+def _find_without_intact_copy(snapshot: Snapshot, shard_ids: Collection[int] | None) -> list[Shard]:
+    """Those of these shards, or of all, that are served only by damaged owners."""
+    _check_shard_ids(shard_ids)
+    found = find_shards_served_damaged(snapshot)
+    if shard_ids is not None:
+        found &= {snapshot.shard(shard_id).id for shard_id in shard_ids}
+    return [shard for shard in map(snapshot.shard, sorted(found)) if not shard.intact_owners()]
+
+
 def prepare_owner_status(
     store: MetaStore,
     shard: int,
@@ -114,12 +204,13 @@ def prepare_owner_status(
         reason=reason,
         force=force,
     )
-    serving = [owner.node_id for owner in snapshot.shard(shard).owners if owner.serves]
+    serving = snapshot.shard(shard).serving_owners()
+    others = [owner for owner in serving if owner.node_id != record.id]
     question = ""
-    if record.id in serving and status not in SERVING_STATUSES:
+    if len(others) < len(serving) and status not in SERVING_STATUSES:
         question = (
             f"node {record.id} ({record.host}) will no longer serve shard {shard}; "
-            f"{pluralize(len(serving) - 1, 'other owner')} will"
+            f"{pluralize(len(others), 'other owner')} will{_describe_damaged(others)}"
         )
     if status == OwnerStatus.COPYING:
         store.plan(command)  # its errors come first
@@ -182,14 +273,20 @@ def _describe_forced_owner(snapshot: Snapshot, shard_id: int, node_id: int) -> s
         text += ": its copy was not finished, so any may be missing"
     elif owner.since:
         text += f": at least all written since {format_time_to_second(owner.since)}"
+    if owner.damage:
+        text += f"; its copy is damaged ({owner.damage}), and the damaged parts are given up, too"
     others = [f"n{other.node_id} ({other.status})" for other in shard.owners if other.status != OwnerStatus.FAILED]
     return text + (f"; {', '.join(others)} will be set to failed" if others else "")
 
 
+def _describe_damaged(owners: Collection[ShardOwner]) -> str:
+    return "".join(f", but the copy on node {owner.node_id} is damaged" for owner in owners if owner.damage)
+
+
 def _describe_remaining_owners(snapshot: Snapshot, shard_id: int, node_id: int) -> str:
     others = [owner for owner in snapshot.shard(shard_id).owners if owner.node_id != node_id]
-    if serving := sum(owner.serves for owner in others):
-        return f"{pluralize(serving, 'owner')} will serve it"
+    if serving := [owner for owner in others if owner.serves]:
+        return f"{pluralize(len(serving), 'owner')} will serve it{_describe_damaged(serving)}"
     if others:
         return "no owner will serve it"
     text, group = "no owner is left, and its data is lost", snapshot.find_group_of_shard(shard_id)

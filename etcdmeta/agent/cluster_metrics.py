@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from prometheus_client.core import Metric
 
 from etcdmeta.agent.etcd_usage import EtcdUsage
-from etcdmeta.agent.metric_families import gauge
+from etcdmeta.agent.metric_families import counter, gauge
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.health import Health
 from etcdmeta.model.kept_files import kept_files
 from etcdmeta.model.plans import PlanState
 from etcdmeta.placement.obstacles import find_blocked_plans
+from etcdmeta.report.shard_checks import count_blocked_hand_overs, count_repaired_rows, count_verification_problems
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.troubles import count_down_nodes, count_shard_troubles
@@ -42,6 +43,13 @@ def trouble_metrics(view: StatusView) -> Iterator[Metric]:
     yield gauge(
         "kept_files_unknown_nodes", "Nodes that have not reported their files after a restore.", kept.count(None)
     )
+    # A sum would fall when a node is removed, which Prometheus takes for a restart of the counter.
+    text = "Rows that a node's verification has given to owners that lacked them."
+    yield counter("repaired_rows", text, count_repaired_rows(snapshot), "node")
+    text = "Shards whose last verification has left a problem, as far as the nodes record them."
+    yield gauge("verification_problems", text, count_verification_problems(snapshot), "cause")
+    text = "Leftover copies of shards that stay, because their nodes cannot hand them over."
+    yield gauge("blocked_hand_overs", text, count_blocked_hand_overs(snapshot))
 
 
 def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:

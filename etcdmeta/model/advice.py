@@ -14,10 +14,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
+from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Liveness, Node
 from etcdmeta.model.health import (
     CATCHING_UP,
+    DAMAGED,
     Health,
     NodeAvailability,
     OwnerDetails,
@@ -144,10 +146,10 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         return [CHECK_ETCD]
     shard, down, targets = status.shard_id, _down_nodes(status), _target_nodes(snapshot)
     advice = advise_on_down_nodes(snapshot, down, now)
-    copies = [owner for owner in status.owners if owner.condition in (OwnerStatus.COPYING, CATCHING_UP)]
+    copies = [owner for owner in status.owners if _gets_copy(owner)]
     sources = [owner.node_id for owner in status.owners if owner.serves]
     # An owner that catches up chooses another source by itself.
-    blocked = [o for o in copies if o.stalled or not (sources if o.catching_up else o.record.source in sources)]
+    blocked = [o for o in copies if o.stalled or not (sources if _is_behind(o) else o.record.source in sources)]
     advice += _advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
     active = {planned.plan.id: planned.plan.state for planned in plans if not planned.is_settled}
     for owner in blocked if sources else ():
@@ -159,7 +161,9 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         advice += _add_node_or_lower_replicas(status)
     if status.owners and all(owner.status in _INCOMPLETE for owner in status.owners):
         return advice + _give_up_data(status, plans)
-    if not sources and (complete := [f"n{o.node_id}" for o in status.owners if o.record.serves]):
+    if is_served_only_damaged(status):
+        return advice + _advise_on_last_damaged_copy(status)
+    if not sources and (complete := [f"n{o.node_id}" for o in status.owners if o.record.has_intact_copy]):
         advice += _force_best_copy(status, f"only if the data of {' and '.join(complete)} is gone for good")
     if active:
         for plan_id, state in active.items():
@@ -173,7 +177,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     elif _is_repairable(status, targets):
         advice.append(Advice(f"etcdmeta shard repair {shard}", f"only if n{down[0]} is gone for good" if down else ""))
     elif sources:
-        failed = [o.node_id for o in status.owners if o.shown_status == OwnerStatus.FAILED and o.node_id in targets]
+        failed = [o.node_id for o in status.owners if o.has_failed and o.node_id in targets]
         advice += [Advice(f"etcdmeta shard copy {shard} --from {sources[0]} --to {node}") for node in failed]
     if copies and not blocked:
         goal = "ok" if status.ready + len(copies) == status.wanted else "active"
@@ -192,6 +196,38 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     return advise_on_down_nodes(
         snapshot, [n.id for n in snapshot.nodes() if n.takes_shards and n.id not in targets], now
     )
+
+
+def is_served_only_damaged(status: ShardStatus) -> bool:
+    """Whether the shard has serving owners by their status, and all of them are damaged."""
+    serving = [owner.record for owner in status.owners if owner.record.serves]
+    return bool(serving) and all(record.damage for record in serving)
+
+
+def _advise_on_last_damaged_copy(status: ShardStatus) -> list[Advice]:
+    serving = [owner for owner in status.owners if owner.record.serves]
+    repair = f"etcdmeta shard repair {status.shard_id}"
+    if not any(owner.is_up for owner in serving):
+        node = f"n{serving[0].node_id}"
+        forced = _force_best_copy(status, f"only if the data of {node} is gone for good")
+        return [Advice(repair, f"when {node} is back; gives up what no copy has intact"), *forced]
+    if any(owner.record.damage_accepted for owner in serving):
+        return [Advice(repair, "the loss is accepted; waits, then merges all copies")]
+    return [Advice(repair, "merges all copies; gives up what none has intact")]
+
+
+def _gets_copy(owner: OwnerDetails) -> bool:
+    """Whether the owner's node is up, and copies the shard or is expected to."""
+    if owner.condition == DAMAGED:
+        return owner.is_up and not owner.has_failed
+    return owner.condition in (OwnerStatus.COPYING, CATCHING_UP)
+
+
+def _is_behind(owner: OwnerDetails) -> bool:
+    """Whether the owner's node is up, and is expected to catch up. A damaged owner that still serves is about to."""
+    if owner.condition == DAMAGED:
+        return owner.is_up and (owner.catching_up or owner.record.serves)
+    return owner.condition == CATCHING_UP
 
 
 def _advise_on_draining_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int]) -> Iterator[Advice]:
@@ -214,18 +250,16 @@ def _advise_on_catching_up(
     failures_by_node: defaultdict[int, Counter[str]] = defaultdict(Counter)
     for status, number in counted:
         for owner in status.owners:
-            if status.ready and owner.condition == CATCHING_UP:
+            if status.ready and _is_behind(owner):
                 by_node.setdefault(owner.node_id, []).append((status, owner))
                 if owner.catch_up_failure:
                     failures_by_node[owner.node_id][owner.catch_up_failure] += number
     advice, repairs, unaided = [], [], []
     for node_id, owned in sorted(by_node.items()):
         node = snapshot.node(node_id)
-        waiting = [status for status, owner in owned if owner.status == OwnerStatus.FAILED]
-        if waiting and not node.uses_gate:
-            source = next(owner.node_id for owner in waiting[0].owners if owner.serves)
-            command = f"etcdmeta shard copy {waiting[0].shard_id} --from {source} --to {node_id}"
-            advice.append(Advice(command, f"n{node_id} has no gate, so it does not catch up by itself"))
+        needs = (_find_help_to_catch_up(snapshot, status, owner) for status, owner in owned)
+        if needed := next(filter(None, needs), None):
+            advice.append(needed)
         elif failures := failures_by_node[node_id]:
             text = (
                 f"n{node_id} ({node.host}) could not catch up at {pluralize(failures.total(), 'shard')}: "
@@ -237,10 +271,30 @@ def _advise_on_catching_up(
                 Advice(f"etcdmeta shard repair {s.shard_id}", f"replaces n{node_id}") for s in islice(hopeless, 1)
             ]
         elif not any(owner.stalled for _, owner in owned):
+            is_damaged = any(owner.record.damage for _, owner in owned)
+            what = "has a damaged copy, which heals" if is_damaged else "missed writes and catches up"
             condition = "" if snapshot.is_live(node_id) else " if its database runs"
-            text = f"n{node_id} missed writes and catches up by itself: no operator is needed{condition}."
-            unaided.append(Advice(remark=text))
-    return [*advice, *unaided][:max_nodes] + repairs[:1]
+            text = f"n{node_id} {what} by itself: no operator is needed{condition}."
+            unaided.append(Advice(remark=text + " If this recurs, check its disk." * is_damaged))
+    return [*dict.fromkeys(advice), *unaided][:max_nodes] + repairs[:1]
+
+
+def _find_help_to_catch_up(snapshot: Snapshot, status: ShardStatus, owner: OwnerDetails) -> Advice | None:
+    """For an owner that has a source. None if nothing lasting keeps it from catching up by itself."""
+    if owner.status != OwnerStatus.FAILED:
+        return None
+    node = f"n{owner.node_id}"
+    match why_no_catch_up(snapshot, snapshot.shard(status.shard_id), owner.record):
+        case NoCatchUp.NO_GATE:
+            source = next(other.node_id for other in status.owners if other.serves)
+            command = f"etcdmeta shard copy {status.shard_id} --from {source} --to {owner.node_id}"
+            return Advice(command, f"{node} has no gate, so it does not catch up by itself")
+        case NoCatchUp.READ_ONLY:
+            return Advice("etcdmeta cluster read-only off", "until then, no owner can catch up")
+        case NoCatchUp.LEFT_TO_PLAN:
+            return Advice(remark=f"{node} missed writes during its first copy, which only its plan repeats.")
+        case _:
+            return None
 
 
 def _has_free_node(snapshot: Snapshot, status: ShardStatus) -> bool:
@@ -250,19 +304,23 @@ def _has_free_node(snapshot: Snapshot, status: ShardStatus) -> bool:
 def _force_best_copy(status: ShardStatus, condition: str) -> list[Advice]:
     """Offer the failed owner that probably has most points: it had a complete copy, and was the last to fail."""
 
-    def rank(owner: OwnerDetails) -> tuple[bool, bool, bool, int]:
+    def rank(owner: OwnerDetails) -> tuple[bool, bool, bool, bool, int]:
         record = owner.record
         served_until_failure = record.source is None
         was_complete = served_until_failure or (record.is_catching_up and record.has_served)
         # An owner that only missed writes has an intact disk.
-        return was_complete, record.is_catching_up, served_until_failure, record.since or 0
+        return was_complete, not record.damage, record.is_catching_up, served_until_failure, record.since or 0
 
     failed = [o for o in status.owners if o.status == OwnerStatus.FAILED and o.availability not in _UNREACHABLE]
     if not failed:
         return []
-    best = max(failed, key=rank).node_id
-    command = f"etcdmeta shard set-status {status.shard_id} {best} active --force --reason 'best copy left'"
-    return [Advice(command, f"{condition}; gives up the points that n{best} lacks")]
+    best = max(failed, key=rank).record
+    command = f"etcdmeta shard set-status {status.shard_id} {best.node_id} active --force --reason 'best copy left'"
+    lost = f"the points that n{best.node_id} lacks" + ", and its damaged ones" * bool(best.damage)
+    advice = [Advice(command, f"{condition}; gives up {lost}")]
+    if len(status.owners) > 1:
+        advice.append(Advice(f"etcdmeta shard verify {status.shard_id}", "afterwards; brings the copies together"))
+    return advice
 
 
 def _cancel_copy(status: ShardStatus, owner: OwnerDetails, plans: Iterable[PlannedMove]) -> Advice:
@@ -280,9 +338,11 @@ def _cancel_copy(status: ShardStatus, owner: OwnerDetails, plans: Iterable[Plann
 def _give_up_data(status: ShardStatus, plans: Sequence[PlannedMove]) -> list[Advice]:
     """For a shard of which no owner has a complete copy. Only a shard without owners can get an empty one."""
     forced = _force_best_copy(status, "if its files are usable")
+    is_damaged = all(owner.record.damage for owner in status.owners)
+    state = "Every copy is damaged, and none can heal" if is_damaged else "No owner has a complete copy"
     return [
         Advice(f"etcdmeta shard timeline {status.shard_id}", "shows which nodes had the data"),
-        Advice(remark="No owner has a complete copy. Save the files that are left."),
+        Advice(remark=f"{state}. Save the files that are left."),
         *forced,
         Advice(remark="Otherwise give all its data up:" if forced else "Then give the data up:"),
         *(Advice(_cancel_copy(status, owner, plans).command) for owner in status.owners),
@@ -310,7 +370,7 @@ def _is_repairable(status: ShardStatus, targets: set[int]) -> bool:
     if not status.ready or status.health is Health.OK:
         return False
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
-    lost = {o.node_id for o in staying if o.availability in _UNREACHABLE or o.shown_status == OwnerStatus.FAILED}
+    lost = {o.node_id for o in staying if o.availability in _UNREACHABLE or o.has_failed}
     if lost & targets or (lost and status.ready >= status.wanted):
         return True
     return bool((lost or len(staying) < status.wanted) and targets - {owner.node_id for owner in status.owners})
@@ -350,7 +410,7 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     if not shards:
         yield Advice(f"etcdmeta node remove {node.id}", "only if it was rebuilt, or is gone for good")
         return
-    last_copies = sum(n for shard, n in counted if [o.node_id for o in shard.owners if o.record.serves] == [node.id])
+    last_copies = sum(number for shard, number in counted if _has_last_copy(shard, node.id))
     if all(shard.ready for shard in shards):
         if spare := [target for target in sorted(targets) if not counts.get(target)]:
             yield Advice(f"etcdmeta node replace {node.id} {spare[-1]}", "only if it is gone for good")
@@ -378,6 +438,13 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     yield Advice("etcdmeta shard repair", "after its agent has started as a new node")
 
 
+def _has_last_copy(status: ShardStatus, node_id: int) -> bool:
+    """Whether no other serving owner is as good as this node. A damaged copy cannot replace an intact one."""
+    serving = [owner.record for owner in status.owners if owner.record.serves]
+    best = [record for record in serving if not record.damage] or serving
+    return [record.node_id for record in best] == [node_id]
+
+
 def advise_on_flapping(reports: Sequence[Liveness]) -> list[Advice]:
     """``reports``: those of the nodes that are flapping, at least one."""
     end = max(sorted(report.interruptions)[-FLAPPING_COUNT] for report in reports) + FLAPPING_WINDOW
@@ -398,7 +465,7 @@ def part_to_start(snapshot: Snapshot, node_id: int) -> str:
 
 def _serves_on_return(status: ShardStatus, node_id: int) -> bool:
     owner = next(owner.record for owner in status.owners if owner.node_id == node_id)
-    return owner.serves or (owner.is_catching_up and status.ready > 0)
+    return owner.has_intact_copy or ((owner.serves or owner.is_catching_up) and status.ready > 0)
 
 
 def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:

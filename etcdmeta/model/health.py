@@ -3,10 +3,11 @@
 Everything here is calculated from one snapshot and the current time.
 
 - An owner **serves** a shard if its status is active or leaving and its node is live. If the node never reported its
-  liveness, only the status counts.
+  liveness, only the status counts. A damaged owner does not count, even while it answers the reads that it can.
 - **Health** (`Health`, the worst applicable value): `unavailable`, no owner serves the shard; `unknown`, the snapshot
-  is older than the caller accepts; `degraded`, fewer owners serve it than the retention policy requires; `orphan`, an
-  owner's node was removed; `surplus`, more owners serve it than required, and none is leaving; `ok`.
+  is older than the caller accepts; `degraded`, fewer owners serve it than the retention policy requires, or one is
+  damaged; `orphan`, an owner's node was removed; `surplus`, more owners serve it than required, and none is leaving;
+  `ok`.
 - **Heat** (`Heat`): `hot`, the shard group accepts points with the current time; `warm`, it will do so later;
   `expiring`, it expires within the duration of one shard group; `cold`, none of these.
 
@@ -21,6 +22,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
+from etcdmeta.model.catch_up import is_unwanted_copy
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import (
     CopyProgress,
@@ -40,6 +42,8 @@ COPY_STALL_TIMEOUT = 60 * SECOND
 """Nanoseconds without a progress report after which a copy is shown as stalled. Nodes report every 5 s."""
 CATCHING_UP = "catching-up"
 """What is shown in place of the status of an owner that has missed writes; see `can_catch_up`."""
+DAMAGED = "damaged"
+"""What is shown in place of the status of an owner whose node has found its copy damaged, until that has healed."""
 
 
 class Health(StrEnum):
@@ -100,7 +104,14 @@ def can_catch_up(shard: Shard, owner: ShardOwner) -> bool:
 
 def shown_status(owner: ShardOwner) -> str:
     """The status of an owner for people."""
+    if owner.damage:
+        return DAMAGED
     return CATCHING_UP if owner.is_catching_up else str(owner.status)
+
+
+def shown_reason(owner: ShardOwner) -> str:
+    """What explains the `shown_status`; it may be empty."""
+    return owner.damage or owner.reason
 
 
 class OwnerDetails(NamedTuple):
@@ -108,8 +119,8 @@ class OwnerDetails(NamedTuple):
 
     ``progress`` is that of the current attempt to copy the shard, if there is one. ``down_since`` is when the node was
     seen to go down (nanoseconds), None if unknown. ``stalled``: the owner is copying, and has made no progress for
-    `COPY_STALL_TIMEOUT` although its node is not down. ``catching_up``: see `can_catch_up`. ``database_problem``: set
-    if its node is down because of its database.
+    `COPY_STALL_TIMEOUT` although its node is not down. ``catching_up``: see `can_catch_up`; false also for a first
+    copy to a node that is being emptied. ``database_problem``: set if its node is down because of its database.
     """
 
     record: ShardOwner
@@ -131,8 +142,20 @@ class OwnerDetails(NamedTuple):
 
     @property
     def shown_status(self) -> str:
-        """The status, or `CATCHING_UP`."""
+        """The status, or `DAMAGED`, or `CATCHING_UP`."""
+        if self.record.damage:
+            return DAMAGED
         return CATCHING_UP if self.catching_up else str(self.status)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the owner is failed, and does not catch up by itself."""
+        return self.status == OwnerStatus.FAILED and not self.catching_up
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the owner's node may be running."""
+        return self.availability in _MAY_BE_UP
 
     @property
     def node_state(self) -> str:
@@ -143,20 +166,21 @@ class OwnerDetails(NamedTuple):
     def catch_up_failure(self) -> str:
         """Why the last try to catch up has failed. Empty before the first one, which sets a source, and during one."""
         has_failed = self.catching_up and self.status == OwnerStatus.FAILED and self.record.source is not None
-        return self.record.reason if has_failed else ""
+        is_new_damage = self.record.damage and self.record.reason == DAMAGED  # no try has failed: it was marked again
+        return self.record.reason if has_failed and not is_new_damage else ""
 
     @property
     def condition(self) -> str:
         """The most important fact about the owner: `shown_status`, or ``gone`` or ``down``, which are about its node.
 
         ``unknown`` is a status that only a newer version of etcdmeta knows. A failed owner is ``failed`` even while its
-        node is down, because it does not serve when the node is back.
+        node is down, because it does not serve when the node is back. The same holds for a damaged one.
         """
         if self.availability is NodeAvailability.GONE:
             return "gone"
         if self.status not in OWNER_STATUSES:
             return "unknown"
-        if self.availability is NodeAvailability.DOWN and self.shown_status != OwnerStatus.FAILED:
+        if self.availability is NodeAvailability.DOWN and self.shown_status not in (OwnerStatus.FAILED, DAMAGED):
             return "down"
         return self.shown_status
 
@@ -235,6 +259,7 @@ class ShardStatusBuilder:
         down_databases: Sequence[Liveness] = (),
     ) -> None:
         self._reports = reports
+        self._nodes = nodes
         self._now = now
         self._stale = stale
         self._down_since = {n.id: n.down_since for n in nodes.values() if n.down_since and not reports.is_live(n.id)}
@@ -322,7 +347,7 @@ class ShardStatusBuilder:
 
     def _build_owner(self, shard: Shard, owner: ShardOwner) -> OwnerDetails:
         availability = self.availability.get(owner.node_id, NodeAvailability.GONE)
-        serves = owner.serves and availability in _MAY_BE_UP
+        serves = owner.has_intact_copy and availability in _MAY_BE_UP
         progress, stalled = None, False
         if owner.status == OwnerStatus.COPYING:
             progress = self._reports.progress(shard.id, owner.node_id)
@@ -340,7 +365,7 @@ class ShardStatusBuilder:
             progress,
             self._down_since.get(owner.node_id),
             stalled,
-            can_catch_up(shard, owner),
+            can_catch_up(shard, owner) and not is_unwanted_copy(self._nodes.get(owner.node_id), owner),
             self._database_problems.get(owner.node_id, ""),
         )
 
@@ -379,24 +404,26 @@ class ShardStatusBuilder:
         """Everything unusual about the shard, in the order of its owners. Empty if there is nothing."""
         if not owners:
             return "no owners"
-        problems = [text for owner in owners if (text := self._describe_owner_problem(owner))]
+        problems = [text for owner in owners if (text := self._describe_owner_problem(owner, ready))]
         if len(owners) < wanted:
             problems.append(f"the policy wants {wanted} owners")
         elif ready > wanted and not problems:
             problems.append(f"the policy wants {wanted} owner{'s' * (wanted != 1)}")
         return " · ".join(problems)
 
-    def _describe_owner_problem(self, owner: OwnerDetails) -> str:
+    def _describe_owner_problem(self, owner: OwnerDetails, ready: int) -> str:
         record, condition = owner.record, owner.condition
         node = f"n{record.node_id}"
         if condition == "gone":
             return f"{node}: node gone"
         if condition == "down":
-            text = (
-                f"{node}: {'database ' * bool(owner.database_problem)}down{self._format_time_since(owner.down_since)}"
-            )
+            text = f"{node}: {self._describe_downtime(owner)}"
             return f"{text}, must catch up" if owner.catching_up else text
+        if condition == DAMAGED:
+            return ", ".join(filter(None, [f"{node}: damaged ({record.damage})", self._describe_healing(owner, ready)]))
         if condition == CATCHING_UP:
+            if not ready and owner.status == OwnerStatus.FAILED:
+                return f"{node} must catch up, and has no source"
             if owner.catch_up_failure:
                 return f"{node} is catching up, last try failed ({owner.catch_up_failure})"
             return f"{node} is catching up{self._describe_copy(owner)}"
@@ -404,6 +431,21 @@ class ShardStatusBuilder:
         reason = f" ({record.reason})" if record.reason else ""
         text = problem.format(node=node, reason=reason, status=str(record.status))
         return text + self._describe_copy(owner) if condition == OwnerStatus.COPYING else text
+
+    def _describe_downtime(self, owner: OwnerDetails) -> str:
+        return f"{'database ' * bool(owner.database_problem)}down{self._format_time_since(owner.down_since)}"
+
+    def _describe_healing(self, owner: OwnerDetails, ready: int) -> str:
+        """What a damaged owner does now. Empty if it does nothing."""
+        if owner.availability is NodeAvailability.DOWN:
+            return self._describe_downtime(owner)
+        if owner.record.serves:
+            return "steps back" if ready else "refuses the reads that touch the damage"
+        if owner.status == OwnerStatus.COPYING:
+            return f"heals{self._describe_copy(owner)}"
+        if owner.catch_up_failure:
+            return f"last try to heal failed ({owner.catch_up_failure})"
+        return "heals by itself" if owner.catching_up and ready else ""
 
     def _describe_copy(self, details: OwnerDetails) -> str:
         """The source of a copy, and whether the copy makes progress."""
@@ -430,7 +472,7 @@ def health_of(owners: tuple[OwnerDetails, ...], ready: int, wanted: int) -> Heal
     """The health of a shard, if the snapshot is recent enough."""
     if ready == 0:
         return Health.UNAVAILABLE
-    if ready < wanted:
+    if ready < wanted or any(owner.condition == DAMAGED for owner in owners):
         return Health.DEGRADED
     if any(owner.availability is NodeAvailability.GONE for owner in owners):
         return Health.ORPHAN

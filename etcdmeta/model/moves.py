@@ -15,6 +15,8 @@ new owner, the move stays copied or done, and the old owner stays until the new 
 owner, it is removed when one that serves would be. It need not catch up first, or a node with a full disk could never
 be drained.
 
+A damaged owner is never a source, and never counts as the copy for which another one is removed.
+
 The liveness of the nodes only decides whether a move waits. The safety of a step does not depend on it: the commands
 check the owners' statuses, and compare them in their transaction.
 """
@@ -117,9 +119,9 @@ def assess_move(snapshot: Snapshot, plan: MovePlan, move: Move) -> MoveAssessmen
     else:
         return MoveAssessment(state, None, f"plan {plan.id} is {plan.state}")
     drops_copy = assessment.next_step in {MoveStep.CANCEL_COPY, MoveStep.REMOVE_INCOMPLETE}
-    if drops_copy and not any(owner.serves for owner in found[1].owners):
+    if drops_copy and not found[1].intact_owners():
         # Even a failed copy may be the only one whose data can still be saved. Only an operator may remove it.
-        reason = f"no node serves shard {move.shard_id}, so the plan removes none of its copies"
+        reason = f"{_describe_no_intact_copy(found[1])}, so the plan removes none of its copies"
         return MoveAssessment(state, None, reason if is_running else "")
     return assessment
 
@@ -185,7 +187,7 @@ def nodes_in_active_moves(snapshot: Snapshot) -> defaultdict[int, set[int]]:
 
 
 def choose_source(snapshot: Snapshot, move: Move, load: CopyLoad) -> int | None:
-    """The best node to copy the shard from. None if no node that is up serves the shard.
+    """The best node to copy the shard from. None if no node that is up serves an intact copy.
 
     Among the `allowed_sources`, these criteria decide, in this order: the last attempt did not fail from this source;
     the plan names it; it is not leaving, because it would have to stay until the copy is done; it is the source of the
@@ -207,9 +209,9 @@ def choose_source(snapshot: Snapshot, move: Move, load: CopyLoad) -> int | None:
 def allowed_sources(snapshot: Snapshot, move: Move) -> Sequence[ShardOwner]:
     """The owners from which a plan may copy the shard now.
 
-    If the old owner serves on a node that is up, it is the only one, even if it is busy: it may have points that the
-    others lack, and the move deletes its copy. The exceptions are a source that the move names, and a copy that failed
-    between nodes that use the gate, where all serving owners have all points.
+    If the old owner serves an intact copy on a node that is up, it is the only one, even if it is busy: it may have
+    points that the others lack, and the move deletes its copy. The exceptions are a source that the move names, and a
+    copy that failed between nodes that use the gate, where all serving owners have all points.
     """
     found = find_live_shard(snapshot, move.shard_id)
     if found is None:
@@ -285,7 +287,8 @@ def _assess_running(
     if new_owner is not None and new_owner.is_catching_up:
         if snapshot.is_live(move.to_node) is False:
             return MoveAssessment(state, None, describe_down(snapshot, move.to_node, "the new owner"))
-        return MoveAssessment(state, None, f"the new owner, node {move.to_node}, is catching up")
+        doing = "is damaged, and must heal first" if new_owner.damage else "is catching up"
+        return MoveAssessment(state, None, f"the new owner, node {move.to_node}, {doing}")
     if old_owner.status in {OwnerStatus.COPYING, OwnerStatus.FAILED}:
         will_serve = _will_serve_again(snapshot, old_owner)
         reason = _removal_blocked_reason(snapshot, group, shard, old_owner, move) if will_serve else ""
@@ -335,13 +338,19 @@ def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
         return describe_down(snapshot, move.to_node)
     if _source_owners(snapshot, shard, move.to_node):
         return ""
-    serving = [owner.node_id for owner in shard.owners if owner.serves and owner.node_id != move.to_node]
+    serving = [owner.node_id for owner in shard.intact_owners() if owner.node_id != move.to_node]
     if not serving:
-        return f"no node serves shard {shard.id}, so there is nothing to copy from"
+        return f"{_describe_no_intact_copy(shard)}, so there is nothing to copy from"
     if any(map(snapshot.database_problem, serving)):
         return f"shard {shard.id} cannot be copied now: {', '.join(describe_down(snapshot, n) for n in serving)}"
     are = "is" if len(serving) == 1 else "are"
     return f"shard {shard.id} cannot be copied now: {_format_nodes(serving)}, which could be the source, {are} down"
+
+
+def _describe_no_intact_copy(shard: Shard) -> str:
+    if shard.serving_owners():
+        return f"the only serving copy of shard {shard.id} is damaged"
+    return f"no node serves shard {shard.id}"
 
 
 def _removal_blocked_reason(
@@ -362,10 +371,12 @@ def _removal_blocked_reason(
     wanted = snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas
     is_up = snapshot.is_live(old_owner.node_id) is not False
     behind = [owner.node_id for owner in others if _will_serve_again(snapshot, owner) and not owner.keeps_failing]
-    if is_up and behind and len(active) < wanted:
+    if is_up and behind and len(active) < wanted and shard.intact_owners():
         return f"{_format_nodes(behind)} must catch up with shard {shard.id} first"
     if move.to_node:
         new_owner = shard.owner(move.to_node)
+        if new_owner is not None and new_owner.damage:
+            return f"the new owner, node {move.to_node}, is damaged"
         if new_owner is None or not new_owner.is_replica:
             return f"the new owner, node {move.to_node}, is leaving the shard itself"
         if snapshot.is_live(move.to_node) is False:
@@ -413,7 +424,7 @@ def _failed_source(shard: Shard, move: Move) -> int | None:
 
 
 def _source_owners(snapshot: Snapshot, shard: Shard, target: int) -> Sequence[ShardOwner]:
-    return [owner for owner in shard.serving_owners(snapshot) if owner.node_id != target]
+    return [owner for owner in shard.intact_owners(snapshot) if owner.node_id != target]
 
 
 def _can_become_owner(snapshot: Snapshot, node_id: int) -> bool:

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterator
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from etcdmeta.model.catch_up import is_unwanted_copy
+from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, assess_move, move_state, needs_new_target
@@ -60,6 +62,7 @@ def find_doubtful_moves(snapshot: Snapshot, plan_id: int) -> Iterator[tuple[int,
     tables = snapshot.tables
     up = {node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is not False}
     targets = {node.id for node in snapshot.nodes() if node.takes_shards} & up
+    damaged = find_shards_served_damaged(snapshot)
     group_id, shards = 0, {}
     for number, move in enumerate(snapshot.plan_moves(plan_id)):
         if (found := tables.shards.get(move.shard_id)) is None:
@@ -67,7 +70,8 @@ def find_doubtful_moves(snapshot: Snapshot, plan_id: int) -> Iterator[tuple[int,
         if found != group_id:
             group_id, shards = found, dict(snapshot.decoder.group_placements(tables.groups[found][0]))
         owners = shards.get(move.shard_id)
-        if not (owners and move.to_node in targets and up >= owners.keys() and {*owners.values()} <= SERVING_STATUSES):
+        all_serve = owners and up >= owners.keys() and {*owners.values()} <= SERVING_STATUSES
+        if not all_serve or move.to_node not in targets or move.shard_id in damaged:
             yield number, move
 
 
@@ -78,7 +82,7 @@ def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Colle
     if move_state(snapshot, move) in SETTLED_MOVE_STATES:
         return None
     shard = snapshot.shard(move.shard_id)
-    sources = {owner.node_id for owner in shard.serving_owners(snapshot)}
+    sources = {owner.node_id for owner in shard.intact_owners(snapshot)}
     if not sources:
         return None
     if not move.to_node:
@@ -94,7 +98,10 @@ def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Colle
     if new is None:
         return Retargeting(cause, move.from_node)
     # A repair without an old owner copies over the files of a failed owner, which may be worth saving.
-    keeps_target = (plan.kind == PlanKind.REPAIR or move.from_node) if old is None else new.serves and not old.serves
+    if old is None:
+        keeps_target = plan.kind == PlanKind.REPAIR or bool(move.from_node)
+    else:
+        keeps_target = new.has_intact_copy and not old.has_intact_copy
     if keeps_target:
         return Retargeting(cause, move.to_node, 0 if old is None else move.from_node)
     return Retargeting(cause, move.from_node, move.to_node)
@@ -111,7 +118,11 @@ def may_still_succeed(snapshot: Snapshot, move: Move, now: int) -> bool:
 def _lacks_others(snapshot: Snapshot, shard: Shard, move: Move, lost: Collection[int]) -> bool:
     """Whether fewer other owners than the policy wants are active, or will be without further help."""
     coming = {owner.node_id for owner in shard.owners if owner.is_replica or owner.status == OwnerStatus.COPYING}
-    coming |= {owner.node_id for owner in shard.owners if owner.is_catching_up}
+    for owner in shard.owners:
+        if owner.is_catching_up and not is_unwanted_copy(snapshot.find_node(owner.node_id), owner):
+            coming.add(owner.node_id)
+        if owner.serves and owner.damage:
+            coming.add(owner.node_id)  # it is about to step back and catch up, because an intact owner is live
     coming -= {move.from_node, *lost, *(owner.node_id for owner in shard.owners if owner.keeps_failing)}
     group = snapshot.group_of_shard(shard.id)
     return len(coming) < snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas

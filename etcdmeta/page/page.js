@@ -116,6 +116,7 @@ function nodeCard(node, copies) {
       element("small", {}, count(node.owners, "shard")),
     ),
     node.databaseProblem && element("div", {}, element("small", {}, `database down: ${node.databaseProblem}`)),
+    node.damagedShards && element("div", {}, coloured("damaged", `▲ ${count(node.damagedShards, "shard")} damaged`)),
     node.downSince && element("small", {}, `since ${formatTime(node.downSince)}`),
     node.maintenanceUntil && element("div", {},
       element("small", {}, joined(`in maintenance until ${formatTime(node.maintenanceUntil)}`, node.maintenanceReason))),
@@ -124,10 +125,10 @@ function nodeCard(node, copies) {
   );
 }
 
-function copyProgress({ shardId, source, progress, catchingUp }) {
+function copyProgress({ shardId, source, progress, catchingUp, damage }) {
   const { fraction = null, secondsLeft = null } = progress ?? {};
   const facts = joined(
-    `${catchingUp ? "catching up " : ""}from n${source ?? "?"}`,
+    `${damage ? "damaged, heals " : catchingUp ? "catching up " : ""}from n${source ?? "?"}`,
     `${fraction === null ? "?" : Math.floor(Math.round(fraction * 1000) / 10)}\u00a0%`,
     secondsLeft && `${formatSeconds(secondsLeft)} left`,
   );
@@ -333,6 +334,7 @@ async function showStory() {
     part("Owners", story.owners.map(ownerStory)),
     part("Former owners", story.formerOwners.map(ownerStory)),
     story.gap && note(`The history is incomplete: ${story.gap}.`),
+    part("Verification", story.verification.map((text) => item(text))),
     part("Plans", story.plans.map((text) => item(text))),
     part("What to do", [adviceItems(story.advice)]),
   );

@@ -8,6 +8,8 @@ The layout assumes that all active plans have been carried out. Other rules:
 - A node whose liveness is unknown counts as live.
 - An owner that catches up on a live node needs no plan. It counts as active, or as copying if this is its first copy,
   but it is not a source. If it keeps failing, it counts as failed.
+- A damaged owner that still has a serving status is not a source either. It counts as catching up if it is about to,
+  and otherwise as failed.
 """
 
 from __future__ import annotations
@@ -18,6 +20,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from etcdmeta.model.catch_up import is_unwanted_copy
+from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.entities import ZONE_LABEL, Zone
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, MoveState, MoveStep, assess_move, needs_new_target
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
@@ -27,6 +31,7 @@ from etcdmeta.model.states import OWNER_STATUSES, REPLICA_STATUSES, SERVING_STAT
 NO_TARGET: Final = "no other node can take over"
 NO_SOURCE: Final = "no live node has a complete copy"
 """Why a shard is left out: there is nothing to copy from."""
+DAMAGED_SOURCE: Final = "the only serving copy is damaged"
 
 _NO_NODES: Final[frozenset[int]] = frozenset()
 
@@ -133,6 +138,7 @@ class ClusterLayout:
         """Reads the owners from the stored bytes, which is much faster than building a model of each group."""
         tables, decode_owners, load = self.snapshot.tables, self.snapshot.decoder.group_placements, self.load
         changes = self.active_plans.changes
+        damaged = find_shards_served_damaged(self.snapshot)
         policy_exists: dict[tuple[int, int], bool] = {}
         for group, row in sorted(tables.groups.items()):
             policy = row[3], row[4]
@@ -145,6 +151,8 @@ class ClusterLayout:
                 placement = self.placements[shard_id] = ShardPlacement(shard_id, group, policy, owners)
                 if not SERVING_STATUSES.issuperset(owners.values()):
                     self._read_catching_up(placement)
+                if shard_id in damaged:
+                    self._read_damage(placement)
                 for removed, added in changes.get(shard_id, ()) if changes else ():
                     placement.planned_nodes.discard(removed)
                     placement.planned_nodes |= {added} - {0}
@@ -159,8 +167,21 @@ class ClusterLayout:
                 self.failing_nodes.add(owner.node_id)
                 placement.owners[owner.node_id] = OwnerStatus.FAILED
             elif owner.is_catching_up and owner.node_id in self.live_nodes:
+                if is_unwanted_copy(self.snapshot.find_node(owner.node_id), owner):
+                    continue  # it never catches up
                 placement.catching_up |= {owner.node_id}
                 placement.owners[owner.node_id] = OwnerStatus.ACTIVE if owner.has_served else OwnerStatus.COPYING
+
+    def _read_damage(self, placement: ShardPlacement) -> None:
+        shard = self.snapshot.shard(placement.shard_id)
+        for owner in shard.serving_owners():
+            if not owner.damage:
+                continue
+            will_heal = owner.node_id in self.live_nodes and shard.intact_owners(self.snapshot)
+            if will_heal or owner.status == OwnerStatus.LEAVING:  # a leaving owner must not count as a planned one
+                placement.catching_up |= {owner.node_id}
+            else:
+                placement.owners[owner.node_id] = OwnerStatus.FAILED
 
     # --- What planners ask
 
@@ -176,11 +197,16 @@ class ClusterLayout:
         return False
 
     def has_source(self, placement: ShardPlacement) -> bool:
-        """Whether an owner serves the shard on a live node."""
+        """Whether an owner serves an intact copy of the shard on a live node."""
         return any(
             status in SERVING_STATUSES and node in self.live_nodes and node not in placement.catching_up
             for node, status in placement.owners.items()
         )
+
+    def why_no_source(self, placement: ShardPlacement) -> str:
+        """The reason to leave out a shard for which `has_source` is false."""
+        shard = self.snapshot.shard(placement.shard_id)
+        return DAMAGED_SOURCE if shard.serving_owners() and not shard.intact_owners() else NO_SOURCE
 
     def wanted_owners(self, placement: ShardPlacement) -> int:
         """Returns the number of copies that the shard's policy wants."""

@@ -58,7 +58,7 @@ def choose_targets_for(snapshot: Snapshot, plan: MovePlan, changes: Mapping[int,
         target = layout.choose_working_target(placement, old, excluded)
         zones = layout.owners_per_zone(placement, old)
         old_owner = snapshot.shard(move.shard_id).owner(old)
-        may_stay = old in layout.target_nodes and old_owner is not None and old_owner.serves
+        may_stay = old in layout.target_nodes and old_owner is not None and old_owner.has_intact_copy
         is_surplus = not from_node and len(placement.planned_nodes) >= layout.wanted_owners(placement)
         is_worse = target and zones[layout.zone_of(target)] > zones[layout.zone_of(old)]
         if is_surplus or (may_stay and (is_worse or cause is RetargetCause.OWNER_NEEDED)):

@@ -29,6 +29,7 @@ class ObstacleKind(StrEnum):
     OWNER_NEEDED = "owner-needed"
     SOURCE_DOWN = "source-down"
     NO_SOURCE = "no-source"
+    SOURCE_DAMAGED = "source-damaged"
     OWNER_FAILED = "owner-failed"
     SHARDS_LEFT = "shards-left"
 
@@ -97,7 +98,9 @@ def _find_missing_owner(
     if state in SETTLED_MOVE_STATES:
         return None
     shard = snapshot.shard(move.shard_id)
-    serving = [owner.node_id for owner in shard.serving_owners()]
+    serving = [owner.node_id for owner in shard.intact_owners()]
+    if not serving and (damaged := shard.serving_owners()):
+        return ObstacleKind.SOURCE_DAMAGED, damaged[0].node_id
     if all(node_id in lost for node_id in serving):
         return (ObstacleKind.SOURCE_DOWN, serving[0]) if serving else (ObstacleKind.NO_SOURCE, 0)
     if blocked_reason and move.to_node in serving:
@@ -131,11 +134,14 @@ def _describe(snapshot: Snapshot, kind: ObstacleKind, node_id: int, shard_ids: t
         case ObstacleKind.NO_SOURCE:
             cause = f"no node has a complete copy of {shards}"
             way_out = f"`etcdmeta shard explain {first}` shows what is left"
+        case ObstacleKind.SOURCE_DAMAGED:
+            cause = f"the only serving copy of {shards}, on {node}, is damaged"
+            way_out = f"`etcdmeta shard explain {first}` shows the way out"
         case ObstacleKind.OWNER_FAILED:
             cause, way_out = f"{node} has failed at {shards}, so no other owner may leave", "`etcdmeta shard repair`"
         case ObstacleKind.SHARDS_LEFT:
             cause = f"{node} still owns {shards} that the plan could not move"
-            if snapshot.shard(first).serving_owners(snapshot):  # the shard itself may be healthy
+            if snapshot.shard(first).intact_owners(snapshot):  # the shard itself may be healthy
                 way_out = f"`etcdmeta plan decommission {node_id} --dry-run` shows what can be moved"
             else:
                 way_out = f"`etcdmeta shard explain {first}` shows why"

@@ -16,7 +16,7 @@ from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, SERVING_STATUSES, NodeState, OwnerStatus, StoredOwnerStatus
-from etcdmeta.placement.layout import NO_SOURCE, NO_TARGET, ClusterLayout, OwnerChange, PlanDraft, ShardPlacement
+from etcdmeta.placement.layout import NO_TARGET, ClusterLayout, OwnerChange, PlanDraft, ShardPlacement
 
 # --- Drain or replace nodes
 
@@ -93,7 +93,7 @@ def _move_off(
     if len(remaining) + len(_added_nodes(placement)) >= layout.wanted_owners(placement):
         layout.add_move(placement, node, 0)
     elif not layout.has_source(placement):
-        layout.leave_out(placement, NO_SOURCE)
+        layout.leave_out(placement, layout.why_no_source(placement))
     else:
         target = layout.choose_working_target(placement, node)
         if target is not None and replacement and layout.can_get_copy(placement, replacement):
@@ -172,7 +172,7 @@ def plan_replication(
         if len(placement.initial_nodes) == wanted or not layout.can_plan_moves(placement):
             continue
         if not layout.has_source(placement):
-            layout.leave_out(placement, NO_SOURCE)
+            layout.leave_out(placement, layout.why_no_source(placement))
             continue
         _remove_surplus_owners(layout, placement, wanted)
         _add_owners(layout, placement, wanted)
@@ -219,7 +219,7 @@ def plan_repair(
         if not _waits_for_repair(layout, placement, lost) and not layout.can_plan_moves(placement):
             continue
         if not has_source:
-            layout.leave_out(placement, NO_SOURCE)
+            layout.leave_out(placement, layout.why_no_source(placement))
             continue
         restored: set[int] = set()
         for node in lost:
@@ -380,7 +380,7 @@ def _why_not_undoable(
     if added and added in placement.owners:
         return f"node {added} is an owner again"
     if added and not layout.has_source(placement):
-        return NO_SOURCE
+        return layout.why_no_source(placement)
     return _why_owner_must_stay(layout, placement, removed, added) if removed else ""
 
 

@@ -20,7 +20,7 @@ from etcdmeta.model.plans import PlanKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import REPLICA_STATUSES, OwnerStatus
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.placement.layout import NO_SOURCE, ClusterLayout, PlanDraft, ShardPlacement
+from etcdmeta.placement.layout import ClusterLayout, PlanDraft, ShardPlacement
 
 
 def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int | None = None) -> PlanDraft:
@@ -66,7 +66,7 @@ def _can_move(layout: ClusterLayout, placement: ShardPlacement) -> bool:
     if not layout.can_plan_moves(placement):
         return False
     if not layout.has_source(placement):
-        layout.leave_out(placement, NO_SOURCE)
+        layout.leave_out(placement, layout.why_no_source(placement))
         return False
     return True
 

@@ -101,6 +101,8 @@ def _describe_owner_changes(before: Shard, after: Shard) -> list[str]:
 def _owner_details(owner: ShardOwner) -> str:
     source = "" if owner.source is None else f" from n{owner.source}"
     source += ", catching up" if owner.is_catching_up else ""
+    if owner.damage:
+        return f"{source}, damaged ({owner.damage})"
     return f"{source} ({owner.reason})" if owner.reason else source
 
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from etcdmeta.cache.continuity import IF_CLUSTER_WAS_LOST, find_emptied_cluster
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, SchemaTooNew, Unavailable
+from etcdmeta.model.damaged_copies import count_damaged_copies
 from etcdmeta.model.health import Health, NodeCondition, ShardStatusBuilder, condition_of
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.shard_statuses import evaluate_statuses
@@ -79,6 +80,7 @@ class ClusterHealth:
     - ``unavailable_shards``: number of shards that no owner serves.
     - ``catching_up``: number of shards with an owner that must catch up.
     - ``hold``: see `summarise_hold`.
+    - ``damaged_copies``: number of owners that are damaged.
     """
 
     members: Mapping[str, MemberStatus | EtcdMetaError]
@@ -90,6 +92,7 @@ class ClusterHealth:
     unavailable_shards: int = 0
     catching_up: int = 0
     hold: Mapping[str, object] = field(default_factory=lambda: {"held": None, "keptFiles": None})
+    damaged_copies: int = 0
 
     @property
     def answering(self) -> list[MemberStatus]:
@@ -153,8 +156,9 @@ def collect_health(
         warnings += find_compaction_warnings(store, newest, deadline)
     hold = summarise_hold(snapshot)
     nodes, (unavailable, catching_up) = count_nodes(snapshot), count_troubled_shards(snapshot)
+    damaged = count_damaged_copies(snapshot).total()
     return ClusterHealth(
-        members, cache, nodes, len(snapshot.unreadable), are_agents, warnings, unavailable, catching_up, hold
+        members, cache, nodes, len(snapshot.unreadable), are_agents, warnings, unavailable, catching_up, hold, damaged
     )
 
 

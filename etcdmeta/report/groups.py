@@ -9,7 +9,7 @@ from etcdmeta.model.health import can_catch_up
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME, format_time
-from etcdmeta.report.items import Id, Item, Time
+from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Column, Listing
 
 
@@ -32,6 +32,7 @@ class GroupOwnerItem(Item):
     """A node that holds a shard. ``host`` is null if the node no longer exists.
 
     ``catchingUp``: the owner is failed or copying only because it missed writes, and fetches them by itself.
+    ``damage``: why the node has found its copy damaged; null if it has not, or if the copy has healed.
     """
 
     node_id: Id
@@ -42,6 +43,7 @@ class GroupOwnerItem(Item):
     since: Time | None
     reason: str
     catching_up: bool = False
+    damage: OptionalText = None
 
 
 class GroupShardItem(Item):

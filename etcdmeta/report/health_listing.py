@@ -125,6 +125,7 @@ def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str
             },
             "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
             "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,
+            "damagedCopies": found.damaged_copies if cache.cluster_id is not None else None,
             **found.hold,
         },
         warnings=[*found.warnings, *found.unchecked],

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import starmap
 from typing import TYPE_CHECKING
 
+from etcdmeta.model.damaged_copies import count_damaged_copies
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.epochs import generations_behind
@@ -39,6 +40,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``databaseProblem``: null unless the node is down because the check of its database fails.
     - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
     - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.
+    - ``damagedShards``: at how many of its shards the node has found damage that has not healed yet.
 
     What only the node itself can report is null while its agent does not run. Without etcd, ``lag`` and
     ``cacheAgeSeconds`` are null.
@@ -67,6 +69,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     uses_gate: bool = False
     maintenance_until: Time | None = None
     maintenance_reason: str | None = None
+    damaged_shards: int = 0
 
 
 def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
@@ -77,7 +80,8 @@ def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
 def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: bool = True) -> Listing[NodeItem]:
     """Return a listing of nodes, for all formats. ``is_current``: False if the snapshot no longer follows etcd."""
     now, owners = time.time_ns(), snapshot.shard_index().count_owners()
-    items = [make_node_item(snapshot, node, now, owners[node.id]) for node in nodes]
+    damaged = count_damaged_copies(snapshot)
+    items = [make_node_item(snapshot, node, now, owners[node.id], damaged[node.id]) for node in nodes]
     return Listing(
         NodeItem,
         items if is_current else [NodeItem.of(item, lag=None, cache_age_seconds=None) for item in items],
@@ -100,8 +104,11 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
     )
 
 
-def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int) -> NodeItem:
-    """Return a node in the format of the JSON output. ``now``: nanoseconds. ``owners``: its number of shards."""
+def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damaged: int = 0) -> NodeItem:
+    """Return a node in the format of the JSON output.
+
+    ``now``: nanoseconds. ``owners``: its number of shards. ``damaged``: how many of them are damaged there.
+    """
     live = snapshot.is_live(node.id)
     liveness = None if node.state == NodeState.REMOVED else snapshot.liveness(node.id)
     item = NodeItem.of(
@@ -109,6 +116,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int) -> Nod
         live=live,
         down_since=snapshot.down_since(node.id),
         owners=owners,
+        damaged_shards=damaged,
         condition=condition_of(node, live, now),
         joined_at=node.joined_at or None,
         maintenance_until=node.maintenance_until if node.is_in_maintenance(now) else None,
@@ -136,13 +144,14 @@ def format_node_state(item: NodeItem) -> str:
     """``live``, ``down``, …; ``live (flapping)``, ``down (database)``."""
     remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
     remarks += ["maintenance"] * bool(item.maintenance_until)
+    remarks += [f"{item.damaged_shards:,} damaged"] * bool(item.damaged_shards)
     return f"{item.condition} ({', '.join(remarks)})" if remarks else item.condition
 
 
 def _state_colour(item: NodeItem) -> str:
     if item.condition == NodeCondition.DOWN:
         return RED
-    return MAGENTA if item.flapping else ""
+    return MAGENTA if item.flapping or item.damaged_shards else ""
 
 
 def format_since(item: NodeItem) -> str:

@@ -14,7 +14,7 @@ from etcdmeta.model.retargeting import find_doubtful_moves
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.obstacles import ObstacleKind, find_obstacles
 
-_EXPLAINED_BY_SHARD = (ObstacleKind.NO_SOURCE, ObstacleKind.SHARDS_LEFT)
+_EXPLAINED_BY_SHARD = (ObstacleKind.NO_SOURCE, ObstacleKind.SOURCE_DAMAGED, ObstacleKind.SHARDS_LEFT)
 """Their way out is `shard explain`, which must not point at itself."""
 
 

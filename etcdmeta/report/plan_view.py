@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import Any
 
 from etcdmeta.model.entities import ZONE_LABEL, Shard
-from etcdmeta.model.health import Health
+from etcdmeta.model.health import DAMAGED, Health
 from etcdmeta.model.moves import (
     SETTLED_MOVE_STATES,
     CopyLoad,
@@ -331,6 +331,8 @@ def _describe_drift(snapshot: Snapshot, shard: Shard, move: Move) -> str:
             node = snapshot.find_node(move.to_node)
             state = "" if node is None or node.takes_shards else f" and is {node.state}"
             differences.append(f"node {move.to_node} does not own the shard{state}")
+        elif target.damage:
+            differences.append(_describe_owner(move.to_node, DAMAGED, target.damage))
         elif not target.serves:
             differences.append(_describe_owner(move.to_node, str(target.status), target.reason))
     if move.from_node:
@@ -488,7 +490,7 @@ def find_unserved_shards(snapshot: Snapshot, plan: MovePlanItem) -> list[int]:
     found = set()
     for move in plan.move_list or ():
         live = find_live_shard(snapshot, move.shard_id)
-        if live is not None and not live[1].serving_owners(snapshot):
+        if live is not None and not live[1].intact_owners(snapshot):
             found.add(move.shard_id)
     return sorted(found)
 

@@ -6,23 +6,27 @@ without any I/O, and `explanation_lines` formats it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from etcdmeta.commands.leftovers import ReportHandOver
 from etcdmeta.commands.plan import AdvanceMove
 from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import EtcdMetaError
-from etcdmeta.model.advice import advise_on_shard
+from etcdmeta.model.advice import advise_on_shard, is_served_only_damaged
+from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import DataLoss, ShardOwner
 from etcdmeta.model.health import (
+    DAMAGED,
     Health,
     NodeAvailability,
     OwnerDetails,
     ShardStatus,
     format_seconds,
+    shown_reason,
     shown_status,
 )
 from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
@@ -30,16 +34,29 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
-from etcdmeta.report.items import Id, Item, Time
+from etcdmeta.model.verified import last_verified
+from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.plan_troubles import find_plan_troubles
 from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.shard_checks import (
+    BlockedHandOverItem,
+    ShardFindingItem,
+    advise_on_checks,
+    describe_blocked_hand_over,
+    describe_finding,
+    describe_last_verification,
+    find_blocked_hand_overs,
+    find_findings,
+)
 from etcdmeta.report.shard_json import summary_json
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.text import describe_copy, format_period, format_time_to_second
 
 if TYPE_CHECKING:
     from etcdmeta.store import HistoryEntry, MetaStore
+
+_MAX_HAND_OVERS = 5
 
 
 class OwnerHistoryItem(Item):
@@ -56,6 +73,7 @@ class OwnerExplanationItem(Item):
     - ``now``: its current state, in words.
     - ``waitsFor``: what keeps its copy from continuing.
     - ``history``: its changes, oldest first.
+    - ``damage``: why its node has found the copy damaged; null if it has not, or if the copy has healed.
     """
 
     node_id: Id
@@ -63,6 +81,7 @@ class OwnerExplanationItem(Item):
     now: str
     waits_for: list[str]
     history: list[OwnerHistoryItem]
+    damage: OptionalText = None
 
 
 class AdviceItem(Item):
@@ -90,6 +109,11 @@ class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
     - ``advice``: the same commands with their conditions, and what must be done by hand.
     - ``gap``: which part of the history is not known any more, and why; "" if it is complete.
     - ``dataLosses``: the latest ones, oldest first. ``why`` has them as sentences.
+    - ``lastVerified``: every serving owner has compared its copy with the others at this time or later; null if that
+      is unknown.
+    - ``findings``: the latest differences between the copies, and the problems that remain; oldest first.
+    - ``blockedHandOvers``: the former owners whose files stay.
+    - ``verification``: these three as sentences, and the hand-overs at which rows were missing.
     """
 
     shard_id: Id
@@ -103,6 +127,10 @@ class ShardExplanationItem(Item, kind="ShardExplanationList", plural="shards"):
     gap: str
     advice: list[AdviceItem]
     data_losses: tuple[DataLossItem, ...] = ()
+    last_verified: Time | None = None
+    findings: tuple[ShardFindingItem, ...] = ()
+    blocked_hand_overs: tuple[BlockedHandOverItem, ...] = ()
+    verification: tuple[str, ...] = ()
 
 
 def make_explanation_listing(
@@ -145,6 +173,13 @@ def explain_shard(
     advice = advise_on_shard(snapshot, status, plans, now)
     if plans and status.health is not Health.UNKNOWN:
         advice[:0] = [found.advice for found in find_plan_troubles(snapshot, now) if status.shard_id in found.shard_ids]
+    shard = snapshot.shard(status.shard_id)
+    findings = [] if status.is_deleted else find_findings(snapshot, shard.id)
+    blocked = [] if status.is_deleted else find_blocked_hand_overs(snapshot, shard.id)
+    if status.health is not Health.UNKNOWN:
+        # A problem of verification usually follows from the shard's health, and then passes with it.
+        lasting = [finding for finding in findings if finding.withheld_rows or status.health is Health.OK]
+        advice += advise_on_checks(shard.id, lasting, blocked)
 
     def explain_owner(node_id: int, state: str, waits_for: Sequence[str] = ()) -> OwnerExplanationItem:
         return OwnerExplanationItem(
@@ -153,17 +188,27 @@ def explain_shard(
             now=state,
             waits_for=list(waits_for),
             history=make_owner_history(history.events, node_id),
+            damage=owner.damage if (owner := shard.owner(node_id)) else None,
         )
 
     owner_ids = {owner.node_id for owner in status.owners}
     all_owner_ids = {owner.node_id for event in history.events for owner in event.owners or ()}
-    losses = snapshot.shard(status.shard_id).data_losses
+    losses = shard.data_losses
     return ShardExplanationItem.of(
         status,
-        why=[_describe_shard(status), *_explain_health(status), *map(_describe_data_loss, losses)],
+        why=[
+            _describe_shard(status),
+            *_explain_health(status),
+            *_explain_damage(status),
+            *map(_describe_data_loss, losses),
+        ],
         data_losses=losses,
         owners=[
-            explain_owner(owner.node_id, _describe_owner(owner, now), _find_copy_obstacles(owner, status, now))
+            explain_owner(
+                owner.node_id,
+                _describe_owner(owner, now),
+                [*_explain_no_catch_up(snapshot, owner, status), *_find_copy_obstacles(owner, status, now)],
+            )
             for owner in status.owners
         ],
         former_owners=[
@@ -173,6 +218,15 @@ def explain_shard(
         next=[step.command for step in advice if step.command],
         advice=[AdviceItem(command=command, remark=remark) for command, remark in advice],
         gap=history.gap,
+        last_verified=last_verified(snapshot, snapshot.group_of_shard(shard.id), shard),
+        findings=findings,
+        blocked_hand_overs=blocked,
+        verification=[
+            describe_last_verification(snapshot, shard),
+            *map(describe_finding, findings),
+            *_describe_hand_overs(history.events),
+            *map(describe_blocked_hand_over, blocked),
+        ],
     )
 
 
@@ -206,7 +260,11 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
     conditions = [name for name, info in OWNER_STATUSES.items() if info.symbol.common or name in used]
     serving_statuses = " or ".join(condition for condition in conditions if condition in SERVING_STATUSES)
     serving_rule = f"An owner serves a shard when it is {serving_statuses} and its node is live."
+    if DAMAGED in used:
+        serving_rule += " A damaged owner does not count."
     match status.health:
+        case Health.UNAVAILABLE if is_served_only_damaged(status):
+            return (f"No owner serves an intact copy of it; {policy_wants}.",)
         case Health.UNAVAILABLE:
             none = "Its only owner does not serve it" if len(status.owners) == 1 else f"None of its {owners} serves it"
             return (f"{none}; {policy_wants}.", serving_rule)
@@ -223,6 +281,32 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
             return (serving,)
 
 
+def _explain_damage(status: ShardStatus) -> Iterator[str]:
+    """Say for each damaged owner what is wrong, and what becomes of its copy."""
+    intact = " or ".join(f"n{owner.node_id}" for owner in status.owners if owner.record.has_intact_copy)
+    for owner in () if status.is_deleted else status.owners:
+        record, node = owner.record, f"n{owner.node_id}"
+        if owner.condition != DAMAGED:
+            continue
+        yield f"The copy on {node} is damaged: {record.damage}."
+        if record.serves and not status.ready and owner.is_up:
+            writes = f"Writes wait for {intact}" if intact else "Writes continue if its files allow"
+            yield f"{node} refuses the reads that touch the damage, and discards nothing by itself. {writes}."
+        if record.damage_accepted:
+            yield f"The loss was accepted, so {node} removes the damaged parts, and then serves the rest."
+        elif intact and not owner.has_failed:
+            if not status.ready:
+                yield f"It heals by itself when {intact}, which has an intact copy, is started."
+            else:
+                yield f"It heals by itself from {intact}" + ("." if owner.is_up else f" when {node} is back.")
+
+
+def _describe_hand_overs(events: Iterable[HistoryEntry]) -> list[str]:
+    """Only the ledger knows them."""
+    found = [event for event in events if event.command == ReportHandOver.NAME]
+    return [f"{format_time_to_second(event.time)}  {event.summary}." for event in found[-_MAX_HAND_OVERS:]]
+
+
 def _describe_owner(owner: OwnerDetails, now: int) -> str:
     """``copying from n1, attempt 2, 43 %, 12 MiB/s, 4 min left, for 5 min``."""
     record, info = owner.record, OWNER_STATUSES.get(owner.status)
@@ -230,7 +314,7 @@ def _describe_owner(owner: OwnerDetails, now: int) -> str:
         facts = [f"status {record.status!r}, which this version does not know"]
     else:
         facts = [_describe_status(record, owner.shown_status)]
-        if info.serves_reads and record.status != OwnerStatus.ACTIVE:
+        if info.serves_reads and record.status != OwnerStatus.ACTIVE and not record.damage:
             facts.append(info.meaning)
     facts += describe_copy(owner.progress)
     if record.since is not None and record.status != OwnerStatus.ACTIVE:
@@ -246,16 +330,27 @@ def _describe_status(owner: ShardOwner, status: str = "") -> str:
     """``copying from n1, attempt 2``, ``failed (disk full)``."""
     text = status or shown_status(owner)
     if owner.status == OwnerStatus.COPYING:
+        text += ", heals" if owner.damage else ""
         text += f" from n{owner.source}, attempt {owner.attempt}" if owner.source else f", attempt {owner.attempt}"
-    return f"{text} ({owner.reason})" if owner.reason else text
+    reason = owner.reason if owner.reason not in ("", DAMAGED) else shown_reason(owner)
+    return f"{text} ({reason})" if reason else text
+
+
+def _explain_no_catch_up(snapshot: Snapshot, owner: OwnerDetails, status: ShardStatus) -> tuple[str, ...]:
+    if status.is_deleted or owner.status != OwnerStatus.FAILED:
+        return ()
+    reason = why_no_catch_up(snapshot, snapshot.shard(status.shard_id), owner.record)
+    if reason is None or reason is NoCatchUp.NOT_MARKED:  # the latter is shown as failed, which promises nothing
+        return ()
+    return (f"It does not catch up{' now' * owner.catching_up}, because {reason}.",)
 
 
 def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> tuple[str, ...]:
     """Return sentences that say why the owner's copy does not continue."""
-    if owner.catching_up and not status.ready:
-        return ("It cannot catch up until an owner with a complete copy is back.",)
     if owner.status != OwnerStatus.COPYING:
         return ()
+    if owner.catching_up and not status.ready and not is_served_only_damaged(status):
+        return ("It cannot catch up until an owner with a complete copy is back.",)
     found = []
     if owner.availability in (NodeAvailability.DOWN, NodeAvailability.GONE):
         found.append(f"n{owner.node_id} is {owner.availability}: the copy cannot continue until it is back.")
@@ -356,7 +451,12 @@ def _describe_change(before: ShardOwner | None, after: ShardOwner | None, cause:
         return f"removed (forced: {cause.forced_reason})" if cause.forced_reason else "removed"
     if before is None:
         return f"added, {_describe_status(after)}"
+    if bool(before.damage) != bool(after.damage) or after.damage_accepted > before.damage_accepted:
+        accepted = ", loss accepted" if after.damage_accepted else ""
+        return f"{shown_status(before)} → {_describe_status(after)}{accepted}"
     if before.status != after.status:
+        if before.damage and before.serves and not after.serves:
+            return "damaged, stopped serving"
         if before.is_catching_up and after.is_catching_up:
             return _describe_status(after, "could not catch up" if after.status == OwnerStatus.FAILED else "")
         is_forced = cause.forced_reason and cause.node_id == after.node_id

@@ -40,6 +40,8 @@ class ShardOwnerItem(Item):
     - ``progress``: null unless the owner is copying and reported its progress.
     - ``catchingUp``: the owner is failed or copying only because it missed writes, and fetches them by itself.
     - ``databaseProblem``: null unless the node is down because the check of its database fails.
+    - ``damage``: why the node has found its copy damaged; null if it has not, or if the copy has healed. ``serves`` is
+      false for a damaged owner, whatever its status.
     """
 
     node_id: Id
@@ -53,6 +55,7 @@ class ShardOwnerItem(Item):
     progress: ProgressItem | None
     catching_up: bool = False
     database_problem: OptionalText = None
+    damage: OptionalText = Field(default=None, validation_alias=AliasPath("record", "damage"))
 
 
 class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):

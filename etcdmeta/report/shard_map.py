@@ -6,12 +6,15 @@ from pydantic import Field
 
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import NodeAvailability
-from etcdmeta.report.items import Id, Item, Time
+from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.shard_status import StatusView
 
 
 class OwnedShardItem(Item):
-    """A shard and the condition of its owner: active, copying, leaving, failed, catching-up, down, gone, or unknown."""
+    """A shard and the condition of its owner.
+
+    ``mark``: active, copying, leaving, failed, catching-up, damaged, down, gone, or unknown.
+    """
 
     shard_id: Id
     mark: str
@@ -65,6 +68,7 @@ class PastOwnerItem(Item):
     attempt: int
     reason: str
     is_catching_up: bool = Field(default=False, alias="catchingUp")
+    damage: OptionalText = None
 
 
 class ShardEventItem(Item, kind="ShardEventList", plural="events"):

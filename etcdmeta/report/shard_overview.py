@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from etcdmeta.model.health import CATCHING_UP, Health, ShardStatus, count_alike
+from etcdmeta.model.health import CATCHING_UP, DAMAGED, Health, ShardStatus, count_alike
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.shard_statuses import ShardStatuses
@@ -35,6 +35,7 @@ PROBLEM_NAMES = {
     "down": "node down",
     "database down": "database down",
     CATCHING_UP: "catching up",
+    DAMAGED: "damaged",
     "gone": "node removed",
     "failed": "failed",
     "unknown": "status unknown to this version",
@@ -49,7 +50,7 @@ PROBLEM_NAMES = {
 """Kinds of problems, as they are shown. The keys are also in the JSON."""
 
 _MINOR_PROBLEMS = frozenset({"copying", "zone"})
-_OWNER_PROBLEMS = frozenset({"down", "gone", "failed", "unknown", CATCHING_UP})
+_OWNER_PROBLEMS = frozenset({"down", "gone", "failed", "unknown", CATCHING_UP, DAMAGED})
 _MAX_NAMES = 4
 _MAX_BRIEF_LINES = 3
 
@@ -60,7 +61,7 @@ class ShardProblem:
 
     - ``shards``: number of shards with this problem.
     - ``nodes``: number of owners with this problem, per node.
-    - ``reasons``: number of failed owners, or of failed tries to catch up, per reason.
+    - ``reasons``: number of failed or damaged owners, or of failed tries to catch up, per reason.
     """
 
     kind: str
@@ -107,6 +108,8 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
     for condition, owner in bad_owners:
         if condition == "down":
             yield "database down" if owner.database_problem else "down", owner.node_id, ""
+        elif condition == DAMAGED:
+            yield condition, owner.node_id, owner.record.damage
         else:
             yield condition, owner.node_id, owner.record.reason if condition == "failed" else owner.catch_up_failure
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
@@ -281,9 +284,10 @@ def _plan_json(snapshot: Snapshot, plan: MovePlan) -> dict[str, Any]:
 OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
     **{status: info.symbol for status, info in OWNER_STATUSES.items()},
     CATCHING_UP: OwnerSymbol("◕", "u", "35", severity=2),
+    DAMAGED: OwnerSymbol("▲", "X", "1;31", severity=6),
     "down": OwnerSymbol("○", "D", "31", severity=4, common=True),
     "unknown": UNKNOWN_STATUS.symbol,
-    "gone": OwnerSymbol("⊘", "G", "31", severity=6),
+    "gone": OwnerSymbol("⊘", "G", "31", severity=7),
 }
 """How each `OwnerDetails.condition` is shown."""
 CONDITION_NAMES = {

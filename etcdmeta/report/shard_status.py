@@ -17,9 +17,11 @@ from etcdmeta.model.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advic
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
     CATCHING_UP,
+    DAMAGED,
     Health,
     HealthSummary,
     NodeAvailability,
+    OwnerDetails,
     ShardStatus,
     ShardStatusBuilder,
     summarise_health,
@@ -237,7 +239,7 @@ class ShardSelector:
             return False
         if criteria.copying and not any(owner.status == OwnerStatus.COPYING for owner in owners):
             return False
-        return not states or any(states & {o.status, o.shown_status, o.availability} for o in owners)
+        return not states or any(states & _states_of(owner) for owner in owners)
 
     def _matches_policy(self, policy: PolicyView) -> bool:
         if self._databases and policy.database.name not in self._databases:
@@ -272,7 +274,7 @@ class ShardSelector:
 
     def _check_states(self) -> None:
         """Accept a status that this version does not know only if an owner has it; otherwise it is a typing error."""
-        known = {*OwnerStatus, CATCHING_UP, *NODE_STATE_FILTERS}
+        known = {*OwnerStatus, CATCHING_UP, DAMAGED, *NODE_STATE_FILTERS}
         if unknown := self._states - known:
             everything = evaluate_statuses(
                 self._snapshot, ShardStatusBuilder.of(self._snapshot, 0), include_deleted=True
@@ -284,6 +286,12 @@ class ShardSelector:
                 value=state,
                 rule=f"the states are {', '.join(sorted(known))}",
             )
+
+
+def _states_of(owner: OwnerDetails) -> set[str]:
+    """The values of ``--state`` that select an owner. A damaged one can be catching up, too."""
+    states = {str(owner.status), owner.shown_status, str(owner.availability)}
+    return states | {CATCHING_UP} if owner.catching_up else states
 
 
 # --- Plans that affect a shard

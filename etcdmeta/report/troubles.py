@@ -8,7 +8,6 @@ from enum import StrEnum
 from etcdmeta.model.health import NodeAvailability, ShardStatus, count_alike
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import OwnerStatus
 
 
 class ShardTrouble(StrEnum):
@@ -19,6 +18,7 @@ class ShardTrouble(StrEnum):
     FAILED_COPY = "failed-copy"
     STALLED_COPY = "stalled-copy"
     CATCHING_UP = "catching-up"  # on a node that is not down
+    DAMAGED_COPY = "damaged-copy"  # on a node that is not down, while the shard is served from an intact one
 
 
 def count_shard_troubles(snapshot: Snapshot, statuses: Iterable[ShardStatus], now: int) -> dict[str, int]:
@@ -45,7 +45,13 @@ def _find_troubles(status: ShardStatus, planned: Collection[int]) -> Iterator[Sh
     away = {o.node_id for o in status.owners if o.node_id in planned and o.availability is NodeAvailability.DOWN}
     excused = 0
     for owner in status.owners:
-        has_failed = owner.shown_status == OwnerStatus.FAILED or owner.record.keeps_failing  # also during a retry
+        if owner.record.damage and owner.is_up:
+            # This one trouble stands for all that follows from the damage. Without a source, the shard is unavailable.
+            excused += 1
+            if status.ready:
+                yield ShardTrouble.DAMAGED_COPY
+            continue
+        has_failed = owner.has_failed or owner.record.keeps_failing  # also during a retry
         if has_failed and not (owner.record.failed_copies and away & {owner.node_id, owner.record.source}):
             yield ShardTrouble.FAILED_COPY
         if owner.node_id in planned:

@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Container
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.replication import BeginCatchUp
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.catch_up import LocalFacts, NoCatchUp, why_no_catch_up, why_node_waits
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.gate_start import announce_gate
-from etcdmeta.services.copy_requests import RequestedCopies, RequestedCopy, is_copied_by_plan, is_useless
+from etcdmeta.services.copy_requests import RequestedCopies, RequestedCopy
 from etcdmeta.store import MetaStore
 
 log = logging.getLogger(__name__)
@@ -24,6 +26,8 @@ MAX_DELAY_SECONDS = 60.0
 """Limits of the pause between the beginnings of two tries at one shard."""
 FORGET_SECONDS = 60.0
 """The pause starts over when a shard has needed no try for this long."""
+LOG_PAUSE_SECONDS = 10.0
+"""The least time between two lines with the same reason, because shards can begin to wait one by one."""
 _CHECK_SECONDS = 0.5
 _ANNOUNCE_SECONDS = 30.0
 
@@ -62,6 +66,9 @@ class CatchingUp:
         self._turn = (0, 0.0)
         """The shard that was tried last although it keeps failing, and the earliest time for the next such try."""
         self._announce_at = 0.0
+        self._log = _ReasonLog(node_id)
+        self._node_reason: NoCatchUp | None = None
+        """Why all shards had to wait when the node last looked at each of them."""
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -84,31 +91,68 @@ class CatchingUp:
             await asyncio.to_thread(announce_gate, self._store, self._node_id)
 
     def find_next(self) -> BeginCatchUp | None:
-        """The copy to begin now, if any. It counts as tried."""
+        """The copy to begin now, if any. It counts as tried. If there is none, the log says why."""
         snapshot, now = self._store.latest(), self._monotonic()
         running = {copy.shard.id for copy in self._running.find_all() if copy.is_catch_up}
-        if len(running) >= self._at_once or snapshot.is_live(self._node_id) is False:
-            return None
-        damaged = self._damaged_shards()
-        waiting = [copy for copy in self.failed.find_all() if copy.is_catch_up and copy.shard.id not in damaged]
+        is_busy = len(running) >= self._at_once
+        node_reason = why_node_waits(snapshot, self._node_id, is_busy=is_busy)
+        if node_reason is not None and node_reason is self._node_reason:
+            return None  # a busy node is asked at each report of progress, and can have 100,000 waiting shards
         self._tries = {shard_id: tries for shard_id, tries in self._tries.items() if now < tries[1] + FORGET_SECONDS}
-        failing = {c.shard.id for c in waiting if (owner := c.shard.owner(self._node_id)) and owner.keeps_failing}
-        if self._turn[0] in failing | running and now < self._turn[1]:
-            waiting = [copy for copy in waiting if copy.shard.id not in failing]
+        waiting = [copy for copy in self.failed.find_all() if copy.is_catch_up]
+        failing = {copy.shard.id for copy in waiting if copy.owner(self._node_id).keeps_failing}
+        is_turn_taken = self._turn[0] in failing | running and now < self._turn[1]
+        damaged, reasons = self._damaged_shards(), {}
         for copy in sorted(waiting, key=lambda c: (1, c.since) if c.shard.id in failing else (0, -c.group.start)):
-            count, next_try = self._tries.get(copy.shard.id, (0, now))
-            if next_try <= now and (source := self._choose_source(snapshot, copy)):
-                jitter = random.uniform(0.5, 1)
-                delay = backoff_delay(count + 1, jitter, first=FIRST_DELAY_SECONDS, maximum=MAX_DELAY_SECONDS)
-                self._tries[copy.shard.id] = count + 1, now + delay
-                if copy.shard.id in failing:
-                    self._turn = copy.shard.id, now + MAX_DELAY_SECONDS / 2
-                return BeginCatchUp(shard_id=copy.shard.id, source=source, target=self._node_id)
+            shard_id = copy.shard.id
+            _, next_try = self._tries.get(shard_id, (0, now))
+            local = LocalFacts(
+                is_busy=is_busy,
+                has_damaged_parts=shard_id in damaged,
+                is_others_turn=is_turn_taken and shard_id in failing,
+                is_pausing=now < next_try,
+            )
+            reason = why_no_catch_up(snapshot, copy.shard, copy.owner(self._node_id), local)
+            if reason is None:
+                self._count_try(shard_id, now, keeps_failing=shard_id in failing)
+                return BeginCatchUp(shard_id=shard_id, source=_choose_source(snapshot, copy), target=self._node_id)
+            reasons[shard_id] = reason
+        self._node_reason = node_reason if reasons else None
+        self._log.note(reasons, now)
         return None
 
-    def _choose_source(self, snapshot: Snapshot, copy: RequestedCopy) -> int:
-        """If possible, another one than at the last try. 0 if there is none, or if the node must not begin the copy."""
-        if is_useless(snapshot, copy, self._node_id) or is_copied_by_plan(snapshot, copy, self._node_id):
-            return 0
-        sources = [owner.node_id for owner in copy.shard.intact_owners(snapshot)]
-        return min(sources, key=lambda source: (source == copy.source, random.random()), default=0)
+    def _count_try(self, shard_id: int, now: float, *, keeps_failing: bool) -> None:
+        count, _ = self._tries.get(shard_id, (0, now))
+        jitter = random.uniform(0.5, 1)
+        delay = backoff_delay(count + 1, jitter, first=FIRST_DELAY_SECONDS, maximum=MAX_DELAY_SECONDS)
+        self._tries[shard_id] = count + 1, now + delay
+        if keeps_failing:
+            self._turn = shard_id, now + MAX_DELAY_SECONDS / 2
+
+
+def _choose_source(snapshot: Snapshot, copy: RequestedCopy) -> int:
+    """If possible, another one than at the last try."""
+    sources = [owner.node_id for owner in copy.shard.intact_owners(snapshot)]
+    return min(sources, key=lambda source: (source == copy.source, random.random()))
+
+
+class _ReasonLog:
+    """Logs why shards wait, whenever that changes. All shards with the same new reason share one line."""
+
+    def __init__(self, node_id: int) -> None:
+        self._node_id = node_id
+        self._logged: dict[int, NoCatchUp] = {}
+        self._quiet_until: dict[NoCatchUp, float] = {}
+
+    def note(self, reasons: Mapping[int, NoCatchUp], now: float) -> None:
+        """``reasons``: those of all waiting shards, by id."""
+        self._logged = {shard_id: reason for shard_id, reason in self._logged.items() if shard_id in reasons}
+        changed: defaultdict[NoCatchUp, list[int]] = defaultdict(list)
+        for shard_id, reason in reasons.items():
+            if self._logged.get(shard_id) is not reason and self._quiet_until.get(reason, now) <= now:
+                changed[reason].append(shard_id)
+        for reason, shard_ids in changed.items():
+            more = f" and {len(shard_ids) - 1:,} more" if len(shard_ids) > 1 else ""
+            log.info("node %d does not catch up at shard %d%s now: %s", self._node_id, shard_ids[0], more, reason)
+            self._logged |= dict.fromkeys(shard_ids, reason)
+            self._quiet_until[reason] = now + LOG_PAUSE_SECONDS

@@ -9,10 +9,10 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass
 
-from etcdmeta.errors import RecordUnreadable
-from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.catch_up import is_left_to_plan, is_unwanted_copy
+from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import NodeState, OwnerStatus
+from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
@@ -43,6 +43,12 @@ class RequestedCopy:
     @property
     def key(self) -> CopyKey:
         return self.shard.id, self.attempt, self.source, self.epoch
+
+    def owner(self, node_id: int) -> ShardOwner:
+        """The owner that should make the copy."""
+        owner = self.shard.owner(node_id)
+        assert owner is not None  # its status is the request
+        return owner
 
 
 class RequestedCopies:
@@ -110,10 +116,7 @@ def find_requested_copy(
 
 def is_useless(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:
     """Whether the copy would bring another shard to a node that is being emptied."""
-    if copy.has_served:
-        return False
-    node = snapshot.find_node(node_id)
-    return node is None or node.state in {NodeState.DRAINING, NodeState.REMOVING, NodeState.REMOVED}
+    return is_unwanted_copy(snapshot.find_node(node_id), copy.owner(node_id))
 
 
 def replacement_source(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> int:
@@ -130,14 +133,4 @@ def replacement_source(snapshot: Snapshot, copy: RequestedCopy, node_id: int) ->
 
 def is_copied_by_plan(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:
     """Whether an active plan moves the shard to this node. Then the plan retries the copy if it fails."""
-    if copy.has_served:
-        return False
-    try:
-        return any(
-            move.shard_id == copy.shard.id and move.to_node == node_id
-            for plan in snapshot.plans()
-            if plan.is_active
-            for move in snapshot.plan_moves(plan.id)
-        )
-    except RecordUnreadable:
-        return False  # nothing can carry out a plan whose moves are unreadable
+    return is_left_to_plan(snapshot, copy.shard.id, copy.owner(node_id))

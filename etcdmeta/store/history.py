@@ -49,14 +49,18 @@ class HistoryFilter(NamedTuple):
             and (not self.commands or entry.command.startswith(tuple(self.commands)))
             and (self.since is None or entry.time >= self.since)
             and (self.until is None or entry.time <= self.until)
-            and (not self.touching or any(key.matches(entry.touched) for key in self.touching))
+            and (not self.touching or any(key.matches_entry(entry) for key in self.touching))
         )
 
     def encoded_pattern(self) -> bytes:
         """A regular expression that every matching entry contains, so that most others need not be decoded."""
         segments = [key.last_segment.encode() for key in self.touching]
+        if not all(segments):
+            return b""
         # In protobuf, a text is followed by the tag of a field, and "/" is none.
-        return b"|".join(re.escape(segment) + b"(?!/)" for segment in segments) if all(segments) else b""
+        in_keys = [re.escape(segment) + b"(?!/)" for segment in segments]
+        in_results = [b'"shard_id":%d[,}]' % key.shard_id for key in self.touching if key.shard_id]
+        return b"|".join([*in_keys, *in_results])
 
 
 # --- Reading the ledger.
@@ -198,10 +202,13 @@ def read_generation_time(strategy: Strategy, keyspace: Keyspace, snapshot: Snaps
 def read_owner_history(
     strategy: Strategy, keyspace: Keyspace, snapshot: Snapshot, shard_id: int, deadline: float
 ) -> list[HistoryEntry]:
-    """The operations that changed a shard's group, oldest first, with its owners. Raises `ShardNotFound`."""
+    """The operations that changed a shard's group or report on the shard, oldest first, with its owners.
+
+    Raises `ShardNotFound`.
+    """
     group = snapshot.group_of_shard(shard_id)
     group_key = keyspace.absolute(keys.group(group.database_id, group.policy_id, group.start, group.id))
-    history_filter = HistoryFilter(touching=touched_keys(snapshot, "group", group.id))
+    history_filter = HistoryFilter(touching=touched_keys(snapshot, "shard", shard_id))
     entries = read_history(strategy, keyspace, snapshot, None, None, deadline, history_filter)
     found: list[HistoryEntry] = []
     is_compacted = False

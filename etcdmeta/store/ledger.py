@@ -9,10 +9,11 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from etcdmeta.commands.base import PreparedTransaction
+from etcdmeta.commands.damage import AcceptDamage, EndDamage, ReportDamage
 from etcdmeta.consensus.base import Ambiguous, Strategy
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import ConflictPersists, InvalidInput, RecordUnreadable
@@ -215,6 +216,19 @@ class TouchedKey:
     """Relative to the cluster's prefix."""
     last_segment: str = ""
     """Instead of ``key``: the last segment of a shard group's key. It finds groups whose record is deleted."""
+    shard_id: int = 0
+    """Also matches the operations whose result names this shard, such as the differences that verification found."""
+    node_id: int = 0
+    """Also matches what was reported about this node's copies: damage, differences, and hand-overs."""
+
+    def matches_entry(self, entry: HistoryEntry) -> bool:
+        """Whether the operation touched the key, or is about the shard or the node."""
+        if self.shard_id and entry.shard_id == self.shard_id:
+            return True
+        if self.node_id and _reports_on_copy(entry):
+            is_author = _touched_key(keys.verification(self.node_id)).matches(entry.touched)
+            return is_author or entry.node_id == self.node_id
+        return self.matches(entry.touched)
 
     def matches(self, touched: Iterable[str]) -> bool:
         """``touched``: as in `HistoryEntry.touched`."""
@@ -228,6 +242,13 @@ class TouchedKey:
         if written.endswith("*"):
             return (self.key + "/").startswith(written[:-1]) or written.startswith(self.key + "/")
         return written == self.key or written.startswith(self.key + "/")
+
+
+def _reports_on_copy(entry: HistoryEntry) -> bool:
+    """Whether the operation is about the content of a copy. Of these, only those about damage change its owner."""
+    if entry.command in (ReportDamage.NAME, AcceptDamage.NAME, EndDamage.NAME):
+        return True
+    return bool(entry.shard_id) and not any(key.startswith("state/db/") for key in entry.touched)
 
 
 def touched_keys(snapshot: Snapshot, subject: str, name: str | int | tuple[str, str]) -> tuple[TouchedKey, ...]:
@@ -245,9 +266,9 @@ def touched_keys(snapshot: Snapshot, subject: str, name: str | int | tuple[str, 
         case "group", int():
             return (_group_key(name),)
         case "shard", int():
-            return (_group_key(snapshot.group_of_shard(name).id),)
+            return (replace(_group_key(snapshot.group_of_shard(name).id), shard_id=name),)
         case "node", int():
-            return (_touched_key(keys.node(name)),)
+            return (replace(_touched_key(keys.node(name)), node_id=name),)
         case "user", str():
             user = snapshot.find_user(name)
             by_name = _touched_key(keys.user_name(name))

@@ -17,6 +17,7 @@ from etcdmeta import errors
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.metrics import AgentMetrics, outcome_label
 from etcdmeta.agent.status import AgentInfo
+from etcdmeta.commands.damage import CountStart
 from etcdmeta.consensus.local import LocalStrategy
 from etcdmeta.errors import DatabaseNotFound, EtcdMetaError
 from etcdmeta.services.base import ServiceNote
@@ -136,6 +137,7 @@ def expressions() -> Iterator[tuple[str, str]]:
 def test_alert_rules_and_dashboard_use_existing_metrics(measured_store: tuple[MetaStore, AgentMetrics]) -> None:
     store, metrics = measured_store
     store.create_database("metrics")
+    store.execute(CountStart(node_id=store.add_node("db-9:8088").id, starts=1))  # only such a node has repaired rows
     existing = {name for name, _ in samples(metrics)}
     existing |= {family.name for family in metrics.registry.collect() if not family.samples}
     used = [(where, name) for where, expression in expressions() for name in names_in(expression)]

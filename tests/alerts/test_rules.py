@@ -89,6 +89,14 @@ CASES = {
     "CopyFailed": lasting("troubled_shards trouble=failed-copy", 30),
     "CopyStalled": lasting("troubled_shards trouble=stalled-copy", 15),
     "CatchUpSlow": lasting("troubled_shards trouble=catching-up", 30),
+    "CopyDamaged": lasting("troubled_shards trouble=damaged-copy", 15),
+    "RowsRepaired": (
+        5,
+        ["repaired_rows_total node=1: 7 7 9x3"],
+        ["repaired_rows_total node=1: 7; repaired_rows_total node=2: 90 90 stale"],  # a node was removed
+    ),
+    "CopiesDiffer": lasting("verification_problems cause=withheld-rows", 15, "verification_problems cause=other: 1"),
+    "HandOverBlocked": lasting("blocked_hand_overs", 60, "blocked_hand_overs: 1; nodes_down cause=agent: 1"),
     "PlanBlocked": lasting("plans state=blocked", 10, "plans state=running: 1"),
     "RetentionOverdue": lasting("overdue_groups", 60, "overdue_groups: 9; held: 1"),
     "ClusterRestored": (

@@ -57,7 +57,8 @@ BY_HAND = "(by hand)"
 START_2 = (BY_HAND, "node show 2")
 COPY_AGAIN = ("shard cancel 1 2", "shard copy 1 --from 1 --to 2")
 FORCE_1 = "shard set-status 1 1 active --force --reason 'best copy left'"
-GIVE_UP = ("shard timeline 1", BY_HAND, FORCE_1, BY_HAND, "shard cancel 1 1", "shard cancel 1 2", REPAIR)
+FORCE_AND_MERGE = (FORCE_1, "shard verify 1")
+GIVE_UP = ("shard timeline 1", BY_HAND, *FORCE_AND_MERGE, BY_HAND, "shard cancel 1 1", "shard cancel 1 2", REPAIR)
 TABLE = {
     "ok": (build_cluster(owner(1), owner(2)), ()),
     "failed": (build_cluster(owner(1), owner(2, "failed")), (REPAIR,)),
@@ -78,10 +79,10 @@ TABLE = {
     ),
     "too few owners": (build_cluster(owner(1)), (REPAIR,)),
     "too many owners": (build_cluster(owner(1), owner(2), owner(3)), ("shard remove-owner 1 3",)),
-    "no serving owner": (build_cluster(owner(1, "failed"), owner(2), down=2), (*START_2, FORCE_1)),
+    "no serving owner": (build_cluster(owner(1, "failed"), owner(2), down=2), (*START_2, *FORCE_AND_MERGE)),
     "the last to miss writes is the best": (
         build_cluster(behind(3, since=1), behind(1, since=2), owner(4, "failed", source=2, since=3), owner(2), down=2),
-        (*START_2, FORCE_1),
+        (*START_2, *FORCE_AND_MERGE),
     ),
     "nothing to catch up from": (build_cluster(behind(1), owner(2, "failed")), GIVE_UP),
     "missed writes, no gate": (build_cluster(owner(1), behind(2)), ("shard copy 1 --from 1 --to 2", WAIT)),

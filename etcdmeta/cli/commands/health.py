@@ -72,5 +72,7 @@ def _format_facts(found: ClusterHealth) -> Iterator[str]:
     else:
         yield f"cache {cache.state}, generation {cache.generation}, {format_age(cache.age)} behind"
     yield from found.nodes.describe()
+    if found.damaged_copies:
+        yield pluralize(found.damaged_copies, "damaged copy", "damaged copies")
     if found.catching_up:
         yield f"{pluralize(found.catching_up, 'shard')} catching up"

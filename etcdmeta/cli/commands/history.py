@@ -42,10 +42,12 @@ class SubjectOptions:
         None
     )
     shard: Annotated[
-        _OptionalList, typer.Option("--shard", metavar="ID", help="Only changes to the shard group of this shard.")
+        _OptionalList,
+        typer.Option("--shard", metavar="ID", help="Only changes to this shard's group, and reports on its copies."),
     ] = None
     node: Annotated[
-        _OptionalList, typer.Option("--node", metavar="NODE", help="Only changes to this node's own record.")
+        _OptionalList,
+        typer.Option("--node", metavar="NODE", help="Only changes to this node's record, and reports on its copies."),
     ] = None
     name: Annotated[
         _OptionalList, typer.Option("--name", metavar="USER", help="Only changes to this database user.")

@@ -26,7 +26,7 @@ from etcdmeta.cli.runtime.terminal import live_screen, print_screens, print_via_
 from etcdmeta.errors import GroupNotFound
 from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import Node
-from etcdmeta.model.health import Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
+from etcdmeta.model.health import DAMAGED, Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -211,7 +211,9 @@ def _format_owner_details(owner: OwnerDetails, nodes: Mapping[int, Node]) -> str
         facts.append(f"since {format_optional_time(record.since)}")
     if owner.availability is not NodeAvailability.UNREPORTED:
         facts.append(owner.node_state)
-    if record.reason:
+    if record.damage:
+        facts.append(f"damage: {record.damage}")
+    if record.reason not in ("", DAMAGED):
         facts.append(f"reason: {record.reason}")
     return ", ".join(facts)
 
@@ -260,7 +262,7 @@ def _has_reached(status: ShardStatus, goal: WaitGoal) -> bool:
         raise GroupNotFound(f"group {status.group_id} of shard {status.shard_id} was deleted", value=status.group_id)
     if goal == "ok":
         return status.health is Health.OK
-    return bool(status.owners) and all(owner.status == OwnerStatus.ACTIVE for owner in status.owners)
+    return bool(status.owners) and all(owner.shown_status == OwnerStatus.ACTIVE for owner in status.owners)
 
 
 def _describe_reached_goal(status: ShardStatus, goal: WaitGoal) -> str:

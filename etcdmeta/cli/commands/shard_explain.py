@@ -47,6 +47,7 @@ def explanation_lines(explanation: ShardExplanationItem, options: RenderOptions)
             lines += wrap("    ", owner.waits_for)
     if explanation.gap:
         lines += ["", *wrap("", [f"The history is incomplete: {explanation.gap}."])]
+    lines += ["", options.paint("Verification", "1"), *wrap("  ", explanation.verification)]
     if explanation.plans:
         lines += ["", options.paint("Plans", "1"), *wrap("  ", explanation.plans)]
     advice = [Advice(step.command, step.remark) for step in explanation.advice] or [Advice(remark="nothing to do")]
@@ -61,7 +62,8 @@ def explanation_lines(explanation: ShardExplanationItem, options: RenderOptions)
 def explain_shards(session: CliSession, ids: ShardIds) -> None:
     """Explain the health of shards, and what to do.
 
-    Shows the rule behind the health, the history of each owner, what a copy waits for, and the commands that help.
+    Shows the rule behind the health, the history of each owner, what a copy waits for, when the shard was last
+    verified, and the commands that help.
     """
     session.store(or_agents=True)
     view = make_status_view(session, ShardFilter(shards=ids))

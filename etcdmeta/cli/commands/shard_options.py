@@ -75,8 +75,8 @@ class ShardOptions(ShardFilter):
         typer.Option(
             "--state",
             metavar="STATE",
-            help="Only shards with an owner that is active, copying, leaving, failed or catching-up, or whose node is "
-            "down or gone.",
+            help="Only shards with an owner that is active, copying, leaving, failed, catching-up or damaged, or whose "
+            "node is down or gone.",
         ),
     ] = None
     healths: Annotated[list[Health] | None, typer.Option("--health", help="Only shards with this health.")] = None

@@ -12,8 +12,11 @@ import typer
 from etcdmeta.admin.prepared import PreparedChange
 from etcdmeta.admin.shards import (
     describe_owner_copy,
+    find_accepted_damage,
+    merge_after_damage,
     prepare_cancel,
     prepare_copy,
+    prepare_damage_acceptance,
     prepare_first_owners,
     prepare_owner_removal,
     prepare_owner_status,
@@ -30,6 +33,7 @@ from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, Force, Reason, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.session import CliSession, Declined, confirm
+from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.commands.shard import AssignOwner
 from etcdmeta.errors import CopyCancelled, MoveBlocked, Refused
 from etcdmeta.model.moves import find_active_moves
@@ -38,6 +42,7 @@ from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, OwnerStatus
 from etcdmeta.placement import plan_repair
+from etcdmeta.report.leftover_notices import describe_moved_files
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.plan_review import describe_left_out, describe_shard_data
 from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
@@ -56,6 +61,14 @@ def _change_owners(session: CliSession, shard_id: int, change: PreparedChange) -
     for warning in change.warnings:
         session.note(warning, level="warning")
     execute(session, *change.commands, show=show, question=change.question)
+
+
+def _remove_owner(session: CliSession, shard_id: int, node: str, change: PreparedChange) -> None:
+    """Like `_change_owners`, and say what becomes of the node's files."""
+    before = session.store().snapshot()
+    _change_owners(session, shard_id, change)
+    if notice := describe_moved_files(before, {before.node(node).id: [shard_id]}):
+        session.note(notice)
 
 
 # --- ``shard copy``
@@ -148,7 +161,7 @@ def cancel(
 
     Asks for confirmation.
     """
-    _change_owners(session, shard, prepare_cancel(session.store(), shard, node, force=force))
+    _remove_owner(session, shard, node, prepare_cancel(session.store(), shard, node, force=force))
 
 
 # --- ``shard repair``
@@ -161,9 +174,10 @@ def cancel(
     DRY_RUN,
     epilog="The work is done by a plan; plan show, plan pause, plan abort and plan undo accept it. A failed copy is "
     "repeated on the same node. An owner whose node is down or removed is replaced on another node. A shard that no "
-    "owner serves cannot be copied: start one of its nodes. A shard without owners gets a new, empty one."
+    "owner serves cannot be copied: start one of its nodes. A shard without owners gets a new, empty one. If "
+    "the only serving copy is damaged, its damaged parts are given up, and all copies are merged."
     "\n\nExit code: 0 repaired, or nothing to repair; 4 no "
-    "shard can be repaired; 8 some shards could not be repaired, or the plan was paused or aborted.",
+    "shard can be repaired; 8 some shards could not be repaired or merged, or the plan was paused or aborted.",
 )
 def repair(
     session: CliSession,
@@ -175,37 +189,49 @@ def repair(
 ) -> int:
     """Make new copies for shards that have too few working ones.
 
-    Asks for confirmation on a terminal. Elsewhere, shards without owners are left out unless you add --yes.
+    Asks for confirmation on a terminal. Elsewhere, shards that would lose data are left out unless you add --yes.
     """
     read_current_snapshot(session)
     shards = set(ids) if ids else None
     assigned = _assign_owners(session, shards, owner)
+    try:
+        accepted = _accept_damage(session, shards)
+    except Declined:
+        if not assigned:
+            raise
+        return _stop_before_copies(session, ids)
+    is_merged = session.dry_run or not accepted or _merge_copies(session, accepted)
+    code = _make_copies(session, options, ids, assigned | accepted)
+    return code or (0 if is_merged else exit_codes.PARTLY_DONE)
+
+
+def _make_copies(session: CliSession, options: ImmediatePlanOptions, ids: list[int] | None, revived: set[int]) -> int:
+    """The usual repair. ``revived``: the shards that have just got a source, or would without ``--dry-run``."""
+    shards = set(ids) if ids else None
     snapshot = session.store().latest()
     with session.show_progress("planning"):
         draft = plan_repair(snapshot, shards=shards, zone_label=options.zone_label, now=time.time_ns())
     if not draft.moves and not draft.left_out and (behind := _find_catching_up(snapshot, shards)):
         session.note(f"owners that catch up need no repair; see `etcdmeta shard explain {behind}`")
     if session.dry_run:
-        draft = replace(draft, left_out=tuple(left for left in draft.left_out if left.shard_id not in assigned))
+        draft = replace(draft, left_out=tuple(left for left in draft.left_out if left.shard_id not in revived))
     plan = None if draft.moves else _find_active_repair(snapshot, (left.shard_id for left in draft.left_out))
     if plan is not None:
         return resume_plan(session, plan, options)
     code = 0
     if session.output.is_table and not draft.moves:
-        if not assigned:
+        if not revived:
             session.output.print_message("no shard can be repaired" if draft.left_out else "nothing to repair")
     else:
         try:
             code = process_draft(session, draft, options)
         except Declined:
-            if not assigned:
+            if not revived:
                 raise
-            command = " ".join(["etcdmeta shard repair", *map(str, ids or ())])
-            session.note(f"the new owners stay, but nothing is copied; to continue: `{command}`")
-            return exit_codes.PARTLY_DONE
+            return _stop_before_copies(session, ids)
     if not draft.left_out:
         return code
-    if not draft.moves and not assigned and not session.dry_run:
+    if not draft.moves and not revived and not session.dry_run:
         first = draft.left_out[0].shard_id
         (status,) = make_status_view(session, ShardFilter(shards=[first]), snapshot).statuses
         way_out = "add a node or lower --replicas; see " if status.ready and status.missing_nodes else ""
@@ -217,6 +243,12 @@ def repair(
         )
     session.note(describe_left_out(draft.left_out), level="warning")
     return code if session.dry_run else code or exit_codes.PARTLY_DONE
+
+
+def _stop_before_copies(session: CliSession, ids: list[int] | None) -> int:
+    command = " ".join(["etcdmeta shard repair", *map(str, ids or ())])
+    session.note(f"what was done stays, but nothing is copied; to continue: `{command}`")
+    return exit_codes.PARTLY_DONE
 
 
 def _find_catching_up(snapshot: Snapshot, shard_ids: set[int] | None) -> int | None:
@@ -246,6 +278,54 @@ def _assign_owners(session: CliSession, shards: set[int] | None, owner: str | No
     session.note(f"{data} got an owner without a copy: earlier points may be missing", level="warning")
     session.output.print_message(f"{count} got a new owner (generation {change.store.latest().generation})")
     return assigned
+
+
+def _accept_damage(session: CliSession, shards: set[int] | None) -> set[int]:
+    """Give up the damaged parts of each last serving copy, after asking for confirmation.
+
+    Returns the ids of these shards, and of those at which an interrupted repair had done so.
+    """
+    earlier = set(find_accepted_damage(session.store().latest(), shards))
+    change = prepare_damage_acceptance(session.store(), shards)
+    chosen = {command.shard_id for command in change.commands if isinstance(command, AcceptDamage)}
+    for warning in change.warnings:
+        session.note(warning, level="warning")
+    if not chosen:
+        return earlier
+    if session.dry_run:
+        session.note(f"without --dry-run, after a question: {change.question}")
+        return earlier | chosen
+    if not session.can_confirm:
+        count = pluralize(len(chosen), "shard")
+        session.note(f"left out {count} whose damaged parts would be given up; add --yes for that", "warning")
+        return earlier
+    confirm(session, change.question)
+    with session.show_progress("accepting the damage"):
+        change.run(timeout=session.remaining_seconds())
+    data = describe_shard_data(change.store.latest(), chosen)
+    session.note(f"the damaged parts of {data} are given up: earlier points may be missing", level="warning")
+    return earlier | chosen
+
+
+def _merge_copies(session: CliSession, shard_ids: set[int]) -> bool:
+    """Returns whether the copies of all these shards were merged."""
+    session.note("waiting until the damaged parts are removed; after Ctrl-C, `etcdmeta shard verify` merges the copies")
+    try:
+        result = merge_after_damage(
+            session.store(), shard_ids, timeout=session.remaining_seconds(), on_wait=session.status_line.draw
+        )
+    finally:
+        session.status_line.draw("")
+    for warning in result.warnings:
+        session.note(warning, level="warning")
+    if result.problems:
+        first, count = min(result.problems), pluralize(len(result.problems), "shard")
+        command = " ".join(["etcdmeta shard verify", *map(str, result.problems if len(result.problems) == 1 else ())])
+        text = f"the copies of {count} are not merged (shard {first}: {result.problems[first]}); later, run `{command}`"
+        session.note(text, level="warning")
+    if session.output.is_table:
+        session.output.print_message(result.describe())
+    return result.is_complete
 
 
 def _find_active_repair(snapshot: Snapshot, shard_ids: Iterable[int]) -> MovePlan | None:
@@ -327,8 +407,9 @@ def remove_owner(
 
     The node may then delete its data of the shard. Asks for confirmation.
     """
-    _change_owners(
+    _remove_owner(
         session,
         shard,
+        node,
         prepare_owner_removal(session.store(), shard, node, force=force, reason=reason, allow_last=allow_last),
     )

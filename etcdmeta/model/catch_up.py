@@ -1,0 +1,102 @@
+"""Why a failed owner does not catch up now. The node's service, its log and the screens all ask `why_no_catch_up`."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import NamedTuple
+
+from etcdmeta.errors import RecordUnreadable
+from etcdmeta.model.entities import Node, Shard, ShardOwner
+from etcdmeta.model.snapshot import Snapshot
+
+
+class NoCatchUp(StrEnum):
+    """The reasons, with those first that last longest. Each value completes "does not catch up, because …"."""
+
+    NOT_MARKED = "its copy has failed for another reason than missed writes"
+    NODE_LEAVES = "its node takes no new shards, and its first copy was not finished"
+    NO_SOURCE = "no owner has a complete copy"
+    SOURCE_DAMAGED = "the only serving copy is damaged"
+    NODE_DOWN = "its node is down"
+    READ_ONLY = "the cluster is read-only"
+    BUSY = "its node already runs as many of these copies as it may"
+    SOURCE_DOWN = "the owners with an intact copy are down"
+    LEFT_TO_PLAN = "a plan moves the shard there, and repeats the copy"
+    NO_GATE = "its database does not use the gate"
+    DAMAGED_PARTS = "its node must first remove the damaged parts"
+    OTHERS_TURN = "its copies keep failing, and take turns with those of other shards"
+    PAUSE = "its node pauses after the last try"
+
+
+class LocalFacts(NamedTuple):
+    """What only the node itself knows. Each field is true if the `NoCatchUp` of that name applies."""
+
+    is_busy: bool = False
+    has_damaged_parts: bool = False
+    is_others_turn: bool = False
+    is_pausing: bool = False
+
+
+def why_no_catch_up(
+    snapshot: Snapshot, shard: Shard, owner: ShardOwner, local: LocalFacts | None = None
+) -> NoCatchUp | None:
+    """Why this failed owner does not begin to catch up now. None if it does.
+
+    Only the node can pass ``local``. Without it, None means that the owner begins as soon as its node has time.
+    """
+    node = snapshot.find_node(owner.node_id)
+    if not owner.is_catching_up:
+        return NoCatchUp.NOT_MARKED
+    if is_unwanted_copy(node, owner):
+        return NoCatchUp.NODE_LEAVES
+    if not shard.intact_owners():
+        return NoCatchUp.SOURCE_DAMAGED if shard.serving_owners() else NoCatchUp.NO_SOURCE
+    if reason := why_node_waits(snapshot, owner.node_id, is_busy=local is not None and local.is_busy):
+        return reason
+    if not shard.intact_owners(snapshot):
+        return NoCatchUp.SOURCE_DOWN
+    if is_left_to_plan(snapshot, shard.id, owner):
+        return NoCatchUp.LEFT_TO_PLAN
+    if local is None:
+        if node is not None and not node.uses_gate:
+            return NoCatchUp.NO_GATE
+        # The first try sets a source, and it begins as soon as the damaged parts are removed.
+        local = LocalFacts(has_damaged_parts=bool(owner.damage) and owner.source is None)
+    if local.has_damaged_parts:
+        return NoCatchUp.DAMAGED_PARTS
+    if local.is_others_turn:
+        return NoCatchUp.OTHERS_TURN
+    return NoCatchUp.PAUSE if local.is_pausing else None
+
+
+def why_node_waits(snapshot: Snapshot, node_id: int, *, is_busy: bool) -> NoCatchUp | None:
+    """The part of `why_no_catch_up` that holds for all shards of a node, so that the node need not look at each."""
+    if snapshot.is_live(node_id) is False:
+        return NoCatchUp.NODE_DOWN
+    if snapshot.cluster is not None and snapshot.cluster.is_read_only_by_operator:
+        return NoCatchUp.READ_ONLY
+    return NoCatchUp.BUSY if is_busy else None
+
+
+def is_unwanted_copy(node: Node | None, owner: ShardOwner) -> bool:
+    """Whether a copy to this owner would bring another shard to a node that is being emptied."""
+    return not _had_complete_copy(owner) and (node is None or not node.takes_shards)
+
+
+def is_left_to_plan(snapshot: Snapshot, shard_id: int, owner: ShardOwner) -> bool:
+    """Whether an active plan moves the shard to this owner. Then the plan retries the copy if it fails."""
+    if _had_complete_copy(owner):
+        return False
+    try:
+        return any(
+            move.shard_id == shard_id and move.to_node == owner.node_id
+            for plan in snapshot.plans()
+            if plan.is_active
+            for move in snapshot.plan_moves(plan.id)
+        )
+    except RecordUnreadable:
+        return False  # nothing can carry out a plan whose moves are unreadable
+
+
+def _had_complete_copy(owner: ShardOwner) -> bool:
+    return owner.is_catching_up and owner.has_served
