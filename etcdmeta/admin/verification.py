@@ -58,7 +58,9 @@ def verify_shards(
         current = _read_selected(snapshot, shards)
         deleted |= shards.keys() - current.keys()
         changed = {i: shard for i, shard in current.items() if shard.intact_attempts() != shards[i].intact_attempts()}
-        problems.update({i: problem for i, problem in failures.items() if i in current and i not in changed})
+        for shard_id in current.keys() - changed.keys():
+            if problem := failures.get(shard_id) or _describe_running_copy(current[shard_id]):
+                problems[shard_id] = problem
         shards = changed
         if not shards:
             break
@@ -66,8 +68,10 @@ def verify_shards(
     verified = sorted(selected.difference(problems, deleted))
     if shard_ids is not None:  # otherwise retention could make any long run incomplete
         problems.update(dict.fromkeys(deleted, "the shard was deleted"))
-    differences = [each for each in run.list_differences(snapshot) if each.shard_id in selected]
-    return VerificationResult(verified, dict(sorted(problems.items())), differences, run.list_warnings())
+    differences = run.list_differences(snapshot)
+    warnings = run.list_warnings(differences)
+    differences = [each for each in differences if each.shard_id in selected]
+    return VerificationResult(verified, dict(sorted(problems.items())), differences, warnings)
 
 
 def _check_arguments(shard_ids: object, patience: object) -> None:
@@ -77,6 +81,11 @@ def _check_arguments(shard_ids: object, patience: object) -> None:
         raise InvalidInput(f"invalid shards: {shown}", value=shown, rule="a list of ids, or None for all")
     if not (isinstance(patience, int | float) and patience > 0):
         raise InvalidInput(f"invalid patience: {patience!r}", value=repr(patience), rule="seconds, more than 0")
+
+
+def _describe_running_copy(shard: ShardCopies) -> str:
+    copy = shard.find_running_copy()
+    return "" if copy is None else f"node {copy.node_id} is still copying the shard"
 
 
 def _read_selected(snapshot: Snapshot, shard_ids: Collection[int] | None) -> dict[int, ShardCopies]:
@@ -127,20 +136,23 @@ class _Run:
             self._require_same_epoch(snapshot)
             for inquiry in self._inquiries:
                 inquiry.advance(snapshot)
-            parts = [inquiry.progress() for inquiry in self._inquiries]
-            progress = VerificationProgress(
-                done=sum(part.done for part in parts),
-                total=sum(part.total for part in parts),
-                compared_rows=sum(part.compared_rows for part in parts),
-            )
-            if progress != shown:
+            if (progress := self._sum_progress()) != shown:
                 self._report(progress)
                 shown = progress
             if all(inquiry.has_ended for inquiry in self._inquiries):
                 return
+        progress = self._sum_progress()
         raise WaitTimedOut(
             f"only {progress.done:,} of {pluralize(progress.total, 'copy', 'copies')} were compared in time",
             remedy="use a longer timeout; the nodes continue, and `etcdmeta history` shows what they find",
+        )
+
+    def _sum_progress(self) -> VerificationProgress:
+        parts = [inquiry.progress() for inquiry in self._inquiries]
+        return VerificationProgress(
+            done=sum(part.done for part in parts),
+            total=sum(part.total for part in parts),
+            compared_rows=sum(part.compared_rows for part in parts),
         )
 
     def read_current(self) -> Snapshot:
@@ -166,12 +178,13 @@ class _Run:
             if each.sent_rows or each.withheld_rows
         )
 
-    def list_warnings(self) -> list[str]:
+    def list_warnings(self, differences: list[Difference]) -> list[str]:
         warnings = [
             f"the leftover files of node {node_id} were not compared (shard {list_some(sorted(ids))}): {problem}"
             for (node_id, problem), ids in self._unshared_leftovers.items()
         ]
-        if unlisted := sum(inquiry.count_unlisted_rows() for inquiry in self._inquiries):
+        sent = sum(inquiry.count_sent_rows() for inquiry in self._inquiries)
+        if (unlisted := sent - sum(difference.sent_rows for difference in differences)) > 0:
             warnings.append(f"{pluralize(unlisted, 'more missing row')} were sent; `etcdmeta history` says where")
         return warnings
 
@@ -224,9 +237,9 @@ class _Inquiry:
     def findings(self) -> list[Finding]:
         return [finding for answer in self._answers.values() for finding in answer.findings]
 
-    def count_unlisted_rows(self) -> int:
-        listed = sum(finding.sent_rows for finding in self.findings())
-        return sum(answer.sent_rows for answer in self._answers.values()) - listed
+    def count_sent_rows(self) -> int:
+        """Also those for which the answers had no room among their findings."""
+        return sum(answer.sent_rows for answer in self._answers.values())
 
     def advance(self, snapshot: Snapshot) -> None:
         """Takes what the node has answered, and then asks for more, keeps waiting, or gives up."""

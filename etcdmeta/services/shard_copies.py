@@ -18,6 +18,7 @@ class Copy(NamedTuple):
     node_id: int
     attempt: int
     serves: bool
+    is_copying: bool
     damage: str
     since: int
 
@@ -42,6 +43,10 @@ class ShardCopies(NamedTuple):
 
     def copy_of(self, node_id: int) -> Copy | None:
         return next((copy for copy in self.copies if copy.node_id == node_id), None)
+
+    def find_running_copy(self) -> Copy | None:
+        """No comparison counts while a copy runs, because it may have passed a row that its source lacked then."""
+        return next((copy for copy in self.copies if copy.is_copying), None)
 
     def intact_attempts(self) -> set[tuple[int, int]]:
         """The node id and the attempt of each undamaged serving owner. A comparison is valid while they stay."""
@@ -70,7 +75,14 @@ def read_shards(row: PolicyChildRow | None) -> list[ShardCopies]:
 def _make_copies(owners: tuple[tuple[int, int, str, str, int], ...]) -> tuple[Copy, ...]:
     """Most shards have the same owners as many others, and so share this object."""
     return tuple(
-        Copy(node_id, attempt, (status or OwnerStatus.ACTIVE) in SERVING_STATUSES, damage, since)
+        Copy(
+            node_id,
+            attempt,
+            (status or OwnerStatus.ACTIVE) in SERVING_STATUSES,
+            status == OwnerStatus.COPYING,
+            damage,
+            since,
+        )
         for node_id, attempt, status, damage, since in owners
     )
 

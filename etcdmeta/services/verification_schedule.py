@@ -172,7 +172,8 @@ class VerificationSchedule:
         self._put_aside.add(own.shard.id)
 
     def note_success(self, own: OwnShard, began_at: int) -> None:
-        own.verified_at = began_at if own.copy.serves else None
+        if own.copy.serves and own.shard.find_running_copy() is None:
+            own.verified_at = began_at
         own.trigger, own.failures, own.not_before = None, 0, 0
         self._enqueue(own)
 

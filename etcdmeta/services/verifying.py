@@ -7,7 +7,6 @@ part of one node. `VerificationSchedule` says which shard is next, and `Verifica
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import math
 from collections.abc import Callable, Collection
@@ -19,6 +18,7 @@ from etcdmeta.commands.verification import AnswerVerification, pack_finding
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
+from etcdmeta.model.entities import Shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.verification import (
     MAX_ANSWERED_DIFFERENCES,
@@ -46,8 +46,8 @@ _PAUSE_PER_WORK = 4.0
 _LATE_PAUSE_PER_WORK = 1.0
 _MAX_PAUSE_SECONDS = 60.0
 _MAX_FAILURE_PAUSE_SECONDS = 10.0
-_YIELD_SECONDS = 3.0
-"""How long a shard may continue at full speed when other work is more urgent. If it ends, its rows are counted."""
+_YIELD_SECONDS = 10.0
+"""How long a shard may continue at full speed when other work is more urgent. If it is cancelled, it counts no rows."""
 _PROGRESS_SECONDS = 3.0
 _REQUEST_ATTEMPTS = 3
 _LASTING_FAILURES = 5
@@ -123,7 +123,7 @@ class Verifying:
             await self._reports.report_times()
         elif own is None or cause is None:
             await self._news.wait(self._find_idle_seconds())
-        elif self._is_obstructed(own):
+        elif self._is_obstructed(own, cause):
             self._news.schedule.put_aside(own)
             await asyncio.sleep(0)
         elif (pause := self._paused_until - self._monotonic()) > 0 and cause is not Cause.FORCED_CHANGE:
@@ -135,7 +135,9 @@ class Verifying:
         next_time = self._news.schedule.find_next_time()
         return _CHECK_SECONDS if next_time is None else min(_CHECK_SECONDS, (next_time - self._clock.now()) / SECOND)
 
-    def _is_obstructed(self, own: OwnShard) -> bool:
+    def _is_obstructed(self, own: OwnShard, cause: Cause) -> bool:
+        if own.shard.find_running_copy() is not None and cause is not Cause.FORCED_CHANGE:
+            return True
         snapshot = self._news.snapshot
         group = own.shard.group
         is_hidden = snapshot.tables.policy(group.database_id, group.policy_id) is None  # an import is loading it
@@ -213,20 +215,18 @@ class Verifying:
     ) -> _Shared | None:
         """Tries again if the owners have changed meanwhile, which is also what makes a route stale."""
         sent: list[Finding] = []
-        for attempt in itertools.count(1):
+        attempts = 0
+        while True:
             before = self._news.snapshot.find_shard(shard_id)
             shared = await self._share(shard_id, on_progress, is_replaced, is_requested=True)
             if shared is None:
                 return None
-            if not shared.problem or attempt == _REQUEST_ATTEMPTS:
-                break
-            await self._catch_up()
-            if self._news.snapshot.find_shard(shard_id) == before:
-                break
+            attempts += 1
+            if not (shared.problem and attempts < _REQUEST_ATTEMPTS and await self._has_changed(shard_id, before)):
+                return shared._replace(findings=[*sent, *shared.findings])
             sent += [finding for finding in shared.findings if finding.sent_rows]
-        return shared and shared._replace(findings=[*sent, *shared.findings])
 
-    async def _catch_up(self) -> None:
+    async def _has_changed(self, shard_id: int, before: Shard | None) -> bool:
         try:
             await asyncio.to_thread(self._files.store.read_consistent)
         except StoreClosed:
@@ -234,6 +234,7 @@ class Verifying:
         except EtcdMetaError as error:
             log.debug("cannot check whether the owners have changed: %s", error.message)
         await self._news.apply()
+        return self._news.snapshot.find_shard(shard_id) != before
 
     # --- One shard
 
