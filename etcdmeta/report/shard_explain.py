@@ -451,9 +451,10 @@ def _describe_change(before: ShardOwner | None, after: ShardOwner | None, cause:
         return f"removed (forced: {cause.forced_reason})" if cause.forced_reason else "removed"
     if before is None:
         return f"added, {_describe_status(after)}"
-    if bool(before.damage) != bool(after.damage) or after.damage_accepted > before.damage_accepted:
-        accepted = ", loss accepted" if after.damage_accepted else ""
-        return f"{shown_status(before)} → {_describe_status(after)}{accepted}"
+    if after.damage_accepted and not before.damage_accepted:
+        return "damaged, and the loss was accepted" if before.serves else "damaged, and forced to active"
+    if bool(before.damage) != bool(after.damage):
+        return f"{shown_status(before)} → {_describe_status(after)}"
     if before.status != after.status:
         if before.damage and before.serves and not after.serves:
             return "damaged, stopped serving"

@@ -18,6 +18,7 @@ import pytest
 from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.cli.runtime.known_agents import KnownAgents
+from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import NodeExists
@@ -337,6 +338,24 @@ def test_catching_up(site: Site) -> None:
     assert site.run("etcdmeta shard wait 1").code == 0
     site.check_healthy()
     assert site.run("etcdmeta shard explain 1 -o json").items[0]["dataLosses"] == []
+
+
+@pytest.mark.long
+def test_damaged_copy(site: Site) -> None:
+    site.create(nodes=2)
+    site.store.execute(SetGateUse(node_id=2, uses_gate=True))
+    site.store.execute(ReportDamage(shard_id=1, node_id=2, reason="a row has changed"))
+    site.check_row("A copy is damaged", node=2)
+    for command in ("shard show 1", "shard timeline 1", "history --shard 1", "history --node 2"):
+        assert "a row has changed" in " ".join(site.run(f"etcdmeta {command}").out.split()), command
+    for command in ("shard map", "node list", "shard status --state damaged"):
+        assert "damaged" in site.run(f"etcdmeta {command}").out, command
+    assert "damaged" not in site.run("etcdmeta history --node 1").out
+    assert site.run("etcdmeta node ok-to-stop 1").code == 4
+
+    site.store.execute(ReportDamage(shard_id=1, node_id=1, reason="its file is empty"))
+    status = site.check_row("The last serving copy is damaged", node=1)
+    assert "no operator" not in status.out
 
 
 def test_last_complete_copy_is_gone(site: Site, etcd_cli: Cli) -> None:

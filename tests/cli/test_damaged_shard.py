@@ -1,0 +1,128 @@
+"""`shard repair` for the last serving copy, the history of findings, and the log of a node that cannot catch up."""
+
+import logging
+from contextlib import closing
+
+import pytest
+
+from etcdmeta import MetaStore
+from etcdmeta.admin.shards import merge_after_damage, prepare_damage_acceptance
+from etcdmeta.commands.damage import CountStart, ReportDamage
+from etcdmeta.commands.leftovers import ReportHandOver
+from etcdmeta.commands.replication import MarkMissedWrites
+from etcdmeta.errors import InvalidInput, ShardNotFound, WaitTimedOut
+from etcdmeta.model.catch_up import NoCatchUp
+from etcdmeta.services.catching_up import LOG_PAUSE_SECONDS, CatchingUp
+from etcdmeta.services.copy_requests import RequestedCopies
+from tests.node.nodes import HOUR, TIMEOUT, Site, make_points, times
+
+
+@pytest.fixture
+def store(etcd_cluster, etcd_prefix):
+    """Nodes 1 and 2 own shards 1 to 3. No database runs."""
+    with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix, timeout=TIMEOUT) as store:
+        store.add_node("db-1:8088")
+        store.add_node("db-2:8088")
+        store.create_database("metrics", replicas=2, group_duration="1h")
+        for hour in range(3):
+            store.create_shard_group("metrics", "autogen", hour * HOUR)
+        yield store
+
+
+def mark(store, *shard_ids):
+    store.execute(MarkMissedWrites(node_id=2, marks=tuple((each, 0, 1) for each in shard_ids), reason="silent"))
+
+
+def test_damage_is_accepted_only_for_the_last_copy_and_with_consent(store, etcd_cli):
+    mark(store, 1)
+    for shard_id in (1, 2):
+        store.execute(ReportDamage(shard_id=shard_id, node_id=1, reason="a row has changed"))
+    with pytest.raises(ShardNotFound):
+        prepare_damage_acceptance(store, [99])
+    with pytest.raises(InvalidInput):
+        prepare_damage_acceptance(store, "1")
+    assert not prepare_damage_acceptance(store, [2, 3]).commands
+
+    unasked = etcd_cli("shard", "repair", "1")
+    assert (unasked.code, "add --yes" in unasked.messages) == (4, True)
+    assert "a row has changed" in etcd_cli("shard", "repair", "1", "--dry-run").messages
+    declined = etcd_cli("shard", "repair", stdin="n\n", terminal=True)
+    assert "metrics.autogen" in declined.messages
+    assert not store.read_consistent().shard(1).data_losses
+
+    assert len(prepare_damage_acceptance(store).run()) == 1
+    assert not prepare_damage_acceptance(store).commands
+    with pytest.raises(WaitTimedOut):  # no node removes the damaged parts
+        merge_after_damage(store, [1], timeout=0)
+
+
+def test_the_history_of_a_shard_and_of_a_node_has_what_touched_neither(store, etcd_cli):
+    store.execute(CountStart(node_id=2, starts=1))
+    store.execute(ReportHandOver(shard_id=1, node_id=2, sent=((1, 5),)))
+    for arguments, is_shown in [
+        ("history --shard 1", True),
+        ("history --node 2", True),
+        ("shard explain 1", True),
+        ("history --shard 2", False),
+    ]:
+        assert ("5 rows to node 1" in etcd_cli(*arguments.split()).out) == is_shown, arguments
+
+
+def test_a_removed_owner_is_told_to_keep_its_files(store, etcd_cli):
+    mark(store, 1)
+    assert "cluster delete-files 2 --shard 1" in etcd_cli("shard", "cancel", "1", "2", "--yes").messages
+    removed = etcd_cli("shard", "remove-owner", "2", "2", "--force", "--reason", "test", "--yes")
+    assert "cluster delete-files 2 --shard 2" in removed.messages
+
+
+def test_a_node_logs_each_reason_not_to_catch_up_once_for_all_shards(store, caplog):
+    caplog.set_level(logging.INFO, "etcdmeta.services.catching_up")
+    now, damaged = [0.0], {1, 2, 3}
+    service = CatchingUp(store, 2, RequestedCopies(store, 2), None, 1, lambda: now[0], lambda: damaged)
+    store.internal.tap(service.failed.on_publication)
+
+    def look():
+        caplog.clear()
+        assert service.find_next() is None
+        return [record.message for record in caplog.records if record.name.endswith("catching_up")]
+
+    mark(store, 1, 2)
+    assert look() == [f"node 2 does not catch up at shard 2 and 1 more now: {NoCatchUp.DAMAGED_PARTS}"]
+    mark(store, 3)
+    assert look() == []
+    now[0] += LOG_PAUSE_SECONDS
+    assert look() == [f"node 2 does not catch up at shard 3 now: {NoCatchUp.DAMAGED_PARTS}"]
+    now[0] += LOG_PAUSE_SECONDS
+    assert look() == []
+    store.execute(ReportDamage(shard_id=3, node_id=1, reason="a row has changed"))
+    assert look() == [f"node 2 does not catch up at shard 3 now: {NoCatchUp.SOURCE_DAMAGED}"]
+    damaged.clear()
+    assert service.find_next().shard_id == 2
+
+
+@pytest.mark.long
+def test_a_repair_merges_what_is_left_of_all_copies(etcd_cluster, etcd_prefix, etcd_cli, tmp_path):
+    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+        site.start_nodes(2)
+        shard = site.create_shard(replicas=2, points=30)
+        last, away = shard.owners
+        away.stop(TIMEOUT)
+        site.store.wait_for(lambda snapshot: not snapshot.is_live(away.node_id))
+        last.write(shard.database, make_points(1, first=30), timeout=TIMEOUT)
+        del last.storage.rows[shard.id]
+        assert etcd_cli("shard", "verify", str(shard.id)).code == 8
+        site.store.wait_for(lambda snapshot: snapshot.shard(shard.id).owner(last.node_id).damage)
+        away = site.make_successor(away)
+        away.start()
+
+        assert f"shard repair {shard.id}" in etcd_cli("shard", "explain", str(shard.id)).out
+        repaired = etcd_cli("shard", "repair", str(shard.id), "--yes")
+        assert (repaired.code, "earlier points may be missing" in repaired.messages) == (0, True), repaired.messages
+        assert last.storage.times(shard.id) == times(make_points(30))
+        assert etcd_cli("shard", "wait", str(shard.id)).code == 0
+        assert last.storage.times(shard.id) == away.storage.times(shard.id)
+        explanation = etcd_cli("shard", "explain", str(shard.id)).out
+        for words in ("active → damaged", "the loss was accepted", "damaged → active", "30 rows that it lacked"):
+            assert words in explanation
+        for subject in (f"--shard {shard.id}", f"--node {last.node_id}", f"--node {away.node_id}"):
+            assert "lacked 30 rows" in etcd_cli("history", *subject.split()).out, subject
