@@ -4,6 +4,7 @@
 """
 
 import os
+import re
 import shutil
 from pathlib import Path
 from random import Random
@@ -65,7 +66,13 @@ def change_byte(path: Path, rng: Random, *, within: bytes | None = None) -> str:
     if within is None:
         offset = rng.randrange(len(content))
     else:
-        offset = content.index(within) + rng.randrange(len(within))
+        places = [found.start() for found in re.finditer(re.escape(within), content)]
+        offset = rng.choice(places) + rng.randrange(len(within))
+    return change_byte_at(path, offset, rng)
+
+
+def change_byte_at(path: Path, offset: int, rng: Random) -> str:
+    content = path.read_bytes()
     changed = content[offset] ^ (1 << rng.randrange(8))
     _overwrite(path, offset, bytes([changed]))
     return f"changed byte {offset} of {path} from {content[offset]:#04x} to {changed:#04x}"

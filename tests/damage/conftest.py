@@ -1,0 +1,29 @@
+import logging
+from unittest.mock import patch
+
+import pytest
+
+from etcdmeta.replication import AsyncRouter
+from tests.damage.cluster import TIMEOUT, Cluster
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _patient_routers():
+    """A mark that a busy machine causes could take out the only intact copy. That would be a second fault."""
+    with patch.dict(AsyncRouter.__init__.__kwdefaults__, send_timeout=TIMEOUT):
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _restore_log_level():
+    """Each command restores the level that it has found, so two that overlap may leave theirs to later tests."""
+    logger = logging.getLogger("etcdmeta")
+    level = logger.level
+    yield
+    logger.setLevel(level)
+
+
+@pytest.fixture
+def cluster(etcd_cluster, etcd_prefix, tmp_path):
+    with Cluster(etcd_cluster.endpoints, etcd_prefix, tmp_path) as cluster:
+        yield cluster

@@ -1,0 +1,267 @@
+"""Damage that meets something else: no other intact owner, a catch-up, a hand-over, a second lost file."""
+
+import shutil
+import sqlite3
+import threading
+from contextlib import closing
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+
+from etcdmeta import errors
+from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.reference.storage import Storage
+from etcdmeta.services.verifying import DEFAULT_VERIFY_EVERY_SECONDS
+from tests.damage import faults
+from tests.damage.cluster import TIMEOUT, VALUE_BYTES, time_of, wait_until
+
+pytestmark = pytest.mark.long
+
+POINTS = 100
+DAMAGED_POINT = 50
+
+
+def make_shard(cluster, owners, **options):
+    """Returns the shard with its points, and then its owners."""
+    nodes = [cluster.add_node(**options) for _ in range(owners)]
+    shard = cluster.add_shard("metrics")
+    shard.write(nodes[0], range(POINTS))
+    return shard, *nodes
+
+
+def wait_until_reported(shard, node):
+    wait_until(lambda: shard.owners()[node.id].damage, shard.explain)
+
+
+def count_rows(path):
+    with closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", TIMEOUT, uri=True)) as connection:
+        return connection.execute("SELECT count(*) FROM points").fetchone()[0]
+
+
+def test_a_deleted_file_a_drain_and_a_repair_lose_no_point(cluster, tmp_path):
+    """Without checked copies, these three steps leave no point on any disk. The nodes are real processes."""
+    options = "--endpoints", cluster.endpoints[0], "--cluster", cluster.name, "--ttl", "60", "--grace", "0.3"
+    lines = "".join(f"cpu load={number}i {time_of(number)}\n" for number in range(1000)).encode()
+
+    def request(node, path, body=None):
+        with build_opener(ProxyHandler({})).open(f"http://{node.host}/{path}?db=metrics", body, TIMEOUT) as response:
+            return response.read()
+
+    with reference_nodes(3, tmp_path) as (victim, intact, spare):
+        victim.start(*options)
+        intact.start(*options)
+        cluster.do("db create metrics --replicas 2")
+        request(victim, "write", lines)
+        spare.start(*options)
+
+        victim.stop()
+        (path,) = victim.shards.glob("*.sqlite")
+        faults.delete(path)
+        victim.start()
+        assert request(victim, "read") == lines
+
+        cluster.do(f"node drain {victim.id} --yes")
+        assert count_rows(spare.shards / path.name) == 1000
+
+        cluster.do(f"node undrain {victim.id}")
+        intact.stop()
+        cluster.do("shard repair --yes")
+        intact.start()
+        wait_until(lambda: not (intact.shards / path.name).exists(), intact.output)
+        assert [count_rows(node.shards / path.name) for node in (victim, spare)] == [1000, 1000]
+
+
+def test_it_is_not_ok_to_stop_the_only_intact_copy(cluster, monkeypatch):
+    shard, victim, intact = make_shard(cluster, 2)
+    may_heal, set_aside = threading.Event(), Storage.set_aside
+
+    def set_aside_later(storage, shard_id):
+        may_heal.wait(2 * TIMEOUT)
+        set_aside(storage, shard_id)
+
+    monkeypatch.setattr(Storage, "set_aside", set_aside_later)
+    faults.cut_in_half(victim.file(shard))
+    try:
+        shard.check_reads()
+        wait_until_reported(shard, victim)
+        refusal = cluster.run(f"node ok-to-stop {intact.id}")
+        assert (refusal.code != 0, "NOT ok" in refusal.text, "damaged" in refusal.text) == (True,) * 3, refusal.text
+        assert "damaged" in cluster.run("shard status").text
+        cluster.do(f"node ok-to-stop {victim.id}")
+        shard.write(intact, range(POINTS, POINTS + 10))
+    finally:
+        may_heal.set()
+    shard.wait_until_complete_on(victim, intact)
+    cluster.do(f"node ok-to-stop {intact.id}")
+
+
+# --- No other owner can help
+
+
+def test_the_only_copy_refuses_only_reads_that_touch_the_damage(cluster, rng):
+    shard, node = make_shard(cluster, 1)
+    shard.change_value(node, DAMAGED_POINT, rng)
+    damaged_file = node.file(shard).read_bytes()
+
+    def check_reads():
+        with pytest.raises(errors.ShardUnavailable, match="damaged"):
+            shard.read(node)
+        assert len(shard.read(node, time_of(0), time_of(DAMAGED_POINT))) == DAMAGED_POINT
+        assert len(shard.read(node, time_of(DAMAGED_POINT + 1), time_of(POINTS))) == POINTS - DAMAGED_POINT - 1
+
+    check_reads()
+    wait_until_reported(shard, node)
+    node.restart()
+    check_reads()
+    assert cluster.run(f"shard repair {shard.id}").code != 0, "a loss needs consent"
+    assert node.file(shard).read_bytes() == damaged_file
+    shard.write(node, range(POINTS, POINTS + 10))
+    assert len(shard.read(node, time_of(POINTS))) == 10
+
+
+@pytest.mark.parametrize(
+    ("fault", "max_lost"),
+    [("changed byte", 1), ("block of zeros", faults.BLOCK_BYTES // VALUE_BYTES), ("cut in half", POINTS * 2 // 3)],
+)
+def test_a_repair_of_the_only_copy_keeps_all_that_is_readable(cluster, rng, fault, max_lost):
+    shard, node = make_shard(cluster, 1)
+    if fault == "changed byte":
+        shard.change_value(node, DAMAGED_POINT, rng)
+    else:
+        faults.inflict(fault, node.file(shard), rng)
+    with pytest.raises(errors.ShardUnavailable):
+        shard.read(node)
+    wait_until_reported(shard, node)
+    assert f"etcdmeta shard repair {shard.id}" in shard.explain()
+
+    cluster.do(f"shard repair {shard.id} --yes")
+    shard.wait_until_served_by(node)
+    shard.check_reads(may_be_incomplete=True)
+    assert shard.count_lacking(shard.read(node)) <= max_lost
+    assert cluster.store.read_consistent().shard(shard.id).data_losses
+
+
+def test_a_damaged_copy_waits_for_the_intact_owner_that_is_down(cluster, rng):
+    shard, victim, intact = make_shard(cluster, 2)
+    intact.stop()
+    shard.change_value(victim, DAMAGED_POINT, rng)
+    with pytest.raises(errors.ShardUnavailable):
+        shard.read(victim)
+    wait_until_reported(shard, victim)
+    assert len(shard.read(victim, time_of(0), time_of(DAMAGED_POINT))) == DAMAGED_POINT
+    with pytest.raises(errors.NotAcknowledged):  # it would take the intact owner out
+        shard.write(victim, [POINTS], timeout=1)
+    cluster.run(f"shard repair {shard.id} --yes")
+    assert not shard.owners()[victim.id].damage_accepted
+
+    intact.start()
+    shard.write(intact, [POINTS])
+    shard.wait_until_complete_on(victim, intact)
+    assert not cluster.store.read_consistent().shard(shard.id).data_losses
+
+
+def test_damage_that_the_catch_up_of_the_other_owner_finds(cluster, rng):
+    """Each owner has points that the other lacks, and a repair brings them together."""
+    shard, victim, behind = make_shard(cluster, 2)
+    behind.stop()
+    shard.write(victim, range(POINTS, POINTS + 10))
+    shard.change_value(victim, DAMAGED_POINT, rng)
+    behind.start()
+    wait_until_reported(shard, victim)
+    shard.check_disks(damaged=victim)
+    for node in (victim, behind):
+        with pytest.raises(errors.ShardUnavailable):
+            shard.read(node)
+        assert len(shard.read(node, time_of(POINTS))) == 10
+    assert f"etcdmeta shard repair {shard.id}" in shard.explain()
+
+    cluster.do(f"shard repair {shard.id} --yes")
+    shard.check_reads()
+    shard.wait_until_complete_on(victim, behind)
+
+
+@pytest.mark.parametrize("column", ["value", "checksum"])
+def test_a_former_owner_keeps_its_files_for_a_changed_checksum_or_value(cluster, column):
+    shard, victim, former = make_shard(cluster, 2)
+    with closing(sqlite3.connect(victim.file(shard), TIMEOUT)) as connection, connection:
+        connection.execute(f"UPDATE points SET {column} = {column} + 1 WHERE time = ?", [time_of(DAMAGED_POINT)])
+    cluster.store.alter_policy(shard.database, "autogen", replicas=1)
+    cluster.store.remove_owner(shard.id, former.id)
+    wait_until(lambda: shard.owners()[victim.id].damage or not former.has_files(shard), shard.explain)
+    assert former.stored(shard) == shard.acknowledged, "the last valid instance of a point was deleted"
+
+    cluster.do(f"shard repair {shard.id} --yes")
+    shard.check_reads()
+    shard.wait_until_deleted_on(former)
+    shard.wait_until_complete_on(victim)
+
+
+# --- Faults without a trace in the shard's file
+
+
+def test_a_verification_heals_an_older_version_of_a_file(cluster):
+    shard, victim, intact = make_shard(cluster, 2)
+    older = victim.file(shard).read_bytes()
+    shard.write(intact, range(POINTS - 10, POINTS + 10))
+    faults.put_back(victim.file(shard), older)
+    assert f"n{victim.id} lacked 20 rows" in cluster.do("shard verify")
+    shard.check_reads()
+    assert victim.stored(shard) == shard.acknowledged
+
+
+def test_a_verification_brings_a_forced_owner_and_the_other_one_together(cluster):
+    shard, forced, other = make_shard(cluster, 2)
+    forced.stop()
+    shard.write(other, range(POINTS, 2 * POINTS))
+    other.stop()
+    forced.start()
+    cluster.do(f"shard set-status {shard.id} {forced.id} active --force --reason 'best copy left' --yes")
+    shard.write(forced, range(2 * POINTS, 2 * POINTS + 10))
+    other.start()
+    cluster.do("shard repair --yes")
+    cluster.do("shard verify")
+    shard.check_reads()
+    shard.wait_until_complete_on(forced, other)
+
+
+def test_an_image_of_the_disk_from_before_the_last_start_never_answers(cluster, tmp_path):
+    shard, victim, intact = make_shard(cluster, 2)
+    victim.stop()
+    shutil.copytree(victim.folder, tmp_path / "image")
+    victim.start()
+    shard.write(intact, range(POINTS - 10, POINTS + 10))
+    victim.stop()
+    shutil.rmtree(victim.folder)
+    (tmp_path / "image").rename(victim.folder)
+    victim.start()
+    shard.check_reads()
+    shard.wait_until_complete_on(victim, intact)
+
+
+def test_an_image_of_the_disk_from_after_the_last_start_heals_by_itself(cluster):
+    """Nothing on the node shows this fault. The verification of the newest shards after a start finds it."""
+    shard, victim, intact = make_shard(cluster, 2, verify_every=DEFAULT_VERIFY_EVERY_SECONDS)
+    older = victim.file(shard).read_bytes()
+    shard.write(intact, range(POINTS - 10, POINTS + 10))
+    victim.stop()
+    faults.put_back(victim.file(shard), older)
+    victim.start(verify_every=DEFAULT_VERIFY_EVERY_SECONDS)
+    shard.wait_until_complete_on(victim, intact)
+
+
+# --- Both files with the identity
+
+
+def test_a_node_without_any_identity_does_not_join_as_a_new_one(cluster):
+    shard, victim, intact = make_shard(cluster, 2)
+    victim.stop()
+    backup = victim.identity_file.read_bytes()
+    shutil.rmtree(victim.identity_file.parent)
+    refusal = victim.fail_to_start()
+    assert (refusal.code != 0, "restore the file from a backup" in refusal.text) == (True, True), refusal.text
+    assert len(cluster.store.read_consistent().nodes()) == 2
+
+    victim.identity_file.touch(0o600)
+    victim.identity_file.write_bytes(backup)
+    victim.start()
+    shard.wait_until_complete_on(victim, intact)
