@@ -12,6 +12,7 @@ from pathlib import Path
 from tests.benchmarks import (
     agents,
     applying,
+    catching_up,
     cold_start,
     commands,
     delivery,
@@ -35,6 +36,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "snapshot": snapshot.run,
     "routing": routing.run,
     "writes": writes.run,
+    "catching_up": catching_up.run,
     "memory_gc": memory_gc.run,
     "startup": startup.run,
     "shards": shards.run,
@@ -68,7 +70,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         metavar="N",
         help=f"number of rounds (default: {FULL.rounds}, or {QUICK.rounds} with --quick)",
     )
-    parser.add_argument("--size", type=int, metavar="N", help="number of groups; for the topic shards, of shards")
+    parser.add_argument(
+        "--size",
+        type=int,
+        metavar="N",
+        help="number of groups; for the topic shards, of shards; for catching_up, a tenth of the rows",
+    )
     options = parser.parse_args(arguments)
     scale = QUICK if options.quick else FULL
     if options.rounds:

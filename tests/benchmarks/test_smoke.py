@@ -14,6 +14,7 @@ from tests.benchmarks.run import measure
 TINY = Scale(groups=100, rounds=1, operations=4)
 ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(1, 11)} | {9: 3, 13: 1, 14: 7, 15: 2, 30: 4, 31: 6}
 """Number of a goal → number of results for it."""
+ROWS[32] = 1  # the time of a catch-up, row 33, needs the history of the repository
 
 _SPREAD = {
     "type": "object",
@@ -26,7 +27,7 @@ _RESULT = {
     "properties": {
         "row": {"type": "integer"},
         "measured": _SPREAD,
-        "unit": {"enum": ["", "×", "µs", "ms", "s", "B", "KiB", "MB"]},
+        "unit": {"enum": ["", "×", "%", "µs", "ms", "s", "B", "KiB", "MB"]},
         "goal": {"type": ["number", "null"]},
         "goal_reached": {"type": ["boolean", "null"]},
     },
