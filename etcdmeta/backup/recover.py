@@ -139,7 +139,7 @@ def plan_recovery(
     hashes = all_hashes if old_passwords else _find_password_hashes(state, current)
     need_password = [user.name for user in state.snapshot.users() if user.name not in hashes]
     records = [kv for kv in state.records.values() if kv.key.startswith(keys.STATE_PREFIX)] + list(hashes.values())
-    warnings = []
+    warnings = list(dict.fromkeys(source.warning for source in sources if source.warning))
     if ancestors:
         records += [kv for kv in ancestors[0].records.values() if kv.key.startswith((b"import/", b"ledger/"))]
     else:

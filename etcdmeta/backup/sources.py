@@ -31,7 +31,7 @@ from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import KeyValue
 from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.store.agent_status import read_agent_statuses
-from etcdmeta.store.cache_file import is_cache_file, parse_cache_file
+from etcdmeta.store.cache_file import CHANGES_SUFFIX, changes_file_of, is_cache_file, parse_cache_file
 from etcdmeta.store.operations import operation_time
 
 MAX_CONCURRENT_FETCHES: Final = 4
@@ -140,6 +140,7 @@ class RecoverySource:
     """An agent, a file or etcd. ``name``: its address, its path, or "etcd".
 
     Without a ``state``, ``problem`` says why. ``generation`` can be known even then. ``node_id``: 0 if there is none.
+    ``warning``: why the state may be older than the file was meant to be.
     """
 
     name: str
@@ -147,13 +148,17 @@ class RecoverySource:
     generation: int | None = None
     node_id: int = 0
     problem: str = ""
+    warning: str = ""
 
 
 def read_source(path: Path, cluster: str) -> RecoverySource:
     """Reads a backup, or an agent's incident file or cache file. ``cluster``: the name of the cluster.
 
+    A cache file is read together with the changes file beside it; the path of either stands for both.
     Raises `InvalidInput` if the file cannot be read, is damaged, or belongs to a cluster with another name.
     """
+    if path.suffix == CHANGES_SUFFIX and path.with_suffix("").exists():
+        path = path.with_suffix("")
     unusable = InvalidInput(
         f"{path} is damaged, or has no metadata of a cluster",
         value=str(path),
@@ -170,13 +175,14 @@ def read_source(path: Path, cluster: str) -> RecoverySource:
     try:
         content = read_file(path, find_limit)
     except OSError as error:
-        raise InvalidInput(f"cannot read {path}: {error.strerror}", value=str(path)) from None
-    name, state = cluster, None
+        message = f"cannot read {path}: {error.strerror}"
+        raise InvalidInput(message, value=str(path), remedy="check the path, or leave the file out") from None
+    name, state, warning = cluster, None, ""
     if is_backup(content):
         backup = parse_backup(content)
         name, state = backup.header.cluster, SavedState.of_records(backup.records, is_complete=True)
-    elif (cached := parse_cache_file(content)) is not None:
-        name, snapshot = cached[0], cached[1].snapshot
+    elif (parsed := parse_cache_file(content, changes_file_of(path))) is not None:
+        name, snapshot, warning = parsed.cluster, parsed.cached.snapshot, parsed.warning
         commits = snapshot.generation_record.version if snapshot.generation_record else 0
         records = [
             KeyValue(key, value, created, modified, commits if key == keys.GENERATION else 1)
@@ -192,7 +198,7 @@ def read_source(path: Path, cluster: str) -> RecoverySource:
             rule="a cluster is recovered under its own name",
             remedy="check --cluster, or leave the file out",
         )
-    return RecoverySource(str(path), state, state.generation)
+    return RecoverySource(str(path), state, state.generation, warning=warning)
 
 
 def ask_agents(

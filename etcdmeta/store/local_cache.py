@@ -49,13 +49,12 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import GenerationRecord
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace, RecordKind
-from etcdmeta.store.cache_file import load_snapshot, save_snapshot
+from etcdmeta.store.cache_file import CachedSnapshot, load_snapshot
+from etcdmeta.store.cache_saver import CacheSaver
 from etcdmeta.store.listeners import ChangeListeners, ChangeStream, RevisionWaiters, Signal, seconds_until
 
 log = logging.getLogger("etcdmeta.follower")
 
-SAVE_INTERVAL_SECONDS = 60.0
-"""Shortest time between two writes of the cache file."""
 _JOIN_TIMEOUT_SECONDS = 5.0
 _WRITE_PREVENTING_PROBLEMS = (ClusterDestroyed, ClusterRestored, PrefixNotEmpty, SchemaTooNew, RecordUnreadable)
 
@@ -90,17 +89,13 @@ class LocalCache:
         config: FollowerConfig | None = None,
         cache_file: Path | None = None,
     ) -> None:
-        """``cache_file``: read now, written once a minute, after a restore and by `close`.
+        """``cache_file``: read now, and kept current by a `CacheSaver`.
 
         Raises `ConfigurationInvalid`.
         """
         cached = None if cache_file is None else load_snapshot(cache_file, keyspace.cluster)
         self._strategy = strategy
         self._keyspace = keyspace
-        self._cache_file = cache_file
-        self._next_save = time.monotonic() + SAVE_INTERVAL_SECONDS
-        self._saved: Snapshot | None = None
-        self._saving = threading.Lock()
         self._endpoints = strategy.endpoints
         self._follower = Follower(
             self._endpoints,
@@ -112,6 +107,11 @@ class LocalCache:
         )
         self._mutex = threading.RLock()
         """Held while the follower works: it handles one input at a time."""
+        self._saver: CacheSaver | None = None
+        if cache_file is not None:
+            self._saver = CacheSaver(
+                cache_file, keyspace.cluster, self._find_snapshot_to_save, self._mutex, has_file=cached is not None
+            )
         self._pid = os.getpid()
         self._snapshot = self._follower.snapshot
         self._closed = False
@@ -133,6 +133,8 @@ class LocalCache:
     @uninterrupted
     def start(self) -> None:
         self._timer.start()
+        if self._saver is not None:
+            self._saver.start()
         self._handle(messages.Start())
 
     @uninterrupted
@@ -157,7 +159,8 @@ class LocalCache:
         for thread in (self._timer, *watch_threads):
             if thread is not threading.current_thread():
                 thread.join(_JOIN_TIMEOUT_SECONDS)
-        self._save()
+        if self._saver is not None:
+            self._saver.close()
 
     # --- Reading.
 
@@ -388,8 +391,8 @@ class LocalCache:
             case messages.ReportState(state, problem, endpoint):
                 where, reason = f" at {endpoint}" if endpoint else "", f": {problem}" if problem else ""
                 log.log(self._log_levels.level_for(state, problem), "the local cache is %s%s%s", state, where, reason)
-                if isinstance(problem, ClusterDestroyed):
-                    self._read_threads.submit(self._save)
+                if isinstance(problem, ClusterDestroyed) and self._saver is not None:
+                    self._saver.save_whole_soon()
             case messages.LogWarning(text, counter, total):
                 log.warning("%s (%s: %d)", text, counter, total)
 
@@ -397,8 +400,11 @@ class LocalCache:
         before, snapshot = self._snapshot, action.snapshot
         if before is not None and is_other_history(before, snapshot):
             self.waiters.reset()
-            self._read_threads.submit(self._save)
+            if self._saver is not None:
+                self._saver.save_whole_soon()
         self._snapshot = snapshot
+        if self._saver is not None:
+            self._saver.on_published(snapshot, action.changes)
         self.listeners.notify(snapshot, action.changes, action.joined, action.events)
         # Last, because the threads that this wakes need the GIL, which this thread holds until it has finished.
         self.waiters.notify(snapshot.revision)
@@ -406,7 +412,7 @@ class LocalCache:
     # --- The threads.
 
     def _run_timer(self) -> None:
-        """Send the follower a tick whenever it has asked for one, and save the cache file from time to time."""
+        """Send the follower a tick whenever it has asked for one."""
         while True:
             with self._timer_changed:
                 while not self._closed and time.monotonic() < self._wake_at:
@@ -418,9 +424,6 @@ class LocalCache:
                 self._endpoints = self._strategy.endpoints
                 self._handle(messages.EndpointsChanged(self._endpoints))
             self._handle(messages.Tick())
-            if self._cache_file is not None and time.monotonic() >= self._next_save:
-                self._next_save = time.monotonic() + SAVE_INTERVAL_SECONDS
-                self._read_threads.submit(self._save)
 
     def _watch(self, request: messages.OpenWatch) -> None:
         """Open a watch and give every response to the follower."""
@@ -486,25 +489,16 @@ class LocalCache:
         else:
             self._handle(messages.ReadAnswered(request_id, result))
 
-    def _save(self) -> None:
-        """Write the cache file if there is a new snapshot.
+    def _find_snapshot_to_save(self) -> CachedSnapshot | None:
+        """What the cache file should have. The caller holds the mutex.
 
         Until a restore is accepted, the file has the last snapshot from before it. The next start then notices the
         restore again, and knows what was lost.
         """
-        if self._cache_file is None:
-            return
-        with self._saving:
-            with self._mutex:
-                snapshot = self.snapshot_before_restore() or self._snapshot
-                age = self._follower.last_good_age(time.monotonic())
-            if snapshot is None or snapshot is self._saved or snapshot.cluster is None or snapshot.restores:
-                return
-            try:
-                save_snapshot(self._cache_file, self._keyspace.cluster, snapshot, age=min(age, time.time()))
-                self._saved = snapshot
-            except OSError as error:
-                log.warning("cannot write the cache file: %s", error)
+        snapshot = self.snapshot_before_restore() or self._snapshot
+        if snapshot is None or snapshot.cluster is None or snapshot.restores:
+            return None
+        return CachedSnapshot(snapshot, min(self._follower.last_good_age(time.monotonic()), time.time()))
 
 
 def is_other_history(before: Snapshot, after: Snapshot) -> bool:

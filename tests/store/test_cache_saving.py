@@ -1,0 +1,157 @@
+"""When the cache file is written, and the changes file that continues a large one."""
+
+import hashlib
+import json
+import shutil
+
+import pytest
+
+from etcdmeta import MetaStore
+from etcdmeta.backup.sources import read_source
+from etcdmeta.cache.diff import list_records
+from etcdmeta.consensus.local import LocalCluster, LocalStrategy
+from etcdmeta.errors import InvalidInput
+from etcdmeta.records import keys
+from etcdmeta.records.transaction import Put, Transaction
+from etcdmeta.store import cache_saver
+from etcdmeta.store.cache_file import changes_file_of, load_snapshot, parse_cache_file
+from etcdmeta.store.ledger import encode_generation
+from tests.store.worlds import HOUR, new_deadline, wait_until
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "picture.cache"
+
+
+@pytest.fixture
+def store(path, monkeypatch):
+    monkeypatch.setattr(cache_saver, "SAVE_INTERVAL_SECONDS", 3600.0)
+    monkeypatch.setattr(cache_saver, "_MAX_PAUSE_SECONDS", 0.001)
+    with MetaStore(LocalStrategy(LocalCluster()), cluster="prod", cache_file=path) as store:
+        store.wait_live(10)
+        yield store
+
+
+@pytest.fixture
+def large(monkeypatch):
+    """Every cache file counts as large."""
+    monkeypatch.setattr(cache_saver, "SMALL_FILE_BYTES", 0)
+
+
+def create_group(store, path, hour):
+    """Returns when the files have exactly the records of the store."""
+    if store.snapshot().cluster is None:
+        store.add_node("n1:1")
+        store.create_database("d", group_duration="1h")
+    store.create_shard_group("d", "autogen", hour * HOUR)
+    expected = store.snapshot()
+
+    def is_saved():
+        parsed = parse_cache_file(path.read_bytes(), changes_file_of(path)) if path.exists() else None
+        return parsed is not None and not parsed.warning and parsed.cached.snapshot.revision == expected.revision
+
+    wait_until(is_saved, "the group is saved")
+    saved = load_snapshot(path, "prod").snapshot
+    assert (list_records(saved), saved.generation) == (list_records(expected), expected.generation)
+
+
+def test_the_first_snapshot_and_each_new_group_are_saved_at_once(store, path):
+    store.add_node("n1:1")
+    wait_until(path.exists, "the first snapshot is saved")
+    store.create_database("d", group_duration="1h")
+    for hour in range(3):
+        create_group(store, path, hour)
+    assert not changes_file_of(path).exists(), "a small file is complete by itself"
+
+
+def test_a_large_file_is_continued_by_its_changes(large, store, path):
+    create_group(store, path, 0)
+    base = path.read_bytes()
+    store.create_database("dropped")
+    store.create_shard_group("dropped", "autogen", 0)
+    create_group(store, path, 1)
+    store.drop_database("dropped")
+    store.add_node("n2:1")
+    store.begin_copy(1, 1, 2)
+    writes = {keys.node(2): b"\xff not a node", b"state/later/1": b"x", keys.GENERATION: encode_generation(1, [])}
+    puts = tuple(Put(store.keyspace.absolute(key), value) for key, value in writes.items())
+    store.fail_owner(1, 2, "disk full", attempt=1)
+    store.strategy.transact(Transaction((), puts), deadline=new_deadline())
+    store.read_consistent()
+    store.create_database("last")
+    expected = list_records(store.snapshot())
+    wait_until(lambda: list_records(load_snapshot(path, "prod").snapshot) == expected, "the changes are saved")
+    assert path.read_bytes() == base
+
+    store.close()
+    assert not changes_file_of(path).exists()
+    assert list_records(load_snapshot(path, "prod").snapshot) == expected
+    line, _, body = path.read_bytes().partition(b"\n")
+    assert json.loads(line)["sha256"] == hashlib.sha256(body).hexdigest(), "older releases check this"
+
+
+def test_many_changes_are_saved_as_a_whole_file(large, store, path, monkeypatch):
+    create_group(store, path, 0)
+    base = path.read_bytes()
+    monkeypatch.setattr(cache_saver, "MAX_CHANGED_RECORDS", 1)
+    create_group(store, path, 1)
+    assert path.read_bytes() != base
+
+
+@pytest.mark.parametrize("damage", [lambda path: path.unlink(), lambda path: path.write_bytes(b"")])
+def test_a_file_that_is_damaged_under_a_running_store_is_written_again(large, store, path, damage):
+    create_group(store, path, 0)
+    damage(path)
+    create_group(store, path, 1)
+
+
+def test_a_recovery_names_the_file_that_it_cannot_use(large, store, path, tmp_path):
+    create_group(store, path, 0)
+    (tmp_path / "copy").mkdir()
+    copy = tmp_path / "copy" / path.name
+    changes = changes_file_of(copy)
+    shutil.copy(path, copy)
+    older = read_source(copy, "prod")
+    assert f"{changes} is missing" in older.warning
+
+    shutil.copy(changes_file_of(path), changes)
+    for given in (copy, changes):
+        source = read_source(given, "prod")
+        assert (source.name, source.generation, source.warning) == (str(copy), store.snapshot().generation, "")
+
+    changes.write_bytes(changes.read_bytes()[:-1])
+    source = read_source(copy, "prod")
+    assert source.generation == older.generation
+    assert f"{changes} is damaged" in source.warning
+
+    content = copy.read_bytes()
+    for damaged in (b"", content[: len(content) // 2], bytes(len(content))):
+        copy.write_bytes(damaged)
+        with pytest.raises(InvalidInput, match=f"{copy} is damaged"):
+            read_source(copy, "prod")
+
+
+def test_the_changes_of_another_version_of_the_file_are_not_applied(large, store, path):
+    create_group(store, path, 0)
+    older = path.read_bytes()
+    path.unlink()
+    create_group(store, path, 1)
+    create_group(store, path, 2)
+    path.write_bytes(older)
+    source = read_source(path, "prod")
+    assert "was written at another time" in source.warning
+    assert source.generation < store.snapshot().generation - 1
+
+
+def test_a_changed_header_is_damage_and_that_of_an_older_release_is_not(store, path):
+    create_group(store, path, 0)
+    store.close()
+    line, _, body = path.read_bytes().partition(b"\n")
+    header = json.loads(line)
+    for change in ({"cluster": "prof"}, {"revision": header["revision"] + 1}):
+        path.write_bytes(json.dumps(header | change).encode() + b"\n" + body)
+        assert load_snapshot(path, "prod") is None
+    older = {name: header[name] for name in ("format", "cluster", "revision", "provenAt", "bytes", "sha256")}
+    path.write_bytes(json.dumps(older).encode() + b"\n" + body)
+    assert load_snapshot(path, "prod").snapshot.revision == header["revision"]
