@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, Self
 
 from aiohttp import web
@@ -107,6 +108,8 @@ class Agent:
         self._metrics = AgentMetrics(self._info, self._certificate_expiries)
         self.health = HealthMonitor(self._info)
         self._directory: DataDirectory | None = None
+        self._gate_file: Path | None = None
+        """A subclass that has shards sets it. While that file exists, the agent does not join as a new node."""
         self._membership: NodeMembership | None = None
         self._incident_files: IncidentFiles | None = None
         self._certificates: ServerCertificates | None = None
@@ -278,7 +281,7 @@ class Agent:
             log.info("metrics at port %d", server.port)
         if config.data_dir is not None:
             self._directory = DataDirectory(config.data_dir)
-            self._membership = NodeMembership(config, self._directory)
+            self._membership = NodeMembership(config, self._directory, self._gate_file)
             self._info.node_id = self._membership.identity.node_id
         self._sources = await self._find_sources()
         self._open_store()
@@ -418,6 +421,7 @@ class Agent:
         await self._start_server()
         if membership is not None and self._directory is not None:
             node_id = self._info.node_id = membership.identity.node_id
+            self._directory.keep_identity_copy(membership.identity)
             save_sources(self._directory.sources_file, MetadataSources(self._sources.etcd, self._other_agents()))
             if config.database_check is not None:
                 monitor = DatabaseMonitor(config.database_check, config.ttl, self._on_database_state)

@@ -2,7 +2,9 @@
 
 ========================  =============================================================================
 ``node.json``             identity: node id, cluster and secret (`NodeIdentity`)
+``node.json.copy``        the same with a checksum, from which a lost or damaged ``node.json`` is restored
 ``picture.cache``         the last snapshot of the metadata, for a start while etcd is unreachable
+``picture.cache.changes`` in a large cluster, what has changed since (`etcdmeta.store.cache_file`)
 ``incident-….cache``      the last snapshot before etcd lost data (`etcdmeta.agent.incidents`)
 ``sources.json``          endpoints that the node used last (`etcdmeta.agent.sources`)
 ``members.json``          etcd's members, from its member list (`etcdmeta.agent.sources`)
@@ -20,19 +22,22 @@ import logging
 import os
 import secrets
 import stat
-from dataclasses import dataclass, field
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
-from etcdmeta.errors import ConfigurationInvalid, InvalidInput, NodeAlreadyRunning
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeAlreadyRunning
 from etcdmeta.quoting import quote_path
-from etcdmeta.reading import read_json
+from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file, read_json
+from etcdmeta.replication.gate_file import Floor, GateFile
 from etcdmeta.store.cache_file import replace_file
 from etcdmeta.store.file_modes import access_of_strangers, is_own_group
 
 log = logging.getLogger("etcdmeta.agent")
 
 IDENTITY_FILE = "node.json"
+IDENTITY_COPY = "node.json.copy"
 CACHE_FILE = "picture.cache"
 """The name predates the term "snapshot". It stays, so that an upgraded agent can still start without etcd."""
 
@@ -43,8 +48,12 @@ def find_agent_directory(folder: Path) -> Path:
     It is the folder itself if a bare agent has used that.
     """
     nested = folder / "agent"
-    is_bare = (folder / IDENTITY_FILE).exists() and not (nested / IDENTITY_FILE).exists()
+    is_bare = _has_identity(folder) and not _has_identity(nested)
     return folder if is_bare else nested
+
+
+def _has_identity(directory: Path) -> bool:
+    return any(os.path.lexists(directory / name) for name in (IDENTITY_FILE, IDENTITY_COPY))
 
 
 class DataDirectory:
@@ -58,6 +67,7 @@ class DataDirectory:
         self.path = Path(path)
         self.cache_file = self.path / CACHE_FILE
         self.identity_file = self.path / IDENTITY_FILE
+        self.identity_copy = self.path / IDENTITY_COPY
         self.sources_file = self.path / "sources.json"
         self.members_file = self.path / "members.json"
         self.starts_file = self.path / "starts.json"
@@ -85,13 +95,36 @@ class DataDirectory:
                 "choose another --data-dir, or change the owner of this one",
             ) from error
 
-    def load_or_create_identity(self) -> NodeIdentity:
-        """Returns the stored identity. Without one it creates and saves a new one. Raises `ConfigurationInvalid`."""
-        identity = load_identity(self.identity_file)
+    def load_or_create_identity(self, gate_file: Path | None = None) -> NodeIdentity:
+        """Returns the stored identity. Without one it creates and saves a new one. Raises `ConfigurationInvalid`.
+
+        A lost or damaged file is restored from its copy. ``gate_file``: if it exists, the shards beside it belong to a
+        node, and this directory must not become another one.
+        """
+        identity = find_identity(self.path, gate_file)
         if identity is None:
             identity = NodeIdentity()
             save_identity(self.identity_file, identity)
+        elif identity != _read_if_intact(self.identity_file):
+            log.warning("%s is missing, damaged or outdated: restoring it from its copy", self.identity_file)
+            self._save_or_warn(self.identity_file, _encode_identity(identity))
+        floor = _read_floor(gate_file)
+        if floor is not None and not identity.node_id:
+            # The file is from before the node joined. With these ids, the cluster accepts only that node's secret.
+            return replace(identity, node_id=floor.node_id, cluster_id=floor.cluster_id)
         return identity
+
+    def keep_identity_copy(self, identity: NodeIdentity) -> None:
+        """Saves the copy of an identity. Call it only once the cluster has accepted that, and so proven it intact."""
+        if _read_copy(self.identity_copy) != identity:
+            self._save_or_warn(self.identity_copy, _encode_copy(identity))
+
+    def _save_or_warn(self, path: Path, content: bytes) -> None:
+        """For one of the two files with the identity, while the other one is intact."""
+        try:
+            replace_file(path, content)
+        except OSError as error:
+            log.warning("cannot write %s (%s): the node's identity is stored only once", path, error.strerror)
 
     def close(self) -> None:
         """Releases the lock. May be called again."""
@@ -173,24 +206,102 @@ def hash_secret(secret: bytes) -> bytes:
     return hashlib.sha256(secret).digest()
 
 
+def find_identity(directory: Path, gate_file: Path | None = None) -> NodeIdentity | None:
+    """The identity in a data directory, from ``node.json`` or from its copy. None if there has never been one.
+
+    ``gate_file``: see `DataDirectory.load_or_create_identity`. Raises `ConfigurationInvalid`.
+    """
+    path, copy_path = directory / IDENTITY_FILE, directory / IDENTITY_COPY
+    identity, copy = _read_if_intact(path), _read_copy(copy_path)
+    for file, found in ((path, identity), (copy_path, copy)):
+        if found is not None:
+            _require_private(file)
+    # Only the copy has a checksum. But the identity of another node is not damage: somebody has put it there.
+    if copy is not None and (identity is None or _is_same_node(identity, copy)):
+        return copy
+    if identity is not None:
+        return identity
+    if gate_file is not None and os.path.lexists(gate_file):
+        raise _lost_identity(path, gate_file)
+    if os.path.lexists(copy_path) and not os.path.lexists(path):
+        raise _invalid(
+            path,
+            f"is missing, and its copy {IDENTITY_COPY} cannot be used",
+            "a data directory that has belonged to a node does not join as another one",
+            "restore the file from a backup, or empty the directory to join as a new node",
+        )
+    return load_identity(path)  # it says what is wrong with the file
+
+
+def _is_same_node(one: NodeIdentity, other: NodeIdentity) -> bool:
+    """Either the secret or the ids can be damaged, or the file can be from before the node had ids."""
+    return one.secret == other.secret or (one.node_id, one.cluster_id) == (other.node_id, other.cluster_id)
+
+
+def _read_floor(gate_file: Path | None) -> Floor | None:
+    """None without an intact file. The gate reports its problems later."""
+    if gate_file is None or not os.path.lexists(gate_file):
+        return None
+    with suppress(EtcdMetaError), closing(GateFile(gate_file)) as file:
+        return file.read()
+    return None
+
+
+def _lost_identity(path: Path, gate_file: Path) -> ConfigurationInvalid:
+    floor = _read_floor(gate_file)
+    owner = "a node that has run here" if floor is None else f"node {floor.node_id}"
+    command = "etcdmeta health" if floor is None else f"etcdmeta node show {floor.node_id}"
+    return _invalid(
+        path,
+        f"is missing or damaged, and the shards in {gate_file.parent} belong to {owner}",
+        "shards stay with the identity of their node; a new node would delete them",
+        f"restore the file from a backup; without one, move {quote_path(path.parent)} and "
+        f"{quote_path(gate_file.parent)} away, and follow `{command}`",
+    )
+
+
 def load_identity(path: Path) -> NodeIdentity | None:
     """Reads the identity from a file. Returns None if the file does not exist.
 
     Raises `ConfigurationInvalid` if the file cannot be read or is not valid, and if other users have access to it: a
     secret that they could have read proves nothing.
     """
+    identity = _read_identity(path)
+    if identity is not None:
+        _require_private(path)
+    return identity
+
+
+def _read_if_intact(path: Path) -> NodeIdentity | None:
+    with suppress(ConfigurationInvalid):
+        return _read_identity(path)
+    return None
+
+
+def _read_copy(path: Path) -> NodeIdentity | None:
+    """None unless the file is exactly what `_encode_copy` makes of the identity in it."""
+    identity = _read_if_intact(path)
+    with suppress(OSError):
+        if identity is not None and read_file(path, MAX_SETTINGS_BYTES) == _encode_copy(identity):
+            return identity
+    return None
+
+
+def _read_identity(path: Path) -> NodeIdentity | None:
+    """None if the file does not exist. Raises `ConfigurationInvalid`."""
     identity = None
     try:
-        status = path.stat()
         content = read_json(path)
         version = content["version"]
         if version == _IDENTITY_FILE_VERSION:
             secret, ids = bytes.fromhex(content["secret"]), (int(content["nodeId"]), int(content["clusterId"]))
             hash_secret(secret)  # checks its length
+            if not all(0 <= number < 2**64 for number in ids) or not isinstance(content["cluster"], str):
+                raise ValueError("invalid id or name")
             identity = NodeIdentity(secret, *ids, content["cluster"])
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, TypeError, KeyError, InvalidInput) as error:
+    except (OSError, ValueError, TypeError, KeyError, OverflowError, InvalidInput) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is damaged"
         raise _invalid(
             path,
@@ -198,13 +309,6 @@ def load_identity(path: Path) -> NodeIdentity | None:
             "the file is one that an agent has written",
             "restore the file from a backup, or move it away to join as a new node",
         ) from None  # the error could contain the secret
-    if status.st_uid != os.geteuid() or access_of_strangers(status):
-        raise _invalid(
-            path,
-            f"is accessible to other users (owner {status.st_uid}, mode {stat.S_IMODE(status.st_mode):04o})",
-            "only the agent's user and groups may have access to a node's secret",
-            f"chown {os.geteuid()} {quote_path(path)}; chmod 600 {quote_path(path)}",
-        )
     if identity is None:
         raise _invalid(
             path,
@@ -215,8 +319,18 @@ def load_identity(path: Path) -> NodeIdentity | None:
     return identity
 
 
-def save_identity(path: Path, identity: NodeIdentity) -> None:
-    """Raises `ConfigurationInvalid`."""
+def _require_private(path: Path) -> None:
+    status = path.stat()
+    if status.st_uid != os.geteuid() or access_of_strangers(status):
+        raise _invalid(
+            path,
+            f"is accessible to other users (owner {status.st_uid}, mode {stat.S_IMODE(status.st_mode):04o})",
+            "only the agent's user and groups may have access to a node's secret",
+            f"chown {os.geteuid()} {quote_path(path)}; chmod 600 {quote_path(path)}",
+        )
+
+
+def _encode_identity(identity: NodeIdentity, **more: str) -> bytes:
     content = {
         "version": _IDENTITY_FILE_VERSION,
         "nodeId": str(identity.node_id),
@@ -224,8 +338,17 @@ def save_identity(path: Path, identity: NodeIdentity) -> None:
         "cluster": identity.cluster,
         "secret": identity.secret.hex(),
     }
+    return json.dumps(content | more, indent=1).encode()
+
+
+def _encode_copy(identity: NodeIdentity) -> bytes:
+    return _encode_identity(identity, sha256=hashlib.sha256(_encode_identity(identity)).hexdigest())
+
+
+def save_identity(path: Path, identity: NodeIdentity) -> None:
+    """Raises `ConfigurationInvalid`."""
     try:
-        replace_file(path, json.dumps(content, indent=1).encode())
+        replace_file(path, _encode_identity(identity))
     except OSError as error:
         raise _invalid(
             path,

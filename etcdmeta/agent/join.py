@@ -14,14 +14,7 @@ import logging
 import time
 from pathlib import Path
 
-from etcdmeta.agent.datadir import (
-    IDENTITY_FILE,
-    DataDirectory,
-    NodeIdentity,
-    find_agent_directory,
-    hash_secret,
-    load_identity,
-)
+from etcdmeta.agent.datadir import DataDirectory, NodeIdentity, find_agent_directory, find_identity, hash_secret
 from etcdmeta.agent.status import live_agent_addresses
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.node import BeginNodeRemoval, FinishNodeRemoval
@@ -130,7 +123,7 @@ def load_member_identity(data_dir: Path) -> NodeIdentity:
 
     Raises `ConfigurationInvalid` if the directory has no node, or the node has never joined.
     """
-    identity = load_identity(find_agent_directory(data_dir) / IDENTITY_FILE)
+    identity = find_identity(find_agent_directory(data_dir))
     if identity is None or not identity.node_id:
         raise ConfigurationInvalid(
             f"{data_dir} does not contain a node that has joined a cluster",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hmac
 import logging
 import time
+from pathlib import Path
 
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.datadir import DataDirectory, NodeIdentity, save_identity
@@ -21,6 +22,8 @@ from etcdmeta.errors import (
     LimitReached,
     NodeAlreadyRunning,
     NodeExists,
+    NodeIdentityRefused,
+    NodeRemoved,
     OutcomeUnknown,
     ReadOnly,
     Unavailable,
@@ -63,18 +66,21 @@ class NodeMembership:
     block, and only one may run at a time.
     """
 
-    def __init__(self, config: AgentConfig, directory: DataDirectory) -> None:
-        """Raises `ConfigurationInvalid`, and `WrongCluster` if the directory belongs to another cluster."""
+    def __init__(self, config: AgentConfig, directory: DataDirectory, gate_file: Path | None = None) -> None:
+        """Raises `ConfigurationInvalid`, and `WrongCluster` if the directory belongs to another cluster.
+
+        ``gate_file``: see `DataDirectory.load_or_create_identity`.
+        """
         self._config = config
         self._directory = directory
         self._operation_id = new_operation_id()
         # Monotonic seconds since which all attempts have failed because the node is live at another host.
         self._live_elsewhere_since: float | None = None
-        self.identity = directory.load_or_create_identity()
+        self.identity = directory.load_or_create_identity(gate_file)
         if self.identity.cluster not in {"", config.cluster}:
             raise WrongCluster(
                 f"the data directory {directory.path} belongs to cluster {self.identity.cluster!r}, "
-                f"not {config.cluster!r}",
+                f"not {config.cluster!r}, according to {directory.identity_file.name}",
                 value=self.identity.cluster,
                 rule="a node belongs to one cluster",
                 remedy="use that cluster's name with --cluster, or another --data-dir for this agent",
@@ -136,14 +142,12 @@ class NodeMembership:
             operation_id=self._operation_id,
             delegate=config.delegate or store is not None,  # with a store, the answer need not contain etcd's addresses
         )
-        if store is not None:
-            response = join_node(store, request, timeout=timeout)
-        else:
-            agents = connect_agents(config, config.join)
-            try:
-                response = agents.call("Join", request, deadline=time.monotonic() + timeout)
-            finally:
-                agents.close()
+        try:
+            response = self._send(request, store, timeout)
+        except NodeAlreadyRunning:
+            raise  # the identity was accepted
+        except (NodeIdentityRefused, WrongCluster) as refusal:
+            raise self._name_identity_file(refusal) from None
         self._live_elsewhere_since = None
         identity = NodeIdentity(self.identity.secret, response.node_id, response.cluster_id, config.cluster)
         if identity != self.identity:
@@ -158,7 +162,25 @@ class NodeMembership:
         )
         return response
 
+    def _send(self, request: pb.JoinRequest, store: MetaStore | None, timeout: float) -> pb.JoinResponse:
+        if store is not None:
+            return join_node(store, request, timeout=timeout)
+        agents = connect_agents(self._config, self._config.join)
+        try:
+            response: pb.JoinResponse = agents.call("Join", request, deadline=time.monotonic() + timeout)
+        finally:
+            agents.close()
+        return response
+
     # --- failed attempts
+
+    def _name_identity_file(self, refusal: EtcdMetaError) -> EtcdMetaError:
+        """The cluster knows no paths. Without its copy, a changed digit in the file looks like another node."""
+        remedy = refusal.remedy
+        if not isinstance(refusal, NodeRemoved):
+            remedy = f"if that file is damaged, restore it from a backup; otherwise {remedy}"
+        message = f"{refusal.message} ({self._directory.identity_file})"
+        return type(refusal)(message, value=refusal.value, rule=refusal.rule, remedy=remedy)
 
     def is_retryable(self, error: EtcdMetaError) -> bool:
         """Whether to try again after this error.
