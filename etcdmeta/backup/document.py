@@ -127,6 +127,9 @@ class DocumentOwner:
     ``status``: active, copying, leaving, failed, or a status of a later version. ``source``: the node it copies from.
     A failed or copying owner catches up by itself if ``catchUpAttempt`` equals ``attempt``; ``hasServed`` then says
     whether it had a complete copy before.
+
+    ``damage``: why the node has found its copy damaged. ``damageAccepted``: an operator has accepted the loss. Only a
+    damaged owner has these two keys.
     """
 
     node_id: Id
@@ -137,6 +140,8 @@ class DocumentOwner:
     reason: str = ""
     catch_up_attempt: int | None = None
     has_served: bool = False
+    damage: str = ""
+    damage_accepted: bool = False
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -276,6 +281,10 @@ def _common_fields(*models: Any) -> Set[str]:
 
 # --- Writing
 
+_NO_DAMAGE: Final = re.compile(r',\n +"damage": "",\n +"damageAccepted": false')
+"""These keys are left out, so that older releases find nothing unknown in the document of an intact cluster. No value
+can match, because JSON escapes its line breaks. A serializer in Python would be called for each of 300,000 owners."""
+
 
 def write_document(metadata: ClusterMetadata) -> bytes:
     """Returns the document, with each value on a line of its own."""
@@ -290,7 +299,8 @@ def write_document(metadata: ClusterMetadata) -> bytes:
         databases=[_database_to_document(view) for view in snapshot.databases()],
         users=[_user_to_document(snapshot, user, metadata.password_hashes) for user in snapshot.users()],
     )
-    return escape_json(document.model_dump_json(by_alias=True, indent=1)).encode() + b"\n"
+    text = _NO_DAMAGE.sub("", document.model_dump_json(by_alias=True, indent=1))
+    return escape_json(text).encode() + b"\n"
 
 
 def _database_to_document(view: DatabaseView) -> DocumentDatabase:

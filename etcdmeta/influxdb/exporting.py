@@ -72,7 +72,8 @@ def export_data(
 ) -> tuple[Data, tuple[Loss, ...]]:
     """Returns the metadata in InfluxDB's form, and what is missing in it.
 
-    Owners that do not serve reads are left out, because InfluxDB would read from them; ``all_owners`` keeps them.
+    Owners that do not serve reads are left out, because InfluxDB would read from them. So is a damaged owner, unless no
+    intact one serves the shard. ``all_owners`` keeps them all, the damaged ones last.
 
     Raises `Refused` if a password hash is missing, or if a later version of etcdmeta wrote an unknown privilege.
     """
@@ -177,6 +178,7 @@ class _Exporter:
 
     def _shard(self, shard: pb.Shard) -> ShardInfo:
         info = ShardInfo(ID=shard.id)
+        damaged = []
         for owner in shard.owners:
             if owner.status and owner.status != OwnerStatus.ACTIVE:
                 location = f"shard {shard.id}, n{owner.node_id}"
@@ -184,7 +186,16 @@ class _Exporter:
                 if owner.status not in SERVING_STATUSES and not self.all_owners:
                     self._lose("owner that does not serve", location)
                     continue
-            info.Owners.append(ShardOwner(NodeID=owner.node_id))
+            if owner.damage:
+                damaged.append(owner.node_id)
+            else:
+                info.Owners.append(ShardOwner(NodeID=owner.node_id))
+        # Without any owner, InfluxDB could not even read the undamaged part.
+        lists_damaged = self.all_owners or not info.Owners
+        for node_id in damaged:
+            self._lose("owner's damage" if lists_damaged else "damaged owner", f"shard {shard.id}, n{node_id}")
+            if lists_damaged:
+                info.Owners.append(ShardOwner(NodeID=node_id))
         return info
 
     def _user(self, user: User) -> UserInfo:

@@ -71,6 +71,17 @@ def test_a_document_is_complete_and_reproducible(store: MetaStore, content: byte
     assert not is_document(b"{}")
 
 
+def test_only_a_damaged_owner_has_the_keys_of_damage(content: bytes) -> None:
+    assert b'"damage' not in content
+    document = json.loads(content)
+    shard = next(g["shards"][0] for d in document["databases"] for p in d["policies"] for g in p["groups"])
+    shard["owners"][0] |= {"damage": "its file is missing", "damageAccepted": True}
+    metadata, unknown_keys = read_document(json.dumps(document).encode())
+    owner = metadata.snapshot.shard(int(shard["id"])).owners[0]
+    assert (owner.damage, owner.damage_accepted, unknown_keys) == ("its file is missing", True, [])
+    assert json.loads(write_document(metadata))["databases"] == document["databases"]
+
+
 NAMES = st.binary(min_size=1, max_size=8).map(lambda raw: raw.decode("utf-8", "surrogateescape")) | st.text(
     st.characters(exclude_categories=["Cs"]), min_size=1, max_size=6
 )
@@ -85,6 +96,8 @@ OWNERS = st.builds(
     attempt=st.integers(0, 9),
     since=st.none() | TIMES,
     reason=TEXTS,
+    damage=TEXTS,
+    damage_accepted=st.booleans(),
 )
 
 

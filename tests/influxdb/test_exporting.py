@@ -63,6 +63,26 @@ def test_owners_that_do_not_serve_are_left_out(world: SimulatedCluster) -> None:
     assert data.Databases[0].RetentionPolicies[0].ShardGroups[0].Shards[0].Owners[-1].NodeID == 3
 
 
+@pytest.mark.parametrize(
+    ("other_status", "all_owners", "expected", "loss"),
+    [
+        ("active", False, [2], "damaged owner"),
+        ("active", True, [2, 1], "owner's damage"),
+        ("failed", False, [1], "owner's damage"),
+    ],
+)
+def test_a_damaged_owner_is_listed_only_as_a_last_resort_and_never_silently(
+    world: SimulatedCluster, other_status: str, all_owners: bool, expected: list[int], loss: str
+) -> None:
+    (group,) = world.snapshot.groups()
+    owners = (ShardOwner(node_id=1, damage="a row is changed"), ShardOwner(node_id=2, status=other_status))
+    world.put_group(group.model_copy(update={"shards": (group.shards[0].model_copy(update={"owners": owners}),)}))
+    data, losses = export_data(metadata_of(world), Dialect.V0_9_6, all_owners=all_owners)
+    (exported,) = data.Databases[0].RetentionPolicies[0].ShardGroups[0].Shards
+    assert [owner.NodeID for owner in exported.Owners] == expected
+    assert loss in {found.kind for found in losses}
+
+
 def test_a_user_without_a_hash_is_refused(world: SimulatedCluster) -> None:
     world.put(keys.user(1), User(id=1, name="u"))
     with pytest.raises(Refused, match="hash of user 'u'"):
