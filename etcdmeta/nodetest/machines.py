@@ -63,12 +63,12 @@ class Machine:
         self.link = resources.enter_context(Proxy(etcd))
         self.node = NodeProcess(root / f"{name}.log", reaper)
         self.agent: NodeProcess | None = None
-        self._folder = self._agent_folder = root / name
-        self._folder.mkdir()
+        self.folder = self._agent_folder = root / name
+        self.folder.mkdir()
         if "etcd" not in _find_placeholders(command):
             self.agent = NodeProcess(root / f"{name}-agent.log", reaper)
             self._agent_folder = root / f"{name}-agent"
-        values = {"host": self.host, "folder": self._folder, "agent": self.agent_address, "etcd": self.link.address}
+        values = {"host": self.host, "folder": self.folder, "agent": self.agent_address, "etcd": self.link.address}
         self._command = [_PLACEHOLDER.sub(lambda match: str(values[match[1]]), word) for word in command]
         resources.callback(self.kill)
 

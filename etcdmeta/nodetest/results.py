@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from etcdmeta.model.names import pluralize
+
 _POINTS_SHOWN = 3
 
-RuleStatus = Literal["passed", "failed", "not run"]
+RuleStatus = Literal["passed", "failed", "not run", "not tested"]
 
 
 class RuleBroken(Exception):
@@ -21,13 +23,17 @@ class RuleBroken(Exception):
         self.points = tuple(points)
 
 
+class NotTestable(Exception):
+    """Ends a scenario that does not fit the node. Its text says why, and what the node would need."""
+
+
 @dataclass(frozen=True, slots=True)
 class RuleResult:
     """The outcome of one scenario.
 
     - ``name``: for ``only``. ``rule``: what the node must do. ``manual``: the command and heading that explain it.
     - ``seconds``: None if it was not run, because an earlier rule is broken.
-    - ``steps``: what the test did. ``problem``: what went wrong then, otherwise empty.
+    - ``steps``: what the test did. ``problem``: what went wrong then, or why the rule is "not tested".
     - ``points``: the acknowledged points that are missing or have an old value, in line protocol.
     """
 
@@ -54,14 +60,20 @@ class NodeTestResult:
         return next((result for result in self.rules if result.status == "failed"), None)
 
     @property
+    def not_tested(self) -> tuple[RuleResult, ...]:
+        """The rules that need an optional part which the node lacks, or files that the test cannot find."""
+        return tuple(result for result in self.rules if result.status == "not tested")
+
+    @property
     def passed(self) -> bool:
+        """Whether no rule is broken. Some may be `not_tested`."""
         return self.failure is None
 
     def __str__(self) -> str:
         """The verdict; after a failure with all that is needed to find the cause."""
         failure = self.failure
         if failure is None:
-            return f"The node passed {len(self.rules)} rule{'s' * (len(self.rules) != 1)}."
+            return self._describe_success()
         lines = [f"The node breaks the rule {failure.name!r}: {failure.rule}", ""]
         lines += [f"{number:>2}. {step}" for number, step in enumerate(failure.steps, 1)]
         lines += ["", f"Problem: {failure.problem}"]
@@ -69,4 +81,14 @@ class NodeTestResult:
         if len(failure.points) > _POINTS_SHOWN:
             lines.append(f"  and {len(failure.points) - _POINTS_SHOWN:,} more")
         lines += [f"Manual: {failure.manual}", f"Logs: {self.logs}"]
+        return "\n".join(lines)
+
+    def _describe_success(self) -> str:
+        if not self.not_tested:
+            return f"The node passed {pluralize(len(self.rules), 'rule')}."
+        lines = [f"The node passed {len(self.rules) - len(self.not_tested)} of {pluralize(len(self.rules), 'rule')}."]
+        for reason in dict.fromkeys(result.problem for result in self.not_tested):
+            results = [result for result in self.not_tested if result.problem == reason]
+            lines += ["", f"Not tested: {', '.join(result.name for result in results)}", f"Reason: {reason}"]
+            lines += [f"Manual: {manual}" for manual in dict.fromkeys(result.manual for result in results)]
         return "\n".join(lines)

@@ -12,7 +12,7 @@ from pathlib import Path
 from etcdmeta.embedded.reaper import Reaper, remove_directory
 from etcdmeta.errors import ConfigurationInvalid, Refused, WaitTimedOut
 from etcdmeta.nodetest.machines import check_command
-from etcdmeta.nodetest.results import NodeTestResult, RuleBroken, RuleResult
+from etcdmeta.nodetest.results import NodeTestResult, NotTestable, RuleBroken, RuleResult
 from etcdmeta.nodetest.scenarios import SCENARIOS, Scenario
 from etcdmeta.nodetest.stage import Stage
 from etcdmeta.replication.sends import check_positive
@@ -84,7 +84,7 @@ def _play_all(
     for number, scenario in enumerate(scenarios, 1):
         manual = f'`etcdmeta help {scenario.page}`, under "{scenario.heading}"'
         result = RuleResult(scenario.name, scenario.rule, manual, "not run")
-        if all(earlier.status == "passed" for earlier in results):
+        if not any(earlier.status == "failed" for earlier in results):
             on_progress(f"rule {number} of {len(scenarios)}: {scenario.name}")
             result = _play(stage, scenario, result)
         results.append(result)
@@ -99,6 +99,8 @@ def _play(stage: Stage, scenario: Scenario, result: RuleResult) -> RuleResult:
     except RuleBroken as broken:
         problem = broken.problem if broken.points else f"{broken.problem} ({_list_ids(stage)})"
         result = replace(result, status="failed", problem=problem, points=broken.points)
+    except NotTestable as reason:
+        result = replace(result, status="not tested", problem=str(reason))
     except Refused as error:  # for example, because a node that should be live counts as down
         result = replace(result, status="failed", problem=f"the metadata refuses the next step: {error.message}")
     else:

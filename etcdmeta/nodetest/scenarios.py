@@ -11,6 +11,12 @@ from typing import NamedTuple
 
 from etcdmeta.agent.agent import ATTEMPT_TIMEOUT_SECONDS
 from etcdmeta.model.durations import DAY
+from etcdmeta.nodetest.checked_copies import (
+    copy_from_a_damaged_source,
+    damage_files,
+    remove_an_owner_with_more_points,
+    verify_different_copies,
+)
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.shard import CountedDatabase, CountedShard, PendingWrite
 from etcdmeta.nodetest.stage import Stage
@@ -377,6 +383,34 @@ SCENARIOS = (
         mark_the_source_of_an_unknown_copy,
         "languages",
         "Route a write",
+    ),
+    Scenario(
+        "verify",
+        "A verification gives each serving owner the points and newer values that another one has.",
+        verify_different_copies,
+        "languages",
+        "Share rows",
+    ),
+    Scenario(
+        "hand-over",
+        "A former owner deletes its files only after the owners have all that is in them.",
+        remove_an_owner_with_more_points,
+        "languages",
+        "Share rows",
+    ),
+    Scenario(
+        "damage",
+        "A damaged copy answers with no wrong or missing point, and heals without an operator.",
+        damage_files,
+        "languages",
+        "Damaged copies",
+    ),
+    Scenario(
+        "spread",
+        "A copy from a damaged source fails, so that the damage does not reach its target.",
+        copy_from_a_damaged_source,
+        "languages",
+        "Damaged copies",
     ),
     Scenario(
         "files",

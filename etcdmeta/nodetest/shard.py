@@ -9,6 +9,8 @@ from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple
 
+from etcdmeta.commands.base import Command
+from etcdmeta.commands.shard import BeginCopy, FinishCopy
 from etcdmeta.demo.writer import Answer
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Shard
@@ -62,6 +64,12 @@ class CountedDatabase:
         self._write(via, points)
         return points
 
+    def write_value(self, via: Machine, value: int) -> None:
+        """Write one new point."""
+        [point] = self._make_points(1)
+        self._stage.note(f"write a point with the value {value} through {via}")
+        self._write(via, [point._replace(value=value)])
+
     def overwrite(self, via: Machine, points: Sequence[SamplePoint]) -> None:
         """The new values are smaller as numbers and as text, so that only their versions let them win."""
         self._stage.note(f"write new values for these {len(points)} points through {via}")
@@ -94,7 +102,14 @@ class CountedDatabase:
     def read_and_compare(self, via: Machine, where: str) -> None:
         self._compare(self._stage.ask_until_served(via, f"/read?db={self._name}"), where)
 
-    def _compare(self, text: str, where: str) -> None:
+    def compare_damaged(self, text: str, where: str, *, may_lack_points: bool) -> None:
+        """For the answer of a read from damaged files, in which a key may have changed, too. Raises `RuleBroken`."""
+        self._compare(text, where, may_lack_points=may_lack_points)
+        if invented := sorted(_parse(text).keys() - self._acknowledged.keys()):
+            points = [f"{key.series} {key.field} {key.time}" for key in invented]
+            raise RuleBroken(f"{where} has points that were never written", points)
+
+    def _compare(self, text: str, where: str, *, may_lack_points: bool = False) -> None:
         """Raises `RuleBroken` unless the answer of a read has each acknowledged point, with its newest value only."""
         found = _parse(text)
         missing, wrong = [], []
@@ -105,7 +120,7 @@ class CountedDatabase:
             elif others := values - {f"{point.value}i"}:
                 wrong.append(f"{point} is returned with the value {min(others)}")
         total = f"of {len(self._acknowledged):,} acknowledged points"
-        if missing:
+        if missing and not may_lack_points:
             raise RuleBroken(f"{where} lacks {len(missing):,} {total}", missing)
         if wrong:
             raise RuleBroken(f"{where} has another value for {len(wrong):,} {total}", wrong)
@@ -146,8 +161,9 @@ class CountedShard(CountedDatabase):
         stage.note(f"create shard {self.id} on {' and '.join(map(str, owners))}")
         for machine in stage.machines:
             stage.update_map(machine)
+        self.first_owners = owners
         self.first_points = self.write(via=owners[0])
-        self._wait_until_all_serve(owners)
+        self.wait_until_all_serve(owners)
 
     def begin_copy(self, source: Machine, target: Machine) -> None:
         self._stage.note(f"begin a copy from {source} to {target}")
@@ -175,7 +191,8 @@ class CountedShard(CountedDatabase):
         self.finish_copy(source, target)
 
     def is_served_by(self, machine: Machine) -> bool:
-        return any(owner.node_id == machine.id for owner in self._read().serving_owners())
+        """A copy that is known to be damaged does not count."""
+        return any(owner.node_id == machine.id for owner in self._read().intact_owners())
 
     def is_copied_by(self, machine: Machine) -> bool:
         owner = self._read().owner(machine.id)
@@ -186,23 +203,47 @@ class CountedShard(CountedDatabase):
         self._stage.note(f"force {machine} to be the only owner that serves")
         self._isolate(machine)
 
+    def serve_also_from(self, machine: Machine) -> None:
+        """Let a failed owner serve with the points that it has."""
+        self._stage.note(f"force {machine} to serve, too, without a copy")
+        self._activate(machine)
+
     def count_on(self, *owners: Machine) -> None:
         """Wait until these owners serve. Then each must have all acknowledged points."""
-        self._wait_until_all_serve(owners)
+        self.wait_until_all_serve(owners)
         for machine in owners:
             self._stage.note(f"count the points on {machine}")
             self._isolate(machine)  # so that a read can only be answered from its files
             self.read_and_compare(machine, f"{machine} serves shard {self.id}, but")
 
     def _isolate(self, machine: Machine) -> None:
-        store = self._stage.store
+        self._activate(machine)
         for owner in self._read().owners:
             if owner.node_id != machine.id and owner.status != OwnerStatus.FAILED:
-                store.fail_owner(self.id, owner.node_id, _REASON, force=True)
-        store.set_owner_status(self.id, machine.id, OwnerStatus.ACTIVE, reason=_REASON, force=True)
+                self._stage.store.fail_owner(self.id, owner.node_id, _REASON, force=True)
         self._stage.update_map(machine)
 
-    def _wait_until_all_serve(self, owners: Sequence[Machine]) -> None:
+    def _activate(self, machine: Machine) -> None:
+        """Reports a copy that has not happened.
+
+        An operator would force the owner to active. But then all nodes share their rows at once, which would repair the
+        difference that the scenario needs or looks for.
+        """
+        shard = self._read()
+        owner = shard.owner(machine.id)
+        assert owner is not None
+        if owner.serves:
+            return
+        commands: list[Command] = []
+        attempt = owner.attempt
+        if owner.status != OwnerStatus.COPYING:
+            source, *_ = shard.serving_owners()
+            commands.append(BeginCopy(shard_id=self.id, source=source.node_id, target=machine.id))
+            attempt = shard.last_attempt + 1
+        commands.append(FinishCopy(shard_id=self.id, node_id=machine.id, attempt=attempt))
+        self._stage.store.execute_all(commands)
+
+    def wait_until_all_serve(self, owners: Sequence[Machine]) -> None:
         """On a busy machine, any owner can answer too late, and must catch up."""
 
         def find_problem() -> str:

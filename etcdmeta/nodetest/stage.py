@@ -51,6 +51,7 @@ class Stage:
         self.steps: list[str] = []
         self.patience = min(max(timeout / _PATIENCE_IN_A_RUN, _MIN_PATIENCE_SECONDS), _MAX_PATIENCE_SECONDS)
         self.step_limit = max(timeout / _STEPS_IN_A_RUN, 30.0)
+        self.first_scenario_at: float | None = None
         self._deadline = time.monotonic() + max(timeout - _CLEAN_UP_SECONDS, timeout / 2)
         self._resources = resources
         # The threads end last, when the nodes for which they wait are gone.
@@ -64,6 +65,7 @@ class Stage:
         self._expected_to_run: set[Machine] = set()
 
     def begin_scenario(self, name: str) -> None:
+        self.first_scenario_at = self.first_scenario_at or time.monotonic()
         self.steps = []
         self._log(f"--- {name}")
 
@@ -71,6 +73,13 @@ class Stage:
         """Record a step, for the report of a failure and beside the nodes' logs."""
         self.steps.append(step)
         self._log(step)
+
+    @contextmanager
+    def without_notes(self) -> Iterator[None]:
+        """Keeps routine steps out of the report, unless the block fails. The log has them all."""
+        count = len(self.steps)
+        yield
+        del self.steps[count:]
 
     def _log(self, step: str) -> None:
         now = datetime.now(UTC).isoformat(timespec="milliseconds")
@@ -92,6 +101,10 @@ class Stage:
         limit = time.monotonic() + (self.patience if seconds is None else seconds)
         while not has_happened() and time.monotonic() < limit:
             self._pause()
+
+    def seconds_left(self) -> float:
+        """Of the whole test. It is never 0, so that it is a valid timeout."""
+        return max(self._deadline - time.monotonic(), _POLL_SECONDS)
 
     def _pause(self) -> None:
         for machine in self._expected_to_run:

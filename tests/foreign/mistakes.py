@@ -2,10 +2,11 @@
 
 import json
 import threading
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import NamedTuple
 
-from tests.foreign.node import Node, Refusal, decode_pages, read_database, read_shard
+from tests.foreign.checked_node import CheckedNode
+from tests.foreign.node import Node, Refusal, ask, decode_pages, keep_newest, read_database, read_shard
 
 
 def without_gate(ticket):
@@ -156,6 +157,56 @@ class KeyLacksTheField(Node):
             self.replace_file(f"{shard_id}.shard", sorted(by_key.values()))
 
 
+class SharesOnlyMissingKeys(CheckedNode):
+    """It does not compare versions."""
+
+    def send_rows(self, share, rows):
+        theirs = [row for owner in share.compare_with for row in decode_pages(ask(owner.host, "read", owner.ticket))]
+        keys = {(at, series, field) for at, series, field, *_ in theirs}
+        super().send_rows(share, [row for row in rows if tuple(row[:3]) not in keys])
+
+
+class SharesOnlyWhileItServes(CheckedNode):
+    def share(self, task, cancelled):
+        owners = self.map.shards[task.share.shard_id].owners
+        serves = any(owner.node_id == self.id and owner.serves for owner in owners)
+        return super().share(task, cancelled) if serves else []
+
+
+class WriteCreatesTheFileAgain(CheckedNode):
+    """It notices a missing file only when it reads."""
+
+    def merge(self, shard_id, rows):
+        with self.disk:
+            valid, _ = self.check_file(shard_id)
+            self.write_rows(shard_id, keep_newest(valid + rows))
+
+
+class ChecksumIsNotChecked(CheckedNode):
+    def decode_line(self, line):
+        with suppress(ValueError):
+            return json.loads(line.partition(b" ")[2])
+        return None
+
+
+class ExportSkipsDamage(CheckedNode):
+    """It exports the valid rows, as if they were all."""
+
+    request = threading.local()
+
+    @contextmanager
+    def gate(self, use, ticket):
+        self.request.use = use
+        with super().gate(use, ticket) as shard_id:
+            yield shard_id
+
+    def rows(self, shard_id):
+        if getattr(self.request, "use", None) != "export":
+            return super().rows(shard_id)
+        valid, _ = self.check_file(shard_id)
+        return valid
+
+
 class Mistake(NamedTuple):
     node: type
     rule: str
@@ -181,4 +232,9 @@ MISTAKES = {
     "ignores-silent-owners": Mistake(IgnoresSilentOwners, "catch-up"),
     "reads-by-its-own-map": Mistake(ReadsByItsOwnMap, "read"),
     "reads-only-its-own-files": Mistake(ReadsOnlyItsOwnFiles, "routing"),
+    "shares-only-missing-keys": Mistake(SharesOnlyMissingKeys, "verify"),
+    "shares-only-while-it-serves": Mistake(SharesOnlyWhileItServes, "hand-over"),
+    "write-creates-the-file-again": Mistake(WriteCreatesTheFileAgain, "damage"),
+    "checksum-is-not-checked": Mistake(ChecksumIsNotChecked, "damage"),
+    "export-skips-damage": Mistake(ExportSkipsDamage, "spread"),
 }

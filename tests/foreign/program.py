@@ -8,11 +8,27 @@ import threading
 import time
 from pathlib import Path
 
-from tests.foreign.checked_node import CheckedNode
+from tests.foreign.checked_node import CheckedNode, load
 from tests.foreign.mistakes import MISTAKES
 from tests.foreign.node import Node, PeerHandler, Point, compile_service
 
 SCHEMAS = Path(__file__).parents[2] / "schemas"
+
+
+class OneFileNode(CheckedNode):
+    """Keeps all shards in one file, so ``node test`` cannot damage one of them. It never drops one."""
+
+    def shards(self):
+        return list(map(int, load(self.folder / "all", {})))
+
+    def check_file(self, shard_id):
+        return load(self.folder / "all", {}).get(str(shard_id), []), ""
+
+    def write_rows(self, shard_id, rows):
+        self.replace_file("all", load(self.folder / "all", {}) | {str(shard_id): rows})
+
+
+KINDS = {"checked": CheckedNode, "unchecked": Node, "one-file": OneFileNode}
 
 
 class ClientHandler(PeerHandler):
@@ -41,10 +57,9 @@ def main():
     parser.add_argument("folder", type=Path)
     parser.add_argument("agent")
     parser.add_argument("--mistake", choices=MISTAKES)
-    parser.add_argument("--unchecked", action="store_true", help="run the node of node.py, which notices no damage")
+    parser.add_argument("--kind", choices=KINDS, default="checked")
     options = parser.parse_args()
-    correct = Node if options.unchecked else CheckedNode
-    kind = MISTAKES[options.mistake].node if options.mistake else correct
+    kind = MISTAKES[options.mistake].node if options.mistake else KINDS[options.kind]
     service = compile_service(SCHEMAS, options.folder / "descriptors")
     kind(service, options.agent, options.host, options.folder, handler=ClientHandler)
     threading.Event().wait()

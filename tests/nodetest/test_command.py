@@ -70,7 +70,7 @@ def test_json_and_a_wrapper_and_the_users_settings(temporary):
     assert done.returncode == 0, done.stdout + done.stderr
     answer = json.loads(done.stdout)
     jsonschema.validate(answer, json.loads((ROOT / "schemas" / "json" / "NodeTestList.json").read_text()))
-    assert answer["summary"] == {"passed": True, "brokenRule": None, "logs": None}
+    assert answer["summary"] == {"passed": True, "brokenRule": None, "notTested": [], "logs": None}
     assert [(item["name"], item["status"], item["points"]) for item in answer["items"]] == [
         ("durability", "passed", [])
     ]

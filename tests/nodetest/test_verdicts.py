@@ -45,6 +45,22 @@ def test_a_correct_node_passes(command):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("kind", "statuses", "reason"),
+    [
+        ("unchecked", ["not tested", "not tested"], "it needs can_salvage and can_share"),
+        ("one-file", ["passed", "not tested"], "no file of its own"),
+    ],
+)
+def test_a_rule_that_does_not_fit_the_node_is_named_with_the_reason(kind, statuses, reason):
+    result = run_node_test([*FOREIGN, "--kind", kind], only=["hand-over", "spread"])
+    assert [rule.status for rule in result.rules] == statuses
+    assert result.passed
+    assert f"The node passed {statuses.count('passed')} of 2 rules." in str(result)
+    assert reason in str(result)
+
+
+@pytest.mark.long
 def test_the_node_of_the_manual_passes(tmp_path):
     (tmp_path / "my_node.py").write_text(next(read_blocks(DOCS / "storage.md")).text)
     assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED])

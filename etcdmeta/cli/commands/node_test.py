@@ -38,7 +38,7 @@ code is 10 if a rule is broken; then the logs are kept. `etcdmeta help node-test
 
 
 class RuleItem(Item, kind="NodeTestList", plural="rules"):
-    """The outcome of the scenario for one rule: passed, failed or not run."""
+    """The outcome of the scenario for one rule: passed, failed, not run or not tested."""
 
     name: str
     status: str
@@ -89,6 +89,7 @@ def check_node(
     summary = {
         "passed": result.passed,
         "brokenRule": result.failure and result.failure.name,
+        "notTested": [rule.name for rule in result.not_tested],
         "logs": result.logs and str(result.logs),
     }
     output = session.output
