@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Mapping, Sequence
-from functools import partial
 
 from etcdmeta.agent.service.dispatcher import Call
 from etcdmeta.agent.service.node_keys import is_own_process
@@ -83,7 +82,10 @@ class TaskMethods:
             raise Unavailable("the tasks of the previous stream are still ending", remedy="try again in a moment")
         outbox = asyncio.Queue[pb.Task]()  # small: `Copying` waits for the result of each task
         loop = asyncio.get_running_loop()
-        send = partial(loop.call_soon_threadsafe, outbox.put_nowait)
+
+        def send(task: pb.Task) -> None:
+            loop.call_soon_threadsafe(outbox.put_nowait, task)
+
         transfer = RemoteTransfer(self._store, node_id, send, can_share=request.can_share)
         damage_gate = RemoteDamageGate(node_id) if request.can_salvage else None
         if damage_gate is not None:
