@@ -286,16 +286,16 @@ def test_shards_are_verified_when_cold_and_within_the_period_with_few_commits(cl
         cluster.wait_until(lambda: all(len(node.shared) >= len(expected) for node in cluster.nodes.values()))
         assert one.shared == list(expected)
 
-    generation = store.latest().generation
+    commits = len(store.history(limit=200))
     skip(2 * MINUTE, old, hot)
-    assert store.read_consistent().generation == generation
+    assert len(store.history(limit=200)) == commits
     skip(HOUR)
     store.wait_for(lambda now: verified_at(now, hot))
     skip(4 * HOUR, hot)
     store.wait_for(lambda now: verified_at(now, hot) > now.group_of_shard(hot).end)
     skip(6 * DAY, marker, old, hot)
     store.wait_for(lambda now: all(verified_at(now, i) > cluster.clock.now() - HOUR for i in (marker, old, hot)))
-    assert store.read_consistent().generation == generation + 2 * 3
+    assert len(store.history(limit=200)) == commits + 2 * 3
 
 
 @long
