@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -17,7 +18,7 @@ from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.plan import FinishPlan
 from etcdmeta.commands.policy import DropPolicy
 from etcdmeta.commands.shard import CancelCopy, RemoveOwner
-from etcdmeta.errors import NotFound, WaitTimedOut
+from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.leftover_files import Origin, can_hand_over, find_leftovers, find_listed_leftovers, find_released
 from etcdmeta.model.names import pluralize
@@ -30,7 +31,9 @@ from etcdmeta.store.ledger import HistoryEntry
 from etcdmeta.store.reading import require_cluster
 
 PATIENCE_SECONDS = 5.0
-"""How long after a drop the nodes may take to list its files. A node without such files never answers."""
+"""How long to wait for the nodes to list the files of a recent drop. A node without such files never answers."""
+_PROMPT_SECONDS = 15
+"""After this time, waiting a little longer rarely helps."""
 _RECENT_SECONDS = 120
 """After this time, each node has looked at its files, however busy it is."""
 _CAUSES = (DropDatabase, DropPolicy, DeleteShardGroup, ExpireShardGroups, RemoveOwner, CancelCopy, ReleaseFiles)
@@ -58,12 +61,13 @@ def prepare_file_deletion(
 
     The nodes still hand over the files of shards that exist, unless ``discard`` gives up what the owners lack. Directly
     after a drop, this waits up to 5 s for the lists of the nodes. The warnings name the nodes that it cannot reach.
-    Raises `NodeNotFound`, and `NotFound` for a shard that none of the nodes has listed.
+    Raises `NodeNotFound`, and `Refused` if one of the given nodes owns one of the given shards.
     """
     operator = Operator(store, timeout)
     snapshot = require_cluster(store, store.read_consistent(timeout))
     named = [get_unremoved_node(snapshot, snapshot.node(node).id).id for node in nodes]
     node_ids = list(dict.fromkeys(named)) or [node.id for node in snapshot.nodes()]
+    _require_unowned(snapshot, named, shards or ())
     late = _wait_for_lists(operator, node_ids)
     snapshot = store.latest()
     chosen = _choose(snapshot, node_ids, shards)
@@ -72,7 +76,21 @@ def prepare_file_deletion(
         for node_id, files in chosen.items()
     ]
     warnings = [*_describe_unreached(snapshot, node_ids, late), *(() if discard else _describe_stuck(snapshot, chosen))]
+    if unlisted := set(shards or ()).difference(*chosen.values()):
+        # This is not an error, because a shard that never got a point has no files.
+        warnings.append(f"no leftover files of {name_shards(unlisted)} are listed; see `etcdmeta cluster files`")
     return PreparedChange(store, commands, _describe_extent(snapshot, chosen, discard) if chosen else "", warnings)
+
+
+def _require_unowned(snapshot: Snapshot, node_ids: Sequence[int], shard_ids: Collection[int]) -> None:
+    for node_id in node_ids:
+        if owned := set(shard_ids).difference(find_leftovers(snapshot, node_id, shard_ids)):
+            raise Refused(
+                f"node {node_id} owns {name_shards(owned)}",
+                value=min(owned),
+                rule="only the files of shards that a node no longer owns can be deleted",
+                remedy=f"`etcdmeta shard explain {min(owned)}` shows the owners",
+            )
 
 
 def _choose(snapshot: Snapshot, node_ids: Sequence[int], shards: Collection[int] | None) -> _Chosen:
@@ -81,13 +99,6 @@ def _choose(snapshot: Snapshot, node_ids: Sequence[int], shards: Collection[int]
         listed = find_listed_leftovers(snapshot, node_id)
         if files := {i: origin for i, origin in listed.items() if wanted is None or i in wanted}:
             chosen[node_id] = files
-    if missing := (wanted or set()).difference(*chosen.values()):
-        raise NotFound(
-            f"there are no such leftover files of shard {min(missing)}",
-            value=min(missing),
-            rule="only files that a node has listed can be deleted; one that is down or of an older release lists none",
-            remedy="`etcdmeta cluster files` shows them",
-        )
     return chosen
 
 
@@ -109,7 +120,7 @@ def _wait_for_lists(operator: Operator, node_ids: Sequence[int]) -> list[int]:
     age = max(0.0, (time.time_ns() - cause.time) / SECOND)
     left = operator.seconds_left()
     # Half of the caller's time remains for the change itself.
-    patience = min(PATIENCE_SECONDS - age, PATIENCE_SECONDS if left is None else left / 2)
+    patience = min(PATIENCE_SECONDS, _PROMPT_SECONDS - age, math.inf if left is None else left / 2)
     if patience > 0:
         with suppress(WaitTimedOut):
             store.wait_for(lambda snapshot: not find_late(snapshot), timeout=patience)
@@ -123,7 +134,7 @@ def _is_late(snapshot: Snapshot, node_id: int, cause: HistoryEntry) -> bool:
     if record is not None and record.mod_revision >= cause.revision:
         return False
     if cause.command != FinishPlan.NAME:
-        return cause.result.get("node_id", node_id) == node_id
+        return bool(cause.result.get("node_id", node_id) == node_id)
     # The node may have listed the last shard before the plan has ended.
     plan = snapshot.find_plan(cause.result.get("plan_id", 0))
     moved = {move.shard_id for move in (snapshot.plan_moves(plan.id) if plan else ()) if move.from_node == node_id}

@@ -27,6 +27,7 @@ class ReportLeftovers(Command):
     """Stores the list of a node's leftover files. What operators said about other shards is forgotten.
 
     ``seen``: the mod revision of the record from which the node made the list, 0 if it had none in this epoch.
+    ``shards``, ``delete_at`` and ``problems`` have one item for each `LeftoverBatch`, because agents take no models.
 
     Compares: ``mod(leftovers/N)``.
     Writes: ``leftovers/N``.
@@ -39,17 +40,33 @@ class ReportLeftovers(Command):
     node_id: int
     epoch: int
     seen: int = 0
-    batches: tuple[LeftoverBatch, ...] = ()
+    shards: tuple[tuple[int, ...], ...] = ()
+    delete_at: tuple[int | None, ...] = ()
+    problems: tuple[str, ...] = ()
     grace: int | None = None
+
+    @classmethod
+    def of(cls, record: Leftovers) -> ReportLeftovers:
+        """The command that stores the list and the grace period of a changed copy of the node's record."""
+        return cls(
+            node_id=record.node_id,
+            epoch=record.epoch,
+            seen=record.mod_revision,
+            shards=tuple(batch.shards for batch in record.batches),
+            delete_at=tuple(batch.delete_at for batch in record.batches),
+            problems=tuple(batch.problem for batch in record.batches),
+            grace=record.grace,
+        )
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
-        self._check_values()
+        _check_numbers([self.grace or 0], "grace period", 2**63)
+        batches = self._make_batches()
         record = _get_record(snapshot, self.node_id, self.epoch)
-        listed = {shard_id for batch in self.batches for shard_id in batch.shards}
+        listed = {shard_id for batch in batches for shard_id in batch.shards}
         summary = f"node {self.node_id} has leftover files of {pluralize(len(listed), 'shard')}"
         result = {"node_id": self.node_id}
-        if (record.batches, record.grace) == (self.batches, self.grace):
+        if (record.batches, record.grace) == (batches, self.grace):
             return unchanged(summary, result)
         if record.mod_revision != self.seen:
             raise Refused(
@@ -59,15 +76,18 @@ class ReportLeftovers(Command):
                 remedy="nothing needs to be done: the node looks again",
             )
         due, discarded = _sort(listed.intersection(record.due)), _sort(listed.intersection(record.discarded))
-        builder = _update(snapshot, record, batches=self.batches, grace=self.grace, due=due, discarded=discarded)
+        builder = _update(snapshot, record, batches=batches, grace=self.grace, due=due, discarded=discarded)
         return builder.build(summary, result)
 
-    def _check_values(self) -> None:
-        for batch in self.batches:
-            check_reason(batch.problem)
-            _check_numbers(batch.shards, "id", 2**64)
-            _check_numbers([batch.delete_at or 0], "time", 2**63)
-        _check_numbers([self.grace or 0], "grace period", 2**63)
+    def _make_batches(self) -> tuple[LeftoverBatch, ...]:
+        if not len(self.shards) == len(self.delete_at) == len(self.problems):
+            raise InvalidInput("invalid batches", value=len(self.shards), rule="each has shards, a time and a problem")
+        _check_numbers((shard_id for shard_ids in self.shards for shard_id in shard_ids), "id", 2**64)
+        _check_numbers(filter(None, self.delete_at), "time", 2**63)
+        return tuple(
+            LeftoverBatch(delete_at=delete_at, shards=shard_ids, problem=check_reason(problem))
+            for shard_ids, delete_at, problem in zip(self.shards, self.delete_at, self.problems, strict=True)
+        )
 
 
 class DeleteLeftovers(Command):

@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from etcdmeta.model.durations import SECOND
+from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.health import format_seconds
 from etcdmeta.model.leftover_files import DEFAULT_GRACE, Origin, can_hand_over, find_leftovers
@@ -43,7 +43,7 @@ def describe_deleted_files(snapshot: Snapshot, group_ids: Iterable[int]) -> str:
     return _describe(snapshot, files, _describe_wait_for_pruning(snapshot, files), f"`{DELETE_FILES}`")
 
 
-def describe_expiring_files(policy: PolicyView, duration: int | None, new_name: str | None = None) -> str:
+def describe_expiring_files(policy: PolicyView, duration: Duration | None, new_name: str | None = None) -> str:
     """For a shorter duration of the policy, by which more of its groups expire."""
     snapshot = policy.snapshot
     files = _find_files_of_groups(snapshot, [group.id for group in find_expiring_groups(policy, duration)])
@@ -53,7 +53,7 @@ def describe_expiring_files(policy: PolicyView, duration: int | None, new_name: 
     return text and f"the expired groups are served until retention deletes them, a few every 30 min; then {text}"
 
 
-def find_expiring_groups(policy: PolicyView, duration: int | None) -> list[ShardGroup]:
+def find_expiring_groups(policy: PolicyView, duration: Duration | None) -> list[ShardGroup]:
     """The groups that have not expired yet, but would with this duration. None stands for the current one."""
     if duration is None:
         return []

@@ -38,8 +38,7 @@ log = logging.getLogger(__name__)
 HAND_OVERS_AT_ONCE = 3
 _LOOKS_PER_HAND_OVER = 5
 """A hand-over that keeps failing is tried again after at most so many regular looks."""
-_PAUSE_PER_COST = 10
-"""However much news there is, looking takes at most about a tenth of the time."""
+_COST_OF_FAILED_LOOK = 0.1
 _FOREVER_SECONDS = 100 * 365 * 86_400
 """The record calls a longer grace period endless, because its end might not fit into 64 bits."""
 
@@ -59,10 +58,11 @@ class _Decision(NamedTuple):
 
 
 class _Wait(NamedTuple):
-    """Seconds until the next look: ``pause`` even if there is news, and ``seconds`` if there is none."""
+    """The arguments of `LeftoverNews.wait`."""
 
-    pause: float
+    cost: float
     seconds: float
+    longest: float
 
 
 class FileDeletion:
@@ -101,18 +101,23 @@ class FileDeletion:
     async def _look_and_wait(self) -> None:
         news = self._news.take()
         try:
-            pause, seconds = await self._look(news)
+            wait = await self._look(news)
         except StoreClosed:
             raise
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
             self._postpone(error)
             self._news.put_back(news)
             self._failed_looks += 1
-            longest = RETRY_SECONDS if self._files.store.latest().is_held else self._look_every
-            pause, seconds = RETRY_SECONDS, backoff_delay(self._failed_looks, 1, first=RETRY_SECONDS, maximum=longest)
+            seconds = backoff_delay(self._failed_looks, 1, first=RETRY_SECONDS, maximum=self._look_every)
+            wait = _Wait(_COST_OF_FAILED_LOOK, seconds, self._find_interval(is_reported=False))
         else:
             self._failed_looks, self._last_problem = 0, ""
-        await self._news.wait(min(pause, self._look_every), min(max(pause, seconds), self._look_every))
+        await self._news.wait(*wait)
+
+    def _find_interval(self, *, is_reported: bool) -> float:
+        """While the cluster is held, an operator waits for the node's report."""
+        is_awaited = self._files.store.latest().is_held and not is_reported
+        return min(RETRY_SECONDS, self._look_every) if is_awaited else self._look_every
 
     async def _look(self, news: News) -> _Wait:
         """Start what is due, and list the leftovers."""
@@ -123,12 +128,10 @@ class FileDeletion:
         findings = await self.inventory.take()
         self._decision = await asyncio.to_thread(self._decide, findings, record, news)
         next_retry = self._start_tasks()
-        pause = _PAUSE_PER_COST * (time.monotonic() - started)
+        cost = time.monotonic() - started
         if self._decision.epoch == seen.position.epoch:
             await asyncio.to_thread(self._list.store, self._decision.epoch, record, self._find_fates())
-        if seen.is_held and not findings.is_reported:
-            return _Wait(min(pause, RETRY_SECONDS), RETRY_SECONDS)
-        return _Wait(pause, next_retry)
+        return _Wait(cost, next_retry, self._find_interval(is_reported=findings.is_reported))
 
     def _decide(self, findings: Findings, record: Leftovers | None, news: News) -> _Decision:
         """``record`` must have been read before the look, so that each shard in it was a leftover by then."""

@@ -64,8 +64,8 @@ class LeftoverList:
         is_current = not batches if record is None else (record.batches, record.grace) == (batches, self._grace)
         if is_current or not self._may_report():
             return
-        seen = 0 if record is None else record.mod_revision
-        command = ReportLeftovers(node_id=files.node_id, epoch=epoch, seen=seen, batches=batches, grace=self._grace)
+        record = record or Leftovers(node_id=files.node_id, epoch=epoch)
+        command = ReportLeftovers.of(record.model_copy(update={"batches": batches, "grace": self._grace}))
         try:
             files.store.execute(command, fence=files.fence())
         except StoreClosed:

@@ -16,6 +16,9 @@ from etcdmeta.records.keys import RecordKind
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
 
+_PAUSE_PER_COST = 10
+"""However many shards move, looking takes at most about a tenth of the time."""
+
 
 @dataclass
 class News:
@@ -43,6 +46,7 @@ class LeftoverNews:
         self._lock = threading.Lock()
         self._news = News()
         self._any = asyncio.Event()
+        self._operator = asyncio.Event()
         self._restore = asyncio.Event()
 
     @contextmanager
@@ -55,6 +59,7 @@ class LeftoverNews:
 
     def take(self) -> News:
         self._any.clear()
+        self._operator.clear()
         self._restore.clear()
         with self._lock:
             news, self._news = self._news, News()
@@ -69,10 +74,15 @@ class LeftoverNews:
         """Something other than the metadata is a reason to look."""
         self._any.set()
 
-    async def wait(self, pause: float, seconds: float) -> None:
-        """Wait for news, for at most ``seconds``. Only news of a restore end the first ``pause`` seconds."""
-        await _wait(self._restore, min(pause, seconds))
-        await _wait(self._any, seconds - pause)
+    async def wait(self, cost: float, seconds: float, longest: float) -> None:
+        """Wait for news, or for ``seconds``. ``cost``: how long the last look took. Never waits beyond ``longest``.
+
+        News of a restore count at once, those by an operator after a pause of ``cost``, and all else much later.
+        """
+        short_pause, long_pause = min(cost, longest), min(_PAUSE_PER_COST * cost, longest)
+        await _wait(self._restore, short_pause)
+        await _wait(self._operator, long_pause - short_pause)
+        await _wait(self._any, min(seconds, longest) - long_pause)
 
     def _on_publication(self, loop: asyncio.AbstractEventLoop, publication: Publication) -> None:
         """Runs in the thread of the cache."""
@@ -83,12 +93,16 @@ class LeftoverNews:
                     is_news |= self._note(change)
                 except Exception:  # noqa: BLE001 - a row may be quarantined, and the thread of the cache must go on
                     is_news = True
-            is_restore = self._news.is_restore
-        with suppress(RuntimeError):  # the loop has just been closed
-            if is_news:
-                loop.call_soon_threadsafe(self._any.set)
-            if is_news and is_restore:
-                loop.call_soon_threadsafe(self._restore.set)
+        if is_news:
+            with suppress(RuntimeError):  # the loop has just been closed
+                loop.call_soon_threadsafe(self._announce)
+
+    def _announce(self) -> None:
+        self._any.set()
+        if self._news.is_by_operator:
+            self._operator.set()
+        if self._news.is_restore:
+            self._restore.set()
 
     def _note(self, change: Change) -> bool:
         """Returns whether the change is a reason to look."""

@@ -109,6 +109,12 @@ def _patient_health(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _no_wait_for_leftovers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No database runs in these tests, so no node would list its files."""
+    monkeypatch.setattr("etcdmeta.admin.leftovers.PATIENCE_SECONDS", 0.0)
+
+
+@pytest.fixture(autouse=True)
 def _restore_log_level() -> Iterator[None]:
     """Each command restores the level that it has found, so two that overlap may leave theirs to later tests."""
     logger = logging.getLogger("etcdmeta")

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 from etcdmeta.commands.damage import CountStart
 from etcdmeta.commands.leftovers import ReportLeftovers
-from etcdmeta.model.leftovers import LeftoverBatch
+from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
 from etcdmeta.replication.gate import Gate
 from etcdmeta.services.copying import Copying, ShardTransfer
 from etcdmeta.services.sharing import ShareResult
@@ -118,14 +118,10 @@ class Site:
         if can_share:
             self.store.execute(CountStart(node_id=node_id, starts=1))
         snapshot = self.store.snapshot()
-        record, batch = (
-            snapshot.leftovers(node_id),
-            LeftoverBatch(delete_at=delete_at, shards=shard_ids, problem=problem),
-        )
-        seen, batches = (record.mod_revision, record.batches) if record else (0, ())
-        batches += (batch,) if shard_ids else ()
-        epoch = snapshot.position.epoch
-        self.store.execute(ReportLeftovers(node_id=node_id, epoch=epoch, seen=seen, batches=batches, grace=grace))
+        record = snapshot.leftovers(node_id) or Leftovers(node_id=node_id, epoch=snapshot.position.epoch)
+        new = [LeftoverBatch(delete_at=delete_at, shards=shard_ids, problem=problem)] if shard_ids else []
+        changed = record.model_copy(update={"batches": (*record.batches, *new), "grace": grace})
+        self.store.execute(ReportLeftovers.of(changed))
 
     def wait_listed(self, *shard_ids, node_id=1):
         def find(snapshot):

@@ -204,8 +204,25 @@ def test_a_dropped_shard_does_not_come_back_with_a_new_owner(site):
 
 
 @pytest.mark.long
+def test_files_from_before_a_restore_need_a_release_and_no_hand_over(site, monkeypatch):
+    monkeypatch.setattr("etcdmeta.admin.leftovers.PATIENCE_SECONDS", 0.0)
+    site.move(1)
+    site.store.accept_restore()
+    disk = site.start(look_every=0.02)
+    site.store.wait_for(lambda snapshot: snapshot.file_report(1), TIMEOUT)
+    site.run("cluster", "release", "--yes")
+    assert "nothing changed" in site.run("cluster", "delete-files", "--discard", "--yes").err
+    assert "to delete them now: `etcdmeta cluster delete-files 1" in site.run("cluster", "release-files", "--yes").err
+    site.wait_listed(1)
+    assert [line.split()[1] for line in site.run("cluster", "files").lines if "NODE" in line] == ["HOST", "LEFTOVER"]
+    site.run("cluster", "delete-files", "1", "--yes")
+    disk.wait_for(2, 3)
+    assert disk.shared == []
+
+
+@pytest.mark.long
 def test_many_moves_cause_few_reports_and_a_drop_is_still_listed(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.services.file_deletion._PAUSE_PER_COST", 0)
+    monkeypatch.setattr("etcdmeta.services.leftover_news._PAUSE_PER_COST", 0)
     site.store.drain_node(2)
     site.store.drain_node(3)
     more = [site.store.create_shard_group("d", "autogen", hour * HOUR).shards[0].id for hour in range(3, 30)]

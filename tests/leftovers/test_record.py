@@ -1,14 +1,18 @@
 """The record of a node's leftover files: its size, and the commands that change it."""
 
+from contextlib import closing
+
 import pytest
 
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
-from etcdmeta.errors import InvalidInput, Refused
+from etcdmeta.errors import InvalidInput, Refused, UnknownCommand
+from etcdmeta.influxql.parser import parse_query
 from etcdmeta.model.leftover_files import OTHER_PROBLEM, Fate, make_batches
 from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
 from etcdmeta.records.codec import encode_record
+from etcdmeta.store.query import StatementExecutor
 from tests.leftovers.disks import Site
-from tests.store.worlds import DAY, NOW, local_world
+from tests.store.worlds import NOW, agent_world, local_world
 
 MINUTE = 60 * 10**9
 
@@ -48,7 +52,7 @@ def test_requests_apply_only_to_listed_leftovers_and_end_with_them(site):
     record = site.store.snapshot().leftovers(1)
     assert (record.due, record.discarded) == ((1, 98), (1,))
 
-    rest = {"node_id": 1, "epoch": epoch(site), "batches": (LeftoverBatch(shards=(98,)),), "grace": DAY}
+    rest = {"node_id": 1, "epoch": epoch(site), "shards": [[98]], "delete_at": [None], "problems": [""]}
     with pytest.raises(Refused, match="was changed in the meantime"):
         site.store.execute(ReportLeftovers(seen=record.create_revision, **rest))
     site.store.execute(ReportLeftovers(seen=record.mod_revision, **rest))
@@ -61,9 +65,10 @@ def test_bad_requests(site):
         site.store.execute(DeleteLeftovers(node_id=1, epoch=epoch(site) + 1, shard_ids=(1,)))
     with pytest.raises(Refused, match="node 1 owns shard 1"):
         site.store.execute(DiscardShardFiles(node_id=1, epoch=epoch(site), shard_id=1))
-    for batch in (LeftoverBatch(shards=(-1,)), LeftoverBatch(delete_at=2**63), LeftoverBatch(problem="a\nb")):
+    good = {"node_id": 1, "epoch": epoch(site), "shards": [[9]], "delete_at": [NOW], "problems": [""]}
+    for bad in ({"shards": [[-1]]}, {"delete_at": [2**63]}, {"problems": ["a\nb"]}, {"problems": []}, {"grace": -1}):
         with pytest.raises(InvalidInput):
-            site.store.execute(ReportLeftovers(node_id=1, epoch=epoch(site), batches=(batch,)))
+            site.store.execute(ReportLeftovers(**good | bad))
 
 
 def test_the_record_is_removed_with_its_node(site):
@@ -71,3 +76,29 @@ def test_the_record_is_removed_with_its_node(site):
     site.store.remove_node(3)
     tables = site.store.snapshot().tables
     assert (len(tables.leftovers), len(tables.verifications)) == (0, 0)
+
+
+@pytest.mark.long
+def test_a_full_list_passes_through_an_agent(tmp_path):
+    with closing(Site(agent_world("test", agents=1), None, tmp_path)) as site:
+        dropped = tuple(range(1_000_000, 1_100_000))
+        site.report(1, *dropped, grace=None)
+        site.report(1, 2**63, delete_at=NOW + 1, problem="123")
+        site.store.execute(DeleteLeftovers(node_id=1, epoch=epoch(site), shard_ids=dropped))
+        record = site.store.snapshot().leftovers(1)
+        last = LeftoverBatch(shards=(2**63,), delete_at=NOW + 1, problem="123")
+        assert (record.batches, record.due) == ((LeftoverBatch(shards=dropped), last), dropped)
+
+
+def test_drop_shard_through_an_older_agent_says_how_to_discard_the_files(site):
+    def commit(commands):
+        if any(isinstance(command, DiscardShardFiles) for command in commands):
+            raise UnknownCommand("unknown command")
+        return site.store.execute_all(commands)
+
+    shard_id = site.add_shard()
+    site.report(1)
+    (statement,) = parse_query(f"DROP SHARD {shard_id}", "")
+    result = StatementExecutor(site.store, commit=commit).execute(statement)
+    assert site.store.snapshot().shard(shard_id).owners == ()
+    assert f"`etcdmeta cluster delete-files --shard {shard_id} --discard`" in result.warnings[-1]

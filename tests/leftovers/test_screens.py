@@ -75,7 +75,8 @@ def test_screens_say_which_files_stay_and_why(site):
     said = site.run("cluster", "delete-files", "--dry-run").err
     assert "6 shards on n1 now (4 shards dropped, 2 shards moved away); the owners first get the points" in said
     assert "the files of shard 1 stay on n1 while they cannot be handed over: node 2 is down; --discard" in said
-    assert "no such leftover files of shard 3" in site.run("cluster", "delete-files", "--shard", "3", code=3).err
+    assert "no leftover files of shard 3 are listed" in site.run("cluster", "delete-files", "--shard", "3").err
+    assert "node 1 owns shard 3" in site.run("cluster", "delete-files", "1", "--shard", "3", code=4).err
     assert "there is no node '9'" in site.run("cluster", "delete-files", "9", code=3).err
     assert "nothing changed" in site.run("cluster", "delete-files", "2").err
     assert site.store.read_consistent().generation == generation
@@ -106,6 +107,9 @@ def test_commands_say_what_they_leave(site):
     assert (
         "3 shards stay on n1 for 5 h after the move; to delete them sooner: `etcdmeta cluster delete-files 1`" in said
     )
+    site.store.read_consistent()
+    site.store.begin_copy(1, 1, 2)
+    assert "of the cancelled copies, the files of shard" in site.run("plan", "abort", "1", "--dry-run").err
     site.start(2)
     said = site.run("plan", "apply", "1").err
     assert re.search(r"3 shards stay on n1 for 5 h, until \S+Z; to delete them now: `etcdmeta cluster delete-f", said)

@@ -245,13 +245,16 @@ def abort(
     record, command = snapshot.plan(plan), AbortPlan(plan_id=plan, reason=reason)
     if session.dry_run or record.state == PlanState.ABORTED:
         execute(session, command, show=_plan_listing(plan))
+        if record.is_active:
+            note_remaining_data(session, describe_cancelled_files(snapshot, record))
         return 0
     if record.state != PlanState.ABORTING:
         store = session.store()
         store.plan(command)  # raises errors before the user is asked
         confirm(session, abort_question(snapshot, record))
+        cancelled = describe_cancelled_files(store.latest(), record) if record.is_active else ""
         store.execute(command, timeout=session.remaining_seconds())
-        note_remaining_data(session, describe_cancelled_files(snapshot, record))
+        note_remaining_data(session, cancelled)
     return run_plan(session, plan, PlanOptions(detach=detach), aborting=True)
 
 

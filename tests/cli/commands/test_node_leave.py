@@ -50,7 +50,9 @@ def test_leave_through_etcd_and_through_an_agent(cli: Cli, etcd_store: MetaStore
 def test_after_a_restore_it_warns_of_kept_files(cli: Cli, etcd_store: MetaStore, data_dir: Path) -> None:
     where = ("--endpoints", ",".join(etcd_store.strategy.endpoints), "--cluster", etcd_store.cluster_name)
     leave = ("node", "leave", "--data-dir", str(data_dir), "--dry-run", *where)
-    assert "files" not in cli(*leave).messages
+    said = cli(*leave).messages
+    assert "warning" not in said
+    assert "all files of node 1 stay on its machine (db-1:8088)" in said
     etcd_store.accept_restore()
     assert "node 1 has not reported its files" in cli(*leave).messages
 

@@ -127,7 +127,7 @@ def test_progress_is_one_line_on_a_terminal(cluster: PlanCluster) -> None:
     assert result.code == 0
     drawn = result.err.split("\r\x1b[K")
     assert any(line.startswith("plan 1: 6 of 6 moves done") for line in drawn)
-    assert result.err.endswith("\r\x1b[K"), "the line is removed at the end"
+    assert drawn[-1].startswith("the files of 3 shards stay on n1, n2"), "the line is removed before the last note"
     quiet = cluster.run("apply", "1", "-q")
     assert (quiet.code, quiet.out, quiet.err) == (0, "", "")
 
