@@ -9,6 +9,7 @@ from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
+from etcdmeta.store import MetaStore
 from tests.services.copying.storage import delete_liveness, report_live
 from tests.store.worlds import HOUR, NOW
 
@@ -28,23 +29,30 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
     report_live(site.world, site.store, 2, 3)
     delete_liveness(site.world, 2)
     site.world.commit(Put(keys.liveness(3), encode_record(Liveness(node_id=3, instance=1, since=1, version="0.2.0"))))
-    disk = site.start(can_share=False)
     said = site.run("db", "drop", "d", "--yes").err
     assert f"the files of 3 shards {BY_DEFAULT}" in said
     command = shlex.split(re.search("`etcdmeta (.*)`", said)[1])
+    wait_for = MetaStore.wait_for
+
+    def start_the_node_when_awaited(store, *arguments, **options):
+        monkeypatch.setattr(MetaStore, "wait_for", wait_for)
+        site.start(can_share=False)
+        return wait_for(store, *arguments, **options)
+
+    monkeypatch.setattr(MetaStore, "wait_for", start_the_node_when_awaited)
     result = site.run(*command, stdin="y\n", terminal=True)
     assert "this deletes the files of 3 shards on n1 now (3 shards dropped)" in result.messages
     assert "warning: down: n2" in result.messages
     assert "warning: an older release runs on n3" in result.messages
     assert "asked node 1 to delete its leftover files of 3 shards" in result.out
-    disk.wait_for()
+    site.disks[1].wait_for()
     site.wait_listed()
     assert "no node lists leftover files" in site.run("cluster", "files").err
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("_impatient")
-def test_screens_say_which_files_stay_and_why(site):
+def test_screens_say_which_files_stay_and_why(site, monkeypatch):
     site.move(1)
     site.move(2)
     site.report(1, 1, delete_at=NOW, problem="node 2 is down")
@@ -59,6 +67,10 @@ def test_screens_say_which_files_stay_and_why(site):
         "      etcdmeta shard explain 1  # shows what the shard needs",
         "      etcdmeta cluster delete-files 1 --shard 1 --discard  # gives up the points that its owners lack",
     ]
+    monkeypatch.setenv("COLUMNS", "80")
+    screen = re.sub("\x1b\\[[0-9;]*m", "", site.run("cluster", "files", terminal=True).out)
+    assert "node 2 is down" in screen
+    assert max(map(len, screen.splitlines())) <= 80, screen
     (item,) = site.run("cluster", "files", "-o", "json").items
     assert (item["node"], item["kept"], [each["shards"][0] for each in item["leftovers"]]) == (
         "1",
