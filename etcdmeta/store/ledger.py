@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from etcdmeta.commands.base import PreparedTransaction
-from etcdmeta.commands.damage import AcceptDamage, EndDamage, ReportDamage
 from etcdmeta.consensus.base import Ambiguous, Strategy
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import ConflictPersists, InvalidInput, RecordUnreadable
@@ -244,9 +243,13 @@ class TouchedKey:
         return written == self.key or written.startswith(self.key + "/")
 
 
+_DAMAGE_COMMANDS = frozenset({"report damage", "accept damage", "end damage"})
+"""Names of commands never change. Importing the classes would slow the start of every program that only reads."""
+
+
 def _reports_on_copy(entry: HistoryEntry) -> bool:
     """Whether the operation is about the content of a copy. Of these, only those about damage change its owner."""
-    if entry.command in (ReportDamage.NAME, AcceptDamage.NAME, EndDamage.NAME):
+    if entry.command in _DAMAGE_COMMANDS:
         return True
     return bool(entry.shard_id) and not any(key.startswith("state/db/") for key in entry.touched)
 
