@@ -30,13 +30,14 @@ def pack_report(report: pb.FileReport, max_bytes: int) -> None:
         return
     merged, failed = _read_steps(report)
     _write_steps(report, [], [])
-    report.packed = _pack(merged, failed, {}, epoch=0)
     if report.ByteSize() <= max_bytes:
-        return
+        report.packed = _pack(merged, failed, {}, epoch=0)
+        if report.ByteSize() <= max_bytes:
+            return
     report.packed = _pack(merged, failed, {name: getattr(report, name)[:] for name in _SHARD_LISTS}, report.epoch)
     # Older releases must not take the empty lists for the truth: they would delete the kept files.
     for name in ("epoch", *_SHARD_LISTS):
-        report.ClearField(name)  # type: ignore[arg-type]
+        report.ClearField(name)
 
 
 def unpack_report(report: pb.FileReport) -> None:
@@ -44,10 +45,10 @@ def unpack_report(report: pb.FileReport) -> None:
     if not report.packed:
         return
     packed = read_packed_lists(report.packed)
-    ids = list(accumulate(packed.ids))
+    ids = list(accumulate(packed.ids[:]))
 
-    def find_ids(gaps: Iterable[int]) -> list[int]:
-        return [ids[position] for position in accumulate(gaps)]
+    def find_ids(gaps: Sequence[int]) -> list[int]:
+        return [ids[position] for position in accumulate(gaps[:])]
 
     # An older release can have added steps to the plain lists, or have cleared them for a new request.
     merged, failed = _read_steps(report)
@@ -109,8 +110,8 @@ def _group_by_source(steps: Iterable[_Step]) -> defaultdict[int, list[int]]:
 
 def _read_steps(report: pb.FileReport) -> tuple[set[_Step], set[_Step]]:
     """The merged and the failed steps in the plain lists."""
-    merged = set(zip(report.merged_shards, report.merged_sources, strict=False))
-    failed = set(zip(report.failed_shards, report.failed_sources, strict=False))
+    merged = set(zip(report.merged_shards[:], report.merged_sources[:], strict=False))
+    failed = set(zip(report.failed_shards[:], report.failed_sources[:], strict=False))
     return merged, failed
 
 

@@ -191,7 +191,8 @@ class ShardMerger:
 
         def commit() -> None:
             for command in merge_reports(files.node_id, epoch, results):
-                files.store.execute(command, fence=files.fence())
+                # A report of 100,000 shards can take longer than the default timeout of a store.
+                files.store.execute(command, fence=files.fence(), timeout=PATIENCE_SECONDS)
 
         await asyncio.to_thread(commit)
 
