@@ -15,6 +15,7 @@ from urllib.request import ProxyHandler, build_opener
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
+from etcdmeta.model.names import pluralize
 from tests.benchmarks.measure import Pair, Result, Spread, ratio, seconds
 from tests.compat.versions import ROOT, Version
 
@@ -44,7 +45,7 @@ def run(scale):
             percents.append(100 * ours.count_received_rows() / rows)
             if theirs:
                 pairs.append(Pair(our_seconds, theirs.miss_and_catch_up(number)))
-    setting = f"{MISSED_POINTS} missed points, {rows:,} rows"
+    setting = f"{MISSED_POINTS} missed points, {rows:,} rows, {pluralize(len(percents), 'round')}"
     yield Result(ROW_OF_ROWS, "rows that a catch-up sends", setting, Spread.of(percents), "%", 2)
     if pairs:
         yield ratio(ROW_OF_TIME, f"catch-up ÷ full copy of {RELEASE}", setting, pairs, unit="s", goal=1 / 3)
