@@ -14,7 +14,7 @@ from etcdmeta.nodetest.files import MARKED_VALUE, ShardFiles, list_files
 from etcdmeta.nodetest.machines import Machine
 from etcdmeta.nodetest.results import NotTestable, RuleBroken
 from etcdmeta.nodetest.shard import CountedShard
-from etcdmeta.nodetest.stage import Stage
+from etcdmeta.nodetest.stage import Stage, format_answer
 
 _LATER_POINTS = 250
 """They fill several blocks of a file."""
@@ -179,6 +179,7 @@ def _read_damaged(stage: Stage, shards: Sequence[ExposedShard]) -> None:
     stage.note(f"read {len(shards)} shards through {shards[0].victim}")
     reads = {shard: shard.begin_read(via=shard.victim) for shard in shards}
     stage.give_time(lambda: all(read.done() for read in reads.values()))
+    last_answers: dict[ExposedShard, str] = {}
 
     def find_problem() -> str:
         for shard, read in list(reads.items()):
@@ -189,9 +190,12 @@ def _read_damaged(stage: Stage, shards: Sequence[ExposedShard]) -> None:
             elif not shard.is_served_by(shard.victim):
                 del reads[shard]
             elif read.done():
+                last_answers[shard] = f"; its last answer: {format_answer(read.result())}"
                 reads[shard] = shard.begin_read(via=shard.victim)
-        silent = next(iter(reads), None)
-        return "" if silent is None else f"{silent.victim} neither answers from shard {silent.id} nor reports damage"
+        if not reads:
+            return ""
+        shard = next(iter(reads))
+        return f"{shard.victim} neither serves shard {shard.id} nor reports its damage{last_answers.get(shard, '')}"
 
     stage.wait_until(find_problem)
 

@@ -136,8 +136,7 @@ class Stage:
         def find_problem() -> str:
             answer = self.receive(self.send(machine, path, body), machine)
             answers.append(answer)
-            text = decode_error_text(answer.text.encode())
-            problem = f"{machine} answers {path} with: {answer._replace(text=text)}"
+            problem = f"{machine} answers {path} with: {format_answer(answer)}"
             if answer.status is not None and HTTPStatus.BAD_REQUEST <= answer.status < HTTPStatus.INTERNAL_SERVER_ERROR:
                 raise RuleBroken(problem)
             return "" if answer.is_success else problem
@@ -267,6 +266,10 @@ class Stage:
 
     def _open_store(self, cache_file: Path | None = None) -> MetaStore:
         return MetaStore.open(self._etcd.endpoints, actor="node test", timeout=self.step_limit, cache_file=cache_file)
+
+
+def format_answer(answer: Answer) -> str:
+    return str(answer._replace(text=decode_error_text(answer.text.encode())))
 
 
 def _is_closed(address: str) -> bool:

@@ -39,7 +39,7 @@ class Refusal(Exception):
 
 
 FAILURES = (Refusal, OSError, HTTPException, grpc.RpcError)
-STATUSES = {"INVALID_INPUT": 400, "POINTS_REFUSED": 400, "DATABASE_NOT_FOUND": 404}
+STATUSES = {"INVALID_INPUT": 400, "POINTS_REFUSED": 400, "DATABASE_NOT_FOUND": 404, "NOT_FOUND": 404}
 """All other reasons have the status 503."""
 
 
@@ -482,6 +482,8 @@ class PeerHandler(BaseHTTPRequestHandler):
 
     def answer(self, path, query, body):
         node, use = self.server.node, path.removeprefix("/shard/")
+        if use not in ("write", "read", "export"):
+            raise Refusal("NOT_FOUND")
         with node.gate(use, query.get("ticket", "")) as shard_id:
             if use == "write":
                 node.merge(shard_id, json.loads(body))

@@ -7,9 +7,11 @@ import time
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.admin.verification import verify_shards
 from etcdmeta.agent import Agent
 from etcdmeta.agent.service.remote_transfer import ShareProgress
 from etcdmeta.commands.damage import AcceptDamage, ReportDamage
+from etcdmeta.demo.nodes import reference_nodes
 from tests.agent.client import wait_until
 from tests.foreign import node as foreign
 from tests.foreign.checked_node import CheckedNode
@@ -135,3 +137,23 @@ def test_the_last_copy_keeps_its_valid_rows_until_an_operator_decides(etcd_store
     wait_until_intact(store, shard_id, node)
     assert node.floor["generation"] >= accepted
     assert numbers(node.read(b"metrics")) == {1, 3}
+
+
+@pytest.mark.long
+def test_it_is_verified_together_with_a_reference_node(etcd_cluster, etcd_store, stack, start_agent, start_node):
+    store, node = etcd_store, start_node(start_agent(), QuietNode)
+    (python,) = stack.enter_context(reference_nodes(1))
+    cluster = "--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", store.cluster_name
+    python.start(*cluster, "--ttl", "60", "--verify-every", "never")
+    store.wait_for(lambda snapshot: snapshot.verification(node.id) and snapshot.verification(python.id))
+    store.create_database("metrics", replicas=2)
+    node.write(b"metrics", point(1), point(2))
+    (shard_id,) = node.shards()
+    first, _ = node.rows(shard_id)
+    only_here = [[first[0], f"cpu,n={number}", "v", 0, "1"] for number in (3, 4)]
+    node.write_rows(shard_id, [first, *only_here])
+
+    result = verify_shards(store, [shard_id], timeout=foreign.SECONDS)
+    assert result.is_complete, result.problems
+    assert {found.node_id: found.sent_rows for found in result.differences} == {node.id: 1, python.id: 2}
+    assert numbers(node.rows(shard_id)) == {1, 2, 3, 4}
