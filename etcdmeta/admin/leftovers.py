@@ -32,8 +32,6 @@ from etcdmeta.store.reading import require_cluster
 
 PATIENCE_SECONDS = 5.0
 """How long to wait for the nodes to list the files of a recent drop. A node without such files never answers."""
-_PROMPT_SECONDS = 15
-"""After this time, waiting a little longer rarely helps."""
 _RECENT_SECONDS = 120
 """After this time, each node has looked at its files, however busy it is."""
 _CAUSES = (DropDatabase, DropPolicy, DeleteShardGroup, ExpireShardGroups, RemoveOwner, CancelCopy, ReleaseFiles)
@@ -117,10 +115,9 @@ def _wait_for_lists(operator: Operator, node_ids: Sequence[int]) -> list[int]:
     def find_late(snapshot: Snapshot) -> list[int]:
         return [node_id for node_id in node_ids if _is_late(snapshot, node_id, cause)]
 
-    age = max(0.0, (time.time_ns() - cause.time) / SECOND)
     left = operator.seconds_left()
     # Half of the caller's time remains for the change itself.
-    patience = min(PATIENCE_SECONDS, _PROMPT_SECONDS - age, math.inf if left is None else left / 2)
+    patience = min(PATIENCE_SECONDS, math.inf if left is None else left / 2)
     if patience > 0:
         with suppress(WaitTimedOut):
             store.wait_for(lambda snapshot: not find_late(snapshot), timeout=patience)
