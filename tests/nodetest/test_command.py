@@ -41,7 +41,8 @@ def find_processes(folder):
     return [path.parent.name for path in Path("/proc").glob("[0-9]*/cmdline") if os.fsencode(folder) in read(path)]
 
 
-def test_a_failure_names_the_rule_the_points_the_manual_and_the_logs(temporary):
+def test_a_failure_names_the_rule_the_points_the_manual_and_the_logs(temporary, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
     terminal = CommandLine({})
     command = shlex.join([*FOREIGN, "--mistake", "copy-replaces"])
     printed = terminal.run(f"etcdmeta node test --timeout 280s --only merge --only token {command}")
