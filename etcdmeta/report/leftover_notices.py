@@ -73,7 +73,7 @@ def describe_moved_files(snapshot: Snapshot, files: ShardsByNode, *, is_done: bo
         command += " --discard"
     if is_done:
         return _describe(snapshot, files, until, f"`{command}`")
-    return _describe(snapshot, files, f"{until} after the move", f"`{command}`", when="sooner")
+    return _describe(snapshot, files, f"after the move, {until}", f"`{command}`", when="sooner")
 
 
 def describe_dropped_shard(snapshot: Snapshot, shard_id: int) -> str:

@@ -117,7 +117,7 @@ def test_commands_say_what_they_leave(site):
     site.report(1, grace=5 * HOUR)
     said = site.run("node", "drain", "1", "--detach", "--yes").err
     assert (
-        "3 shards stay on n1 for 5 h after the move; to delete them sooner: `etcdmeta cluster delete-files 1`" in said
+        "3 shards stay on n1 after the move, for 5 h; to delete them sooner: `etcdmeta cluster delete-files 1`" in said
     )
     site.store.read_consistent()
     site.store.begin_copy(1, 1, 2)
