@@ -9,13 +9,16 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from etcdmeta.errors import ShardNotFound
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.file_report import FileReport, MergeState
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import OwnerStatus
+from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
+from etcdmeta.model.tables import PolicyChildRow
 
 
 def was_restored(snapshot: Snapshot) -> bool:
@@ -48,12 +51,39 @@ def still_released(snapshot: Snapshot, report: FileReport) -> tuple[int, ...]:
 
 
 def _without_served(snapshot: Snapshot, node_id: int, shard_ids: Iterable[int]) -> tuple[int, ...]:
-    return tuple(i for i in shard_ids if not ((owner := find_owner(snapshot, node_id, i)) and owner.serves))
+    owners = _Owners(snapshot)
+    return tuple(i for i in shard_ids if owners.of(i).get(node_id) not in SERVING_STATUSES)
 
 
 def find_owner(snapshot: Snapshot, node_id: int, shard_id: int) -> ShardOwner | None:
     shard = snapshot.find_shard(shard_id)
     return None if shard is None else shard.owner(node_id)
+
+
+class _Owners:
+    """Finds the status of each owner of many shards. A model of each shard would take ten times as long."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        self._found: dict[int, Mapping[int, str]] = {}
+
+    def of_live(self, shard_id: int) -> Mapping[int, str]:
+        """By node id. Empty if the shard does not exist, or its group is deleted."""
+        if shard_id not in self._found and (row := self._find_row(shard_id)) is not None:
+            self._found.update(self._snapshot.decoder.group_placements(row[0]))
+        return self._found.get(shard_id, {})
+
+    def of(self, shard_id: int) -> Mapping[int, str]:
+        """Like `of_live`, but also for a deleted group."""
+        if statuses := self.of_live(shard_id):
+            return statuses
+        shard = self._snapshot.find_shard(shard_id)
+        return {} if shard is None else {owner.node_id: owner.status for owner in shard.owners}
+
+    def _find_row(self, shard_id: int) -> PolicyChildRow | None:
+        with suppress(ShardNotFound):
+            return self._snapshot.row_of_shard(shard_id)
+        return None
 
 
 def next_report(
@@ -77,7 +107,8 @@ def next_report(
     # apply to copies that began later, so it counts only directly after a restore.
     # Neither does the id prove then that a file is new: the restore may have skipped too few.
     is_first = previous is None and boundary is not None
-    unowned = [i for i in (shard_ids if is_first else old) if find_owner(snapshot, node_id, i) is None]
+    owners = _Owners(snapshot)
+    unowned = [i for i in (shard_ids if is_first else old) if node_id not in owners.of(i)]
     kept = still_kept(snapshot, report, (*old, *unowned) if is_first else unowned)
     return report.model_copy(update={"shards": old, "kept": kept, "is_final": not cluster.held})
 
@@ -101,18 +132,17 @@ def merge_steps(snapshot: Snapshot) -> Iterator[MergeStep]:
     """
     start = snapshot.cluster.epoch_start if snapshot.cluster else None
     highest = start.highest_shard if start and start.highest_shard else math.inf
-    sources = defaultdict(list)
+    owners, sources = _Owners(snapshot), defaultdict(list)
     for node in snapshot.nodes():
         if report := snapshot.file_report(node.id):
             kept = set(report.kept)
             for shard_id in kept.union(report.shards):
-                if shard_id <= highest and (shard_id in kept or find_owner(snapshot, node.id, shard_id)):
+                if shard_id <= highest and (shard_id in kept or node.id in owners.of_live(shard_id)):
                     sources[shard_id].append(node.id)
     for shard_id, node_ids in sorted(sources.items(), reverse=True):  # the newest data first
-        group = snapshot.find_group_of_shard(shard_id)
-        for owner in () if group is None or group.is_deleted else snapshot.shard(shard_id).owners:
-            if owner.serves or owner.status == OwnerStatus.COPYING:
-                yield from (MergeStep(shard_id, n, owner.node_id) for n in node_ids if n != owner.node_id)
+        for target, status in owners.of_live(shard_id).items():
+            if status in SERVING_STATUSES or status == OwnerStatus.COPYING:
+                yield from [MergeStep(shard_id, source, target) for source in node_ids if source != target]
 
 
 @dataclass(frozen=True)
@@ -170,10 +200,10 @@ def is_merging(snapshot: Snapshot, node_id: int) -> bool:
 def unmerged_files(snapshot: Snapshot) -> dict[int, set[int]]:
     """By node id, the kept shards whose files may have points that a serving owner lacks, or that nobody serves."""
     merged = {node.id: report.merged for node in snapshot.nodes() if (report := snapshot.file_report(node.id))}
+    owners = _Owners(snapshot)
 
     def is_merged(shard_id: int, source: int) -> bool:
-        shard = snapshot.find_shard(shard_id)
-        owners = () if shard is None else shard.serving_owners()
-        return bool(owners) and all((shard_id, source) in merged.get(owner.node_id, ()) for owner in owners)
+        serving = [node_id for node_id, status in owners.of(shard_id).items() if status in SERVING_STATUSES]
+        return bool(serving) and all((shard_id, source) in merged.get(node_id, ()) for node_id in serving)
 
     return {n: {i for i in kept or () if not is_merged(i, n)} for n, kept in kept_files(snapshot).items()}
