@@ -48,6 +48,10 @@ class NodeOptions:
         str,
         typer.Option(metavar="DURATION", help="How long the files of a moved shard stay; seconds without a unit."),
     ] = "1d"
+    verify_every: Annotated[
+        str,
+        typer.Option(metavar="DURATION", help="Compare all shards with their other owners within this time, or never."),
+    ] = "7d"
     shard_files: Annotated[
         Literal["intact", "lost"] | None,
         typer.Option(help="What became of the shards. Only for a start after the gate's file was lost."),
@@ -69,7 +73,7 @@ def run_node_program(
         # This comes first, because the session reads its flags only once, at the first use of its settings.
         agent_options = _adapt_options(session, agent_options, options)
         with logging_to_stderr(session):
-            grace = _parse_grace(options.grace)
+            grace, verify_every = _parse_grace(options.grace), _parse_period(options.verify_every)
             agent_options = complete_options(session, agent_options)
             folder, url = Path(agent_options.data_dir or ""), _own_url(agent_options)
             data_url = agent_options.data_url or (url if agent_options.metrics else None)
@@ -78,7 +82,13 @@ def run_node_program(
             storage = _open_storage(make_storage, folder / "shards")
             # The configuration has the default services already, unless --services none was given.
             node = DatabaseNode(
-                config, storage, routes=routes, grace=grace, shard_files=options.shard_files, default_services=False
+                config,
+                storage,
+                routes=routes,
+                grace=grace,
+                shard_files=options.shard_files,
+                default_services=False,
+                verify_every=verify_every,
             )
             _run_node(session, node, url)
 
@@ -177,6 +187,11 @@ def _parse_grace(text: str) -> float:
             f"invalid value for --grace: {text}", value=text, rule="it is at least 0", remedy="for example --grace 1d"
         )
     return seconds
+
+
+def _parse_period(text: str) -> float | None:
+    """Returns seconds, or None for ``never``."""
+    return None if text == "never" else Duration.parse(_add_unit(text)) / SECOND
 
 
 def _find_program_name() -> str:

@@ -10,6 +10,15 @@ def has_other_intact_copy(shard: Shard, node_id: int, liveness: LivenessLookup |
     return any(other.node_id != node_id for other in shard.intact_owners(liveness))
 
 
+def may_confirm_writes(shard: Shard, node_id: int) -> bool:
+    """Whether a damaged owner may still confirm writes, because it has the last serving copy.
+
+    Otherwise a router would mark the intact owner when that is silent, and leave only the damaged one.
+    """
+    owner = shard.owner(node_id)
+    return owner is not None and owner.serves and not has_other_intact_copy(shard, node_id)
+
+
 def must_step_back(liveness: LivenessLookup, shard: Shard, owner: ShardOwner) -> bool:
     """Whether a damaged owner must be marked now.
 

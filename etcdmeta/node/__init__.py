@@ -9,8 +9,9 @@ the storage, in its `threads`. `peers` and `server` are the two ends of the `wir
 `transfer` copies shards over it.
 """
 
+from etcdmeta.node.digests import RowDigest
 from etcdmeta.node.node import DatabaseNode
 from etcdmeta.node.rows import DataPoint, Row, RowKey
 from etcdmeta.node.storage import ShardStorage
 
-__all__ = ["DataPoint", "DatabaseNode", "Row", "RowKey", "ShardStorage"]
+__all__ = ["DataPoint", "DatabaseNode", "Row", "RowDigest", "RowKey", "ShardStorage"]

@@ -33,6 +33,7 @@ from etcdmeta.replication import AsyncRouter, Destination, Gate
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.services.copying import DEFAULT_GRACE_SECONDS, DROP_INTERVAL_SECONDS, Copying
+from etcdmeta.services.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.store.async_store import AsyncMetaStore
 
 log = logging.getLogger("etcdmeta.node")
@@ -58,15 +59,17 @@ class _Serving(NamedTuple):
 class DatabaseNode(Agent):
     """A node of a clustered database that keeps its rows in ``storage``.
 
-    It is an `Agent` that also serves the status page, replicates writes, reads from any owner, moves shards and catches
-    up after missed writes. Start it like an agent: in ``with`` or ``async with``, with `start` and `stop`, or with
-    `run` on your own event loop. Then any thread and any event loop may write and read.
+    It is an `Agent` that also serves the status page, replicates writes, reads from any owner, moves shards, catches up
+    after missed writes, and heals damaged copies. Start it like an agent: in ``with`` or ``async with``, with `start`
+    and `stop`, or with `run` on your own event loop. Then any thread and any event loop may write and read.
 
     - ``config``: it needs ``data_dir`` and ``host``. The node listens at ``host``, or at that port of all addresses if
       the agent listens on all. With a client authority in ``tls``, the port requires mutual TLS.
     - ``routes``: returns your own routes for that port. They run on the node's event loop, and may raise any
       `EtcdMetaError`. Their request bodies are not decompressed.
     - ``grace``: seconds until a shard is dropped that the node no longer owns.
+    - ``verify_every``: the node compares all its shards with their other owners within so many seconds. None turns off
+      all verification in the background.
     - ``shard_files``: only after `GateFileLost`. See `Gate`.
     - ``default_services``: if ``config`` names no ``services``, run those of ``etcdmeta agent run``. Without them, no
       plan moves a shard and no shard expires, so turn this off only if other agents run them.
@@ -83,14 +86,17 @@ class DatabaseNode(Agent):
         grace: float = DEFAULT_GRACE_SECONDS,
         shard_files: ShardFiles | None = None,
         default_services: bool = True,
+        verify_every: float | None = DEFAULT_VERIFY_EVERY_SECONDS,
     ) -> None:
         _check_arguments(config, storage, grace)
+        check_period(verify_every)
         super().__init__(config, routes=page_routes)
         if default_services and not config.services:
             self._service_names = DEFAULT_SERVICES
         self._storage = storage
         self._own_routes = routes
         self._grace = grace
+        self._verify_every = verify_every
         self._shard_files = shard_files
         self._parts = AsyncExitStack()
         """What has been started. It ends in the opposite order."""
@@ -192,7 +198,7 @@ class DatabaseNode(Agent):
     # --- The start and the shutdown
 
     async def _start(self) -> None:
-        shards = LocalShards(self._storage)
+        shards = LocalShards(self._storage, self._report_damage)
         self._parts.push_async_callback(self._close_storage, shards)
         # The port comes first, so that a node which nobody could reach does not join the cluster.
         certificates = await self._open_port()
@@ -235,10 +241,18 @@ class DatabaseNode(Agent):
         look_every = min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace))
         transfer = RowTransfer(shards, peers)
         copying = Copying(
-            store, node_id, transfer, gate=gate, fence=self.fence, grace=self._grace, look_every=look_every
+            store,
+            node_id,
+            transfer,
+            gate=gate,
+            fence=self.fence,
+            grace=self._grace,
+            look_every=look_every,
+            verify_every=self._verify_every,
         )
         copying.start()
         parts.push_async_callback(run_in_daemon_thread, copying.stop, _DRAIN_SECONDS)
+        parts.callback(asyncio.ensure_future(shards.watch_files()).cancel)
 
         async def send(to: Destination, points: Sequence[PointPart]) -> None:
             await peers.write(to, make_rows(points))
@@ -250,6 +264,11 @@ class DatabaseNode(Agent):
         parts.push_async_callback(calls.close, _DRAIN_SECONDS)
         self._serving = _Serving(guarded, writer, RowReader(router, peers), calls)
         self._has_started.set()
+
+    def _report_damage(self, shard_id: int, reason: str) -> None:
+        """The node checks whatever it reads, so the rest of the shard can still be read."""
+        assert self._gate is not None  # nothing calls the storage before there is one
+        self._gate.report_damage(shard_id, reason, is_partial=True)
 
     async def _shut_down(self) -> None:
         # The agent ends last, because running writes need its store, and its lease keeps the node live for them.

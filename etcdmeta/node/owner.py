@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from typing import NamedTuple
 
+from etcdmeta.node.digests import Comparison
 from etcdmeta.node.rows import Row
 from etcdmeta.node.shards import LocalShards
 from etcdmeta.replication import Admission, Gate, Ticket
 
 Pages = AsyncGenerator[list[Row], None]
 """Lists of rows, none of them empty, in the order of their keys. Close it if you do not read it to its end."""
+
+
+class Differences(NamedTuple):
+    """The answer to a `Comparison`: the indexes of the ``ranges`` that differ, and the owner's rows in them."""
+
+    ranges: list[int]
+    pages: Pages
 
 
 class GuardedShards:
@@ -33,7 +42,41 @@ class GuardedShards:
     def export(self, ticket: Ticket, start: int, end: int) -> Pages:
         return self._scan(self._gate.export, ticket, start, end)
 
+    def read_differences(self, ticket: Ticket, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
+        return self._compare(self._gate.read, ticket, comparison)
+
+    def export_differences(self, ticket: Ticket, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
+        return self._compare(self._gate.export, ticket, comparison)
+
+    @asynccontextmanager
+    async def _compare(
+        self, ask_gate: Callable[[Ticket], Admission], ticket: Ticket, comparison: Comparison
+    ) -> AsyncIterator[Differences]:
+        """The digests are computed inside the gate. So an equal one proves as much as the rows of an export would."""
+        async with ask_gate(ticket) as shard_id:
+            ranges = await self._shards.find_differences(shard_id, comparison)
+            async with aclosing(self._scan_ranges(shard_id, comparison, ranges)) as pages:
+                yield Differences(ranges, pages)
+
+    async def _scan_ranges(self, shard_id: int, comparison: Comparison, ranges: Sequence[int]) -> Pages:
+        for run in _join_neighbours(ranges):
+            after, last = comparison.start_of(run[0]), comparison.end_of(run[-1])
+            async with aclosing(self._shards.pages_between(shard_id, after, last)) as pages:
+                async for page in pages:
+                    yield page
+
     async def _scan(self, ask_gate: Callable[[Ticket], Admission], ticket: Ticket, start: int, end: int) -> Pages:
         async with ask_gate(ticket) as shard_id, aclosing(self._shards.pages(shard_id, start, end)) as pages:
             async for page in pages:
                 yield page
+
+
+def _join_neighbours(indexes: Sequence[int]) -> Iterator[list[int]]:
+    run: list[int] = []
+    for index in indexes:
+        if run and index != run[-1] + 1:
+            yield run
+            run = []
+        run.append(index)
+    if run:
+        yield run

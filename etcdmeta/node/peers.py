@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager
 from http import HTTPStatus
 
 from aiohttp import (
@@ -22,12 +22,19 @@ from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import wire
-from etcdmeta.node.owner import GuardedShards, Pages
+from etcdmeta.node.digests import Comparison
+from etcdmeta.node.owner import Differences, GuardedShards, Pages
 from etcdmeta.node.rows import Row, find_misplaced, key_before
 from etcdmeta.replication import Destination, remote_error
 
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
 _MAX_ERROR_BYTES = 4096
+_COMPARING_PATHS = (wire.READ_DIFFERENCES_PATH, wire.EXPORT_DIFFERENCES_PATH)
+_UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
+
+
+class CannotCompare(Exception):
+    """The other node does not know digests. It is of an older release, or in another language."""
 
 
 class Peers:
@@ -63,11 +70,32 @@ class Peers:
         """All rows of a shard, for a copy. A copy needs no order, so that is not checked."""
         return self._download(source, wire.EXPORT_PATH, MIN_TIME, MAX_TIME)
 
+    def read_differences(self, owner: Destination, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
+        """Asks another node where it differs. Entering also raises `CannotCompare`."""
+        return self._compare(owner, wire.READ_DIFFERENCES_PATH, comparison)
+
+    def export_differences(
+        self, source: Destination, comparison: Comparison
+    ) -> AbstractAsyncContextManager[Differences]:
+        """`read_differences` for a copy."""
+        return self._compare(source, wire.EXPORT_DIFFERENCES_PATH, comparison)
+
+    @asynccontextmanager
+    async def _compare(self, owner: Destination, path: str, comparison: Comparison) -> AsyncIterator[Differences]:
+        async with self._request("POST", owner, path, body=wire.encode_comparison(comparison)) as response:
+            try:
+                ranges = wire.decode_ranges(await wire.receive_page(response.content), comparison)
+            except ValueError:
+                raise ShardUnavailable(f"{owner.host} sent invalid ranges") from None
+            async with aclosing(_receive_rows(owner, response, wire.decode_checked_rows)) as pages:
+                yield Differences(ranges, pages)
+
     async def _read_own(self, owner: Destination, start: int, end: int) -> Pages:
         with _as_remote_errors():
             async with aclosing(self._own.read(owner.ticket, start, end)) as pages:
                 async for page in pages:
-                    yield page
+                    # A read on the wire has no checksums, and a row must look the same whichever owner has answered.
+                    yield [Row(*row[:-1]) for row in page]
 
     async def _read_remote(self, owner: Destination, start: int, end: int) -> Pages:
         after = key_before(start)
@@ -79,14 +107,12 @@ class Peers:
                 yield page
 
     async def _download(self, owner: Destination, path: str, start: int, end: int) -> Pages:
-        async with self._request("GET", owner, path, query=f"&start={start}&end={end}") as response:
-            while page := await wire.receive_page(response.content):
-                try:
-                    rows = wire.decode_rows(page)
-                except PointsRefused:
-                    raise ShardUnavailable(f"{owner.host} sent invalid rows") from None
-                if rows:
-                    yield rows
+        async with (
+            self._request("GET", owner, path, query=f"&start={start}&end={end}") as response,
+            aclosing(_receive_rows(owner, response, wire.decode_rows)) as pages,
+        ):
+            async for page in pages:
+                yield page
 
     @asynccontextmanager
     async def _request(
@@ -102,10 +128,22 @@ class Peers:
                 if response.status not in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
                     text = wire.decode_error_text(await response.content.read(_MAX_ERROR_BYTES))
                     reason = response.headers.get(wire.REASON_HEADER, "")
+                    if path in _COMPARING_PATHS and (response.status in _UNKNOWN_PATH or not reason):
+                        raise CannotCompare
                     raise remote_error(reason, text or f"{to.host} answered {response.status} {reason}")
                 yield response
         except (ClientError, OSError, EOFError) as error:
             raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
+
+
+async def _receive_rows(owner: Destination, response: ClientResponse, decode: Callable[[bytes], list[Row]]) -> Pages:
+    while page := await wire.receive_page(response.content):
+        try:
+            rows = decode(page)
+        except PointsRefused:
+            raise ShardUnavailable(f"{owner.host} sent invalid rows") from None
+        if rows:
+            yield rows
 
 
 @contextmanager

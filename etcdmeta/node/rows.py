@@ -6,6 +6,8 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from etcdmeta.model.times import MIN_TIME
+
 
 class DataPoint(NamedTuple):
     """What `DatabaseNode.write` takes. No name is escaped.
@@ -57,9 +59,22 @@ def compute_checksum(row: Row) -> int:
     return zlib.crc32("\0".join((str(row.time), row.series, row.field, str(row.version), row.value)).encode())
 
 
+def is_intact(row: Row) -> bool:
+    """Whether a row that a storage has returned matches its checksum. Without one, only its types can be checked."""
+    try:
+        checksum = compute_checksum(row)
+    except (TypeError, UnicodeEncodeError):  # it has something else in place of a text
+        return False
+    has_numbers = type(row.time) is int and type(row.version) is int
+    return has_numbers and (row.checksum is None or row.checksum == checksum)
+
+
 def key_before(time: int) -> RowKey:
     """A key that precedes all rows with this time, because no series is empty."""
     return RowKey(time, "", "")
+
+
+FIRST_KEY = key_before(MIN_TIME)
 
 
 def find_misplaced(rows: Sequence[Row], after: RowKey, end: int) -> Row | None:

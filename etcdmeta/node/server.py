@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 import struct
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from http import HTTPStatus
 
@@ -20,7 +20,8 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, P
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import wire
 from etcdmeta.node.access import PortAccess
-from etcdmeta.node.owner import GuardedShards, Pages
+from etcdmeta.node.owner import Differences, GuardedShards, Pages
+from etcdmeta.node.rows import Row
 from etcdmeta.replication import Ticket
 
 log = logging.getLogger("etcdmeta.node")
@@ -28,7 +29,13 @@ log = logging.getLogger("etcdmeta.node")
 _MAX_ROUTE_BODY_BYTES = 25_000_000
 """What ``request.read()`` accepts in the author's routes. InfluxDB has the same limit."""
 _SHUTDOWN_TIMEOUT_SECONDS = 0.5
-_NODE_PATHS = (wire.WRITE_PATH, wire.READ_PATH, wire.EXPORT_PATH)
+_NODE_PATHS = (
+    wire.WRITE_PATH,
+    wire.READ_PATH,
+    wire.EXPORT_PATH,
+    wire.READ_DIFFERENCES_PATH,
+    wire.EXPORT_DIFFERENCES_PATH,
+)
 
 
 class NodeServer:
@@ -52,6 +59,8 @@ class NodeServer:
         application.router.add_post(wire.WRITE_PATH, self._write)
         application.router.add_get(wire.READ_PATH, self._read, allow_head=False)
         application.router.add_get(wire.EXPORT_PATH, self._export, allow_head=False)
+        application.router.add_post(wire.READ_DIFFERENCES_PATH, self._read_differences)
+        application.router.add_post(wire.EXPORT_DIFFERENCES_PATH, self._export_differences)
         application.add_routes(routes)
         self._runner = web.AppRunner(
             application,
@@ -119,10 +128,7 @@ class NodeServer:
 
     async def _write(self, request: web.Request) -> web.Response:
         ticket = _get_ticket(request)
-        try:
-            body = await request.clone(client_max_size=wire.MAX_BODY_BYTES).read()
-        except ConnectionError:  # a router that gives up does this, and aiohttp would log a traceback
-            raise Unavailable("the sender has disconnected") from None
+        body = await _read_body(request)
         shards = await self._wait_for_shards()
         await shards.write(ticket, wire.decode_rows(body))
         return web.Response(status=HTTPStatus.NO_CONTENT)
@@ -135,8 +141,37 @@ class NodeServer:
         shards = await self._wait_for_shards()
         return await _stream(request, shards.export(_get_ticket(request), *get_time_range(request)))
 
+    async def _read_differences(self, request: web.Request) -> web.StreamResponse:
+        ticket, comparison = _get_ticket(request), wire.decode_comparison(await _read_body(request))
+        shards = await self._wait_for_shards()
+        async with shards.read_differences(ticket, comparison) as differences:
+            return await _stream_differences(request, differences)
 
-async def _stream(request: web.Request, pages: Pages) -> web.StreamResponse:
+    async def _export_differences(self, request: web.Request) -> web.StreamResponse:
+        ticket, comparison = _get_ticket(request), wire.decode_comparison(await _read_body(request))
+        shards = await self._wait_for_shards()
+        async with shards.export_differences(ticket, comparison) as differences:
+            return await _stream_differences(request, differences)
+
+
+async def _read_body(request: web.Request) -> bytes:
+    try:
+        return await request.clone(client_max_size=wire.MAX_BODY_BYTES).read()
+    except ConnectionError:  # a router that gives up does this, and aiohttp would log a traceback
+        raise Unavailable("the sender has disconnected") from None
+
+
+async def _stream_differences(request: web.Request, differences: Differences) -> web.StreamResponse:
+    ranges = wire.frame(wire.encode_ranges(differences.ranges))
+    return await _stream(request, differences.pages, wire.encode_checked_rows, ranges)
+
+
+async def _stream(
+    request: web.Request,
+    pages: Pages,
+    encode: Callable[[Sequence[Row]], bytes] = wire.encode_rows,
+    beginning: bytes = b"",
+) -> web.StreamResponse:
     response = web.StreamResponse()
     async with aclosing(pages):
         page = await anext(pages, None)  # before the status, so that a refusal can still be reported
@@ -144,8 +179,10 @@ async def _stream(request: web.Request, pages: Pages) -> web.StreamResponse:
         # are in the log already.
         with suppress(ConnectionError, EtcdMetaError):
             await response.prepare(request)
+            if beginning:
+                await response.write(beginning)
             while page is not None:
-                await response.write(wire.encode_page(page))
+                await response.write(wire.frame(encode(page)))
                 page = await anext(pages, None)
             await response.write(wire.END_OF_PAGES)
     return response

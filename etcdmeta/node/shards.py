@@ -1,4 +1,4 @@
-"""`LocalShards`: calls the author's storage from the node's event loop, and checks what it returns."""
+"""`LocalShards`: calls the author's storage from the node's event loop, one call for a shard at a time."""
 
 from __future__ import annotations
 
@@ -7,12 +7,17 @@ import logging
 import os
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
-from etcdmeta.node.rows import Row, RowKey, compute_checksum, find_misplaced, key_before
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.checked_storage import CheckedStorage
+from etcdmeta.node.digests import Comparison, RowDigest
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, compute_checksum, key_before
+from etcdmeta.node.salvage import read_valid_page, salvage
 from etcdmeta.node.storage import ShardStorage
 from etcdmeta.node.threads import StorageThreads
 
@@ -24,18 +29,23 @@ PAGE_ROWS = 2000
 _MAX_THREADS = 32
 _LOG_INTERVAL_SECONDS = 60.0
 """How often the same kind of failure is logged, whichever shards it concerns."""
+_MIN_LOOK_SECONDS = 10.0
+_MAX_LOOK_SECONDS = 120.0
+_PAUSE_PER_LOOK = 200
+"""The search for vanished files pauses so many times as long as it takes."""
 
 
 class LocalShards:
-    """Belongs to one event loop. Its methods raise only `ShardUnavailable` and `PointsRefused`."""
+    """Belongs to one event loop. Its methods raise only `ShardUnavailable` and `PointsRefused`.
 
-    def __init__(self, storage: ShardStorage) -> None:
-        self._storage = storage
+    ``on_damage`` gets the id of each shard that turns out to be damaged, and the reason. It runs in a thread.
+    """
+
+    def __init__(self, storage: ShardStorage, on_damage: Callable[[int, str], None]) -> None:
+        self._checked = CheckedStorage(storage, on_damage)
         self._threads = StorageThreads(_MAX_THREADS)
         self._closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
-        self._created: set[int] = set()
-        """The shards that this process has seen. If the files of one vanish, it must fail instead of being empty."""
         self._next_log_times: dict[tuple[str, type], float] = {}
         """By the method of the storage and the type of its error."""
 
@@ -48,56 +58,100 @@ class LocalShards:
         """Blocks until no call of the storage is running. Any thread may call this after `close`."""
         self._threads.join()
 
-    async def create(self, shard_id: int) -> None:
-        """Create the shard, also if its files have vanished. This is for a copy, which then brings all its rows."""
-        await self._call(shard_id, "create", lambda: self._create(shard_id))
-
     async def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
-        """Returns when the rows are durable."""
+        """Gives the rows their checksums. Returns when they are durable."""
 
         def merge() -> None:
-            self._create_at_first_use(shard_id)
             checked = [Row(r.time, r.series, r.field, r.version, r.value, compute_checksum(r)) for r in rows]
-            self._storage.merge(shard_id, checked)
+            self._checked.merge(shard_id, checked)
 
         if rows:
             await self._call(shard_id, "merge", merge)
 
-    async def pages(self, shard_id: int, start: int, end: int) -> AsyncGenerator[list[Row], None]:
+    async def merge_copied(self, shard_id: int, rows: Sequence[Row]) -> None:
+        """The rows keep the checksums of their source. One that has none gets none: it may have changed there."""
+        if rows:
+            await self._call(shard_id, "merge", partial(self._checked.merge, shard_id, rows))
+
+    def pages(self, shard_id: int, start: int, end: int) -> AsyncGenerator[list[Row], None]:
         """The rows of a time range, in the order of their keys. Writes continue between the pages."""
-        after = key_before(start)
+        return self._scan(shard_id, key_before(start), end)
 
-        def scan() -> list[Row]:
-            self._create_at_first_use(shard_id)
-            rows = [Row(*row) for row in self._storage.scan(shard_id, after, end, PAGE_ROWS)]
-            _check_page(shard_id, rows, after, end)
-            # The wire has no checksums, and a row must look the same whichever owner has answered.
-            return [row if row.checksum is None else Row(*row[:-1]) for row in rows]
+    async def pages_between(self, shard_id: int, after: RowKey, last: RowKey | None) -> AsyncGenerator[list[Row], None]:
+        """Like `pages`, for the rows with ``after < key <= last``. None stands for the end of the shard."""
+        end = MAX_TIME if last is None else min(last.time + 1, MAX_TIME)
+        async with aclosing(self._scan(shard_id, after, end)) as pages:
+            async for page in pages:
+                if last is None or page[-1].key < last:
+                    yield page
+                    continue
+                if rows := [row for row in page if row.key <= last]:
+                    yield rows
+                return
 
-        while rows := await self._call(shard_id, "scan", scan):
+    async def _scan(self, shard_id: int, start: RowKey, end: int) -> AsyncGenerator[list[Row], None]:
+        after = start
+        while rows := await self._call(shard_id, "scan", partial(self._checked.scan, shard_id, after, end, PAGE_ROWS)):
             after = rows[-1].key
             yield rows
+        if after == start:
+            await self._call(shard_id, "scan", partial(self._checked.check_not_emptied, shard_id))
+
+    async def valid_pages(self, shard_id: int) -> AsyncGenerator[list[Row], None]:
+        """All rows of a shard that can be read and are intact. Damage is reported, and raises no error."""
+        read_page, after = partial(read_valid_page, self._checked, shard_id, limit=PAGE_ROWS), FIRST_KEY
+        while rows := await self._call(shard_id, "scan", partial(read_page, after)):
+            after = rows[-1].key
+            yield rows
+        if after == FIRST_KEY:
+            with suppress(ShardDamaged):
+                await self._call(shard_id, "scan", partial(self._checked.check_not_emptied, shard_id))
+
+    async def digest(self, shard_id: int, after: RowKey, counts: Sequence[int]) -> list[RowDigest]:
+        """See `ShardStorage.digests`. Creates the shard if it has never had rows."""
+        return await self._call(shard_id, "scan", partial(self._checked.digest, shard_id, after, counts))
+
+    async def find_differences(self, shard_id: int, comparison: Comparison) -> list[int]:
+        """The indexes of the ranges in which this node may have other rows."""
+        return await self._call(shard_id, "scan", partial(self._checked.find_differences, shard_id, comparison))
+
+    async def salvage(self, shard_id: int) -> None:
+        """Removes the damaged parts of a shard."""
+        steps = salvage(self._checked, shard_id, PAGE_ROWS)
+        async with self._lock(shard_id):
+            while await self._run("salvage", shard_id, partial(next, steps, True)) is None:
+                pass
 
     async def drop(self, shard_id: int) -> None:
-        def drop() -> None:
-            self._created.discard(shard_id)
-            self._storage.drop(shard_id)
-
-        await self._call(shard_id, "drop", drop)
+        await self._call(shard_id, "drop", partial(self._checked.drop, shard_id))
 
     async def list_ids(self) -> list[int]:
-        return await self._run("shards", None, lambda: [int(shard_id) for shard_id in self._storage.shards()])
+        return sorted(await self._run("shards", None, self._checked.list_ids))
 
-    def _create_at_first_use(self, shard_id: int) -> None:
-        if shard_id not in self._created:
-            self._create(shard_id)
+    async def watch_files(self) -> None:
+        """Looks at each shard once, and then for files that vanish, so that damage shows before a request finds it.
 
-    def _create(self, shard_id: int) -> None:
-        self._storage.create(shard_id)
-        self._created.add(shard_id)
+        Runs until it is cancelled.
+        """
+        await self._check_all(self._checked.find_unopened)
+        while True:
+            began = time.monotonic()
+            await self._check_all(self._checked.find_vanished)
+            pause = _PAUSE_PER_LOOK * (time.monotonic() - began)
+            await asyncio.sleep(min(max(_MIN_LOOK_SECONDS, pause), _MAX_LOOK_SECONDS))
+
+    async def _check_all(self, find: Callable[[], set[int]]) -> None:
+        """Errors are in the log, and damage is reported."""
+        with suppress(ShardUnavailable):
+            for shard_id in sorted(await self._run("shards", None, find), reverse=True):
+                with suppress(ShardUnavailable):
+                    await self._call(shard_id, "scan", partial(self._checked.check, shard_id))
+
+    def _lock(self, shard_id: int) -> asyncio.Lock:
+        return self._locks.setdefault(shard_id, asyncio.Lock())
 
     async def _call(self, shard_id: int, method: str, work: Callable[[], T]) -> T:
-        async with self._locks.setdefault(shard_id, asyncio.Lock()):
+        async with self._lock(shard_id):
             return await self._run(method, shard_id, work)
 
     async def _run(self, method: str, shard_id: int | None, work: Callable[[], T]) -> T:
@@ -129,6 +183,9 @@ class LocalShards:
             return work()
         except PointsRefused:
             raise
+        except ShardDamaged as error:  # the gate has logged it
+            message = f"shard {shard_id} is damaged: {error.message}"
+            raise ShardDamaged(message, value=shard_id, rule=error.rule, remedy=error.remedy) from error
         except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
             where = f"{method}()" if shard_id is None else f"{method}() of shard {shard_id}"
             problem = f"the storage failed in {where}: {_describe(error)}"
@@ -158,23 +215,3 @@ def _describe(error: BaseException) -> str:
     if isinstance(error, OSError) and isinstance(error.errno, int) and error.errno > 0:
         return os.strerror(error.errno)
     return type(error).__name__
-
-
-def _check_page(shard_id: int, rows: Sequence[Row], after: RowKey, end: int) -> None:
-    for row in rows:
-        if row.checksum is not None and row.checksum != compute_checksum(row):
-            raise ShardDamaged(
-                f"a row of shard {shard_id} at the time {row.time} does not match its checksum",
-                value=shard_id,
-                rule="a storage returns each row exactly as it got it",
-                remedy="check the disk, and that the storage replaces the checksum together with the value",
-            )
-    # The next page begins after the last row of this one, so a wrong order would skip rows.
-    misplaced = find_misplaced(rows, after, end)
-    if misplaced is not None:
-        raise ShardUnavailable(
-            f"scan() returned a row of shard {shard_id} at the time {misplaced.time} out of order",
-            value=shard_id,
-            rule="it returns each key once, ordered by time, series and field, with key > after and time < end",
-            remedy="correct the storage",
-        )

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from pathlib import Path
 
-from etcdmeta.node.rows import Row, RowKey
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.digests import RowDigest
+from etcdmeta.node.rows import Row, RowKey, is_intact
+
+_DIGESTS_PER_SCAN = 8
 
 
 class ShardStorage(ABC):
@@ -15,12 +20,13 @@ class ShardStorage(ABC):
     The methods may block. The node calls them in threads of its own, and any call may come in another thread. Calls for
     the same shard never overlap. Calls for different shards do, and `shards` may be called at any time.
 
-    Raise `ShardDamaged` if the files of a shard are missing or unreadable, and `PointsRefused` for rows that no node
+    Raise `ShardDamaged` if the files of a shard are missing or unreadable. Its text is shown to operators. The node
+    then builds the shard again from its valid rows, and copies the others. Raise `PointsRefused` for rows that no node
     could store. Any other exception means that this node cannot do the work at the moment, for example because its disk
     is full. Other owners then take over.
 
     ``folder`` is created if it is missing. It must be on the disk that has the shards, because the node keeps files
-    there by which it notices a lost disk. Their names begin with ``gate``.
+    and folders there by which it notices a lost disk or shard. Their names begin with ``gate``.
     """
 
     def __init__(self, folder: str | Path) -> None:
@@ -53,3 +59,41 @@ class ShardStorage(ABC):
     @abstractmethod
     def drop(self, shard_id: int) -> None:
         """Delete all files of a shard, if there are any."""
+
+    # --- Optional methods
+
+    def set_aside(self, shard_id: int) -> None:
+        """Remove a damaged shard, so that `create` makes a new one. The node has saved its valid rows.
+
+        By default this is `drop`. Override it to keep the files for an expert, until the shard is dropped.
+        """
+        self.drop(shard_id)
+
+    def recover(self, shard_id: int) -> Iterable[Row]:  # noqa: ARG002 - overrides use it
+        """Return rows of a damaged shard that `scan` cannot reach, in any order. The node checks them.
+
+        By default there are none. The iteration may continue in another thread.
+        """
+        return ()
+
+    def digests(self, shard_id: int, after: RowKey, counts: Sequence[int]) -> Generator[RowDigest, None, None]:
+        """Yield the digest of the first ``counts[0]`` rows with ``key > after``, then that of the next ``counts[1]`` …
+
+        At the end of the shard, the last digest has fewer rows, and there are no more. The node may stop the iteration
+        early. By default this uses `scan`. Override it if the storage can join the columns faster than return rows.
+        """
+        rows: list[Row] = []
+        for index, count in enumerate(counts):
+            while len(rows) < count:
+                wanted = sum(counts[index : index + _DIGESTS_PER_SCAN]) - len(rows)
+                more = [Row(*row) for row in self.scan(shard_id, after, MAX_TIME, wanted)]
+                if not all(map(is_intact, more)):
+                    raise ShardDamaged("a row does not match its checksum", value=shard_id)
+                if not more:
+                    break
+                after = more[-1].key
+                rows += more
+            if not rows:
+                return
+            yield RowDigest.of_rows(rows[:count])
+            del rows[:count]

@@ -1,18 +1,27 @@
-"""`RowTransfer`: copies shards row by row, for moves, to catch up, and to merge after a restore."""
+"""`RowTransfer`: copies what a node lacks of a shard, for moves, to catch up, and to merge after a restore."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import AsyncGenerator, Coroutine, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Any, TypeVar
 
-from etcdmeta.node.peers import Peers
+from etcdmeta.node.digests import RANGE_ROWS, Comparison
+from etcdmeta.node.owner import Pages
+from etcdmeta.node.peers import CannotCompare, Peers
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey
 from etcdmeta.node.shards import LocalShards
+from etcdmeta.node.sharing import RowSharing
 from etcdmeta.replication import Destination
 from etcdmeta.services.copying import CopyJob, ShardTransfer
+from etcdmeta.services.sharing import ShareJob, ShareResult
 
 T = TypeVar("T")
+
+_RANGES_PER_REQUEST = 64
+"""Writes to the shard wait while the storage computes the digests of one request."""
 
 
 class RowTransfer(ShardTransfer):
@@ -24,25 +33,70 @@ class RowTransfer(ShardTransfer):
         self._loop = asyncio.get_running_loop()
 
     async def copy(self, job: CopyJob) -> None:
-        await self._on_node_loop(self._copy(job))
+        await _run_on(self._loop, self._copy(job))
 
     async def drop(self, shard_id: int) -> None:
-        await self._on_node_loop(self._shards.drop(shard_id))
+        await _run_on(self._loop, self._shards.drop(shard_id))
 
     async def shards(self) -> list[int]:
-        return await self._on_node_loop(self._shards.list_ids())
+        return await _run_on(self._loop, self._shards.list_ids())
+
+    async def salvage(self, shard_id: int) -> None:
+        await _run_on(self._loop, self._shards.salvage(shard_id))
+
+    async def share(self, job: ShareJob) -> ShareResult:
+        callers_loop = asyncio.get_running_loop()
+
+        async def report(rows: int) -> None:
+            await job.report(rows)
+
+        passed_on = replace(job, report=lambda rows: _run_on(callers_loop, report(rows)))
+        return await _run_on(self._loop, RowSharing(self._shards, self._peers, passed_on).run())
 
     async def _copy(self, job: CopyJob) -> None:
-        is_merge = job.attempt == 0
-        if not is_merge:  # during a merge the node may serve the shard, so files that have vanished must stay missing
-            await self._shards.create(job.shard.id)
-        source, done = Destination(job.source.node_id, job.source.host, job.ticket), 0
-        async with aclosing(self._peers.export(source)) as pages:
+        done = 0
+        async with aclosing(self._fetch(job)) as pages:
             async for rows in pages:
                 # The rows are added to the shard, because routers already write to it.
-                await self._shards.merge(job.shard.id, rows)
-                done += sum(len(row.series) + len(row.field) + len(row.value) for row in rows)
+                await self._shards.merge_copied(job.shard.id, rows)
+                done += _count_bytes(rows)
                 await job.report(done, None)
 
-    async def _on_node_loop(self, work: Coroutine[Any, Any, T]) -> T:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+    async def _fetch(self, job: CopyJob) -> Pages:
+        """The rows of the ranges in which the source differs. Empty pages show that the comparison makes progress."""
+        source = Destination(job.source.node_id, job.source.host, job.ticket)
+        try:
+            async with aclosing(self._describe_own_rows(job.shard.id)) as comparisons:
+                async for comparison in comparisons:
+                    async with self._peers.export_differences(source, comparison) as differences:
+                        async for rows in differences.pages:
+                            yield rows
+                    yield []
+        except CannotCompare:
+            async with aclosing(self._peers.export(source)) as pages:
+                async for rows in pages:
+                    yield rows
+
+    async def _describe_own_rows(self, shard_id: int) -> AsyncGenerator[Comparison, None]:
+        """Together, the comparisons cover all keys. Each is computed while the source works on the previous one."""
+        upcoming = asyncio.ensure_future(self._describe_part(shard_id, FIRST_KEY))
+        try:
+            while not (comparison := await upcoming).to_end:
+                upcoming = asyncio.ensure_future(self._describe_part(shard_id, comparison.digests[-1].last))
+                yield comparison
+            yield comparison
+        finally:
+            upcoming.cancel()
+            await asyncio.gather(upcoming, return_exceptions=True)
+
+    async def _describe_part(self, shard_id: int, after: RowKey) -> Comparison:
+        digests = await self._shards.digest(shard_id, after, [RANGE_ROWS] * _RANGES_PER_REQUEST)
+        return Comparison(after, digests, to_end=len(digests) < _RANGES_PER_REQUEST)
+
+
+def _count_bytes(rows: Sequence[Row]) -> int:
+    return sum(len(row.series) + len(row.field) + len(row.value) for row in rows)
+
+
+async def _run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))

@@ -1,6 +1,6 @@
 """How rows and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
-Nodes of all releases share a cluster, so nothing here may change.
+Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences.
 """
 
 from __future__ import annotations
@@ -8,17 +8,21 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from http import HTTPStatus
+from itertools import pairwise
 from typing import Annotated
 
 from aiohttp import StreamReader, web
-from pydantic import FailFast, Field, TypeAdapter
+from pydantic import BaseModel, FailFast, Field, TypeAdapter
 
 from etcdmeta import errors
-from etcdmeta.node.rows import Row
+from etcdmeta.node.digests import Comparison, RowDigest
+from etcdmeta.node.rows import Row, RowKey, is_intact
 
 WRITE_PATH = "/shard/write"
 READ_PATH = "/shard/read"
 EXPORT_PATH = "/shard/export"
+READ_DIFFERENCES_PATH = "/shard/read-differences"
+EXPORT_DIFFERENCES_PATH = "/shard/export-differences"
 REASON_HEADER = "X-Reason"
 MAX_BODY_BYTES = 500_000_000
 
@@ -31,6 +35,24 @@ _Series = Annotated[str, Field(min_length=1)]
 _ROWS = TypeAdapter[list[tuple[int, str, str, int, str]]](
     Annotated[list[tuple[_Int64, _Series, str, _Int64, str]], FailFast()]
 )
+_Checksum = Annotated[int, Field(ge=0, lt=2**32)]
+_CHECKED_ROWS = TypeAdapter[list[tuple[int, str, str, int, str, int | None]]](
+    Annotated[list[tuple[_Int64, _Series, str, _Int64, str, _Checksum | None]], FailFast()]
+)
+_MAX_DIGESTS = 256
+_MAX_ROWS_PER_DIGEST = 1024
+_RANGES = TypeAdapter(list[int])
+
+
+class _ComparisonBody(BaseModel):
+    after: tuple[_Int64, str, str]
+    ranges: Annotated[
+        list[tuple[_Int64, str, str, Annotated[int, Field(ge=1, le=_MAX_ROWS_PER_DIGEST)], str]],
+        Field(max_length=_MAX_DIGESTS),
+        FailFast(),
+    ]
+    to_end: bool = False
+
 
 _STATUSES = (
     (errors.MessageTooLarge, HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
@@ -40,8 +62,11 @@ _STATUSES = (
 
 
 def encode_rows(rows: Sequence[Row]) -> bytes:
-    values = [(row.time, row.series, row.field, row.version, row.value) for row in rows]
-    return json.dumps(values, ensure_ascii=False, separators=(",", ":")).encode()
+    return _encode_json([(row.time, row.series, row.field, row.version, row.value) for row in rows])
+
+
+def _encode_json(value: object) -> bytes:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def decode_rows(body: bytes) -> list[Row]:
@@ -56,8 +81,61 @@ def decode_rows(body: bytes) -> list[Row]:
         ) from None
 
 
-def encode_page(rows: Sequence[Row]) -> bytes:
-    page = encode_rows(rows)
+def encode_checked_rows(rows: Sequence[Row]) -> bytes:
+    """With the checksum as a sixth element. Only the answers about differences have it."""
+    return _encode_json(rows)
+
+
+def decode_checked_rows(body: bytes) -> list[Row]:
+    """Raises `PointsRefused`, also if a row does not match its checksum."""
+    try:
+        rows = [Row(*values) for values in _CHECKED_ROWS.validate_json(body, strict=True)]
+    except ValueError:
+        raise errors.PointsRefused("invalid rows") from None
+    if not all(map(is_intact, rows)):
+        raise errors.PointsRefused("a row does not match its checksum")
+    return rows
+
+
+def encode_comparison(comparison: Comparison) -> bytes:
+    ranges = [(*digest.last, digest.rows, digest.sha256) for digest in comparison.digests]
+    return _encode_json({"after": comparison.after, "ranges": ranges, "to_end": comparison.to_end})
+
+
+def decode_comparison(body: bytes) -> Comparison:
+    """Raises `InvalidInput`."""
+    invalid = errors.InvalidInput(
+        "invalid comparison",
+        rule=f"it has at most {_MAX_DIGESTS} ranges in the order of their keys, of 1 to {_MAX_ROWS_PER_DIGEST} rows",
+        remedy="see `etcdmeta help wire`",
+    )
+    try:
+        parsed = _ComparisonBody.model_validate_json(body, strict=True)
+    except ValueError:
+        raise invalid from None
+    after = RowKey(*parsed.after)
+    digests = [
+        RowDigest(RowKey(time, series, field), rows, sha256) for time, series, field, rows, sha256 in parsed.ranges
+    ]
+    if not all(left < right for left, right in pairwise([after, *(digest.last for digest in digests)])):
+        raise invalid
+    return Comparison(after, digests, parsed.to_end)
+
+
+def encode_ranges(indexes: Sequence[int]) -> bytes:
+    return _encode_json(indexes)
+
+
+def decode_ranges(body: bytes, comparison: Comparison) -> list[int]:
+    """Raises ValueError."""
+    indexes = _RANGES.validate_json(body, strict=True)
+    if not all(0 <= index <= len(comparison.digests) for index in indexes):
+        raise ValueError("there is no such range")
+    return indexes
+
+
+def frame(page: bytes) -> bytes:
+    """A page as it is sent."""
     return len(page).to_bytes(_LENGTH_BYTES) + page
 
 

@@ -1,74 +1,142 @@
 """The storage of the reference database: one SQLite file for each shard."""
 
+import itertools
+import os
+import shutil
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node import Row, RowKey, ShardStorage
+from etcdmeta.node import Row, RowDigest, RowKey, ShardStorage
+from etcdmeta.reference.damage import check_neighbours, explain_damage
+from etcdmeta.reference.schema import CREATE, TIME_CHECK, find_checksum_columns, migrate
+from etcdmeta.reference.sqlite_pages import read_rows
+from etcdmeta.store.cache_file import sync_folder
 
-# The column `received` has the version. The files have no column for checksums, so their rows have none.
-_CREATE = """
-    CREATE TABLE IF NOT EXISTS points (
-        time INTEGER, series TEXT, field TEXT, received INTEGER, value TEXT,
-        PRIMARY KEY (time, series, field)
-    ) WITHOUT ROWID
-"""
 # Rows arrive twice and in any order. The greatest version wins, so all owners end with the same value.
-_MERGE = """
-    INSERT INTO points VALUES (?, ?, ?, ?, ?)
+_MERGE = f"""
+    INSERT INTO points VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?1 % {TIME_CHECK})
     ON CONFLICT (time, series, field) DO UPDATE
-    SET received = excluded.received, value = excluded.value
+    SET received = excluded.received, value = excluded.value,
+        checksum = excluded.checksum, time_check = excluded.time_check
     WHERE (excluded.received, excluded.value) > (received, value)
 """
 _SCAN = """
-    SELECT time, series, field, received, value FROM points
+    SELECT time, series, field, received, value, {checksum} FROM points
     WHERE (time, series, field) > (?, ?, ?) AND time < ?
     ORDER BY time, series, field
     LIMIT ?
+"""
+# SQLite joins the columns several times as fast as Python could fetch their rows.
+_COLUMNS = """
+    SELECT CAST(group_concat(time, x'ff') AS BLOB), CAST(group_concat(series, x'ff') AS BLOB),
+        CAST(group_concat(field, x'ff') AS BLOB), CAST(group_concat(received, x'ff') AS BLOB),
+        CAST(group_concat(value, x'ff') AS BLOB)
+    FROM (
+        SELECT time, series, field, received, value FROM points
+        WHERE (time, series, field) > (?, ?, ?)
+        ORDER BY time, series, field
+        LIMIT ?
+    )
 """
 _LOCK_TIMEOUT_SECONDS = 30
 """Other programs may read the files while the node runs."""
 
 
 class Storage(ShardStorage):
-    """Keeps shard 7 in the file ``7.sqlite``."""
+    """Keeps shard 7 in the file ``7.sqlite``. A damaged one is set aside in the folder ``7.damaged``."""
 
     def create(self, shard_id: int) -> None:
-        self._path(shard_id).touch()  # to SQLite, an empty file is an empty database
-        with self._transaction(shard_id) as connection:
-            connection.execute(_CREATE)
+        path = self._path(shard_id)
+        if os.path.lexists(path):
+            return
+        # The file gets its name when it has its table. So an empty file is always damaged, and never merely new.
+        new = path.with_suffix(".sqlite.new")
+        new.unlink(missing_ok=True)
+        with closing(sqlite3.connect(new)) as connection:
+            connection.execute("PRAGMA journal_mode = OFF")
+            connection.execute(CREATE)
+        _journal(path).unlink(missing_ok=True)  # SQLite would apply that of a deleted file to this one
+        new.replace(path)
+        sync_folder(self.folder)
 
     def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
-        values = ((row.time, row.series, row.field, row.version, row.value) for row in rows)
         with self._transaction(shard_id) as connection:
-            connection.executemany(_MERGE, values)
+            migrate(connection)
+            connection.executemany(_MERGE, rows)
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
         with self._transaction(shard_id) as connection:
-            return [Row(*values) for values in connection.execute(_SCAN, (*after, end, limit))]
+            connection.execute("BEGIN")  # one lock for all queries
+            columns = find_checksum_columns(connection)
+            query = _SCAN.format(checksum=columns.checksum)
+            rows = [Row(*values) for values in connection.execute(query, (*after, end, limit))]
+            check_neighbours(connection, columns, after, rows, is_last_page=len(rows) < limit)
+            return rows
 
     def shards(self) -> list[int]:
-        return [int(path.stem) for path in self.folder.glob("*.sqlite") if path.stem.isdecimal()]
+        paths = (path for path in self.folder.iterdir() if path.suffix in (".sqlite", ".damaged"))
+        return list({int(path.stem) for path in paths if path.stem.isdecimal()})
 
     def drop(self, shard_id: int) -> None:
         path = self._path(shard_id)
-        path.unlink(missing_ok=True)
-        path.with_suffix(".sqlite-journal").unlink(missing_ok=True)
+        if (aside := self._folder_of_damaged_files(shard_id)).exists():
+            shutil.rmtree(aside)
+        for file in (path.with_suffix(".sqlite.new"), path, _journal(path)):
+            file.unlink(missing_ok=True)
+
+    def digests(self, shard_id: int, after: RowKey, counts: Sequence[int]) -> Generator[RowDigest, None, None]:
+        with self._transaction(shard_id) as connection:
+            connection.execute("BEGIN")
+            find_checksum_columns(connection)  # raises an error if the table has changed
+            for count in counts:
+                columns = connection.execute(_COLUMNS, (*after, count)).fetchone()
+                if columns[0] is None:
+                    return
+                try:
+                    digest = RowDigest.of_columns(*columns)
+                except (ValueError, TypeError, AttributeError):
+                    raise ShardDamaged("a row has an invalid key", value=shard_id) from None
+                after = digest.last
+                yield digest
+
+    def recover(self, shard_id: int) -> Iterator[Row]:
+        return read_rows(self._path(shard_id))
+
+    def set_aside(self, shard_id: int) -> None:
+        path, aside = self._path(shard_id), self._folder_of_damaged_files(shard_id)
+        if os.path.lexists(path):
+            aside.mkdir(exist_ok=True)
+            names = (aside / f"{number}.sqlite" for number in itertools.count(1))
+            path.rename(next(name for name in names if not os.path.lexists(name)))
+            sync_folder(aside)
+        _journal(path).unlink(missing_ok=True)
+        sync_folder(self.folder)
+
+    def _folder_of_damaged_files(self, shard_id: int) -> Path:
+        return self.folder / f"{shard_id}.damaged"
 
     def _path(self, shard_id: int) -> Path:
         return self.folder / f"{shard_id}.sqlite"
 
     @contextmanager
     def _transaction(self, shard_id: int) -> Iterator[sqlite3.Connection]:
-        """Commits at the end of the block."""
+        """Commits at the end of the block. Raises `ShardDamaged` in place of the errors that mean damage."""
         path = self._path(shard_id)
-        if not path.exists():
-            raise ShardDamaged(f"the file of shard {shard_id} is missing", value=shard_id)
-        # Without mode=rw, SQLite would create a file that vanishes just now.
+        # Without mode=rw, SQLite would create a file that has vanished.
         uri = f"{path.absolute().as_uri()}?mode=rw"
-        with closing(sqlite3.connect(uri, _LOCK_TIMEOUT_SECONDS, uri=True)) as connection, connection:
-            # With EXTRA, a commit survives a power failure, and so does the name of a new file.
-            connection.execute("PRAGMA synchronous = EXTRA")
-            yield connection
+        try:
+            with closing(sqlite3.connect(uri, _LOCK_TIMEOUT_SECONDS, uri=True)) as connection, connection:
+                # With EXTRA, a commit survives a power failure.
+                connection.execute("PRAGMA synchronous = EXTRA")
+                yield connection
+        except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+            if reason := explain_damage(error, path):
+                raise ShardDamaged(reason, value=shard_id) from error
+            raise
+
+
+def _journal(path: Path) -> Path:
+    return path.with_suffix(".sqlite-journal")

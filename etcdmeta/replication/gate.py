@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Self
 
 from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
-from etcdmeta.model.damage import has_other_intact_copy
+from etcdmeta.model.damage import has_other_intact_copy, may_confirm_writes
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -233,6 +233,11 @@ class Gate:
                 del self._inside[ticket.shard_id]
             self._release_file_if_done()
             self._left.notify_all()
+        if has_succeeded and use is _Use.WRITE and (damage := self._damage.find(ticket.shard_id)) is not None:
+            # The damage was reported while the write was running.
+            shard = self._store.latest().find_shard(ticket.shard_id)
+            if shard is None or not may_confirm_writes(shard, self.node_id):
+                raise make_refusal(self.node_id, ticket.shard_id, damage.reason)
 
     def _check_damage(self, snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
         """Raises `ShardDamaged` if the node must leave this request to another owner."""
@@ -247,8 +252,7 @@ class Gate:
         if damage is None and not (owner.serves and owner.damage):
             return
         if use is _Use.WRITE:
-            # A router would mark the intact owner if it is silent, and if this one had confirmed the write.
-            may_pass = owner.serves and not has_other_intact_copy(shard, self.node_id)
+            may_pass = may_confirm_writes(shard, self.node_id)
         elif use is _Use.READ:
             is_partial = damage is not None and damage.is_partial
             may_pass = is_partial and not has_other_intact_copy(shard, self.node_id, snapshot)
@@ -375,7 +379,8 @@ class Admission:
     """A request at a `Gate`, for ``with`` or ``async with``. Entering returns the id of the shard.
 
     Entering raises `StaleRoute`, `ClusterRestored`, `ShardDamaged`, `TooStale` or `WaitTimedOut`. Return the error's
-    ``reason`` to the sender, for `remote_error`.
+    ``reason`` to the sender, for `remote_error`. Leaving a write raises `ShardDamaged` if the shard has turned out to be
+    damaged meanwhile, so answer the sender after the block.
 
     Nothing is checked before it is entered. So one that is discarded unused causes a RuntimeWarning, as a coroutine
     does that is never awaited.

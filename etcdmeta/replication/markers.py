@@ -26,8 +26,11 @@ class MarkerFolder:
         except FileNotFoundError:
             return set()
 
+    def has(self, shard_id: int) -> bool:
+        return self.file(shard_id).exists()
+
     def read(self, shard_id: int) -> str:
-        with self._file(shard_id).open("rb") as file:
+        with self.file(shard_id).open("rb") as file:
             return file.read(_MAX_TEXT_BYTES).decode(errors="replace")
 
     def add(self, shard_id: int, text: str = "") -> None:
@@ -35,7 +38,7 @@ class MarkerFolder:
         if not self.path.is_dir():
             self.path.mkdir(exist_ok=True)
             sync_folder(self.path.parent)
-        with self._file(shard_id).open("wb") as file:
+        with self.file(shard_id).open("wb") as file:
             if text:
                 file.write(text.encode())
                 file.flush()
@@ -44,10 +47,10 @@ class MarkerFolder:
 
     def remove(self, shard_id: int) -> None:
         try:
-            self._file(shard_id).unlink()
+            self.file(shard_id).unlink()
         except FileNotFoundError:
             return
         sync_folder(self.path)
 
-    def _file(self, shard_id: int) -> Path:
+    def file(self, shard_id: int) -> Path:
         return self.path / str(shard_id)

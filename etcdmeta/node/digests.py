@@ -1,0 +1,68 @@
+"""Digests of consecutive rows, by which two nodes find where their copies of a shard differ.
+
+Nodes with different storages compare them, so their form never changes. etcdmeta/docs/wire.md describes it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from etcdmeta.node.rows import Row, RowKey
+
+RANGE_ROWS = 256
+"""The rows of one digest. A missed row costs so many in a copy."""
+SEPARATOR = b"\xff"
+"""Between the items of a column. No UTF-8 text has this byte."""
+_COLUMN_SEPARATOR = b"\xfe"
+
+
+class RowDigest(NamedTuple):
+    """Stands for so many consecutive ``rows``, of which the last one has the key ``last``."""
+
+    last: RowKey
+    rows: int
+    sha256: str
+
+    @classmethod
+    def of_rows(cls, rows: Sequence[Row]) -> RowDigest:
+        """There must be at least one row."""
+        return cls.of_columns(
+            SEPARATOR.join([b"%d" % row.time for row in rows]),
+            SEPARATOR.join([row.series.encode() for row in rows]),
+            SEPARATOR.join([row.field.encode() for row in rows]),
+            SEPARATOR.join([b"%d" % row.version for row in rows]),
+            SEPARATOR.join([row.value.encode() for row in rows]),
+        )
+
+    @classmethod
+    def of_columns(cls, times: bytes, series: bytes, fields: bytes, versions: bytes, values: bytes) -> RowDigest:
+        """Each argument has one item for each row, in UTF-8 or decimal digits, with the byte 0xFF between two items."""
+        last = RowKey(int(_last_item(times)), _last_item(series), _last_item(fields))
+        content = _COLUMN_SEPARATOR.join((times, series, fields, versions, values))
+        return cls(last, times.count(SEPARATOR) + 1, hashlib.sha256(content).hexdigest())
+
+
+class Comparison(NamedTuple):
+    """What one node has of a part of a shard, which begins behind the key ``after``.
+
+    Each digest describes one *range* of keys: those behind the previous range, up to its ``last``. With ``to_end``, one
+    more range reaches to the end of the shard, and the node has no rows in it.
+    """
+
+    after: RowKey
+    digests: Sequence[RowDigest]
+    to_end: bool = False
+
+    def start_of(self, index: int) -> RowKey:
+        """The key behind which a range begins."""
+        return self.digests[index - 1].last if index else self.after
+
+    def end_of(self, index: int) -> RowKey | None:
+        """The last key of a range. None if it reaches to the end of the shard."""
+        return self.digests[index].last if index < len(self.digests) else None
+
+
+def _last_item(column: bytes) -> str:
+    return column[column.rfind(SEPARATOR) + 1 :].decode()

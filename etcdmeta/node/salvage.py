@@ -1,0 +1,131 @@
+"""Reads the valid rows of a damaged shard, and builds the shard again from them."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Generator, Iterable, Iterator
+from itertools import chain, islice
+from pathlib import Path
+
+from etcdmeta.errors import PointsRefused, ShardDamaged
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node import wire
+from etcdmeta.node.checked_storage import CheckedStorage
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, is_intact, key_before
+from etcdmeta.store.cache_file import sync_folder
+
+log = logging.getLogger("etcdmeta.node")
+
+Steps = Generator[None, None, None]
+"""Blocking work that pauses after each page, so that it can be cancelled."""
+
+
+def read_valid_page(checked: CheckedStorage, shard_id: int, after: RowKey, limit: int) -> list[Row]:
+    """The next valid rows in the order of their keys, past any damage. Empty at the end. Damage is reported."""
+    try:
+        return checked.scan(shard_id, after, MAX_TIME, limit)
+    except ShardDamaged:
+        pass
+    while limit:  # a shorter page may end before the damage
+        if rows := _try_to_read(checked, shard_id, after, limit):
+            return rows
+        limit //= 4
+    return _read_behind_damage(checked, shard_id, after)
+
+
+def _try_to_read(checked: CheckedStorage, shard_id: int, after: RowKey, limit: int) -> list[Row] | None:
+    """Empty at the end of the shard, and None if there is only damage."""
+    try:
+        rows = checked.scan_unchecked(shard_id, after, MAX_TIME, limit)
+    except ShardDamaged:
+        return None
+    valid = {row.key: row for row in rows if is_intact(row) and row.key > after}
+    return None if rows and not valid else [valid[key] for key in sorted(valid)]
+
+
+def _read_behind_damage(checked: CheckedStorage, shard_id: int, after: RowKey) -> list[Row]:
+    """Looks for the earliest later time from which the storage can read: in doubling steps, and then by bisection."""
+    damaged, step = after.time, 1
+    while True:
+        readable = min(damaged + step, MAX_TIME)
+        rows = _try_to_read(checked, shard_id, key_before(readable), 1)
+        if rows is not None:
+            break
+        if readable == MAX_TIME:
+            return []
+        damaged, step = readable, 2 * step
+    while readable - damaged > 1:
+        middle = (damaged + readable) // 2
+        earlier = _try_to_read(checked, shard_id, key_before(middle), 1)
+        if earlier is None:
+            damaged = middle
+        else:
+            readable, rows = middle, earlier
+    return rows
+
+
+def salvage(checked: CheckedStorage, shard_id: int, page_rows: int) -> Steps:
+    """Leaves a shard that has only the valid rows, and takes writes.
+
+    The rows wait in a file while the shard is replaced. So this can be interrupted at any point, and repeated.
+    """
+    rescued = checked.rescued.file(shard_id)
+    if not checked.rescued.has(shard_id):
+        # After a restart, or if the whole disk was an older image, the files may turn out to be sound.
+        for _ in () if checked.has_failed(shard_id) else _valid_pages(checked, shard_id, page_rows):
+            yield
+        if not checked.has_failed(shard_id):
+            return
+        pages = chain(_valid_pages(checked, shard_id, page_rows), _recovered_pages(checked, shard_id, page_rows))
+        yield from _save_pages(rescued, pages)
+    checked.storage.set_aside(shard_id)
+    checked.forget(shard_id)
+    checked.storage.create(shard_id)
+    for rows in _load_pages(rescued):
+        checked.storage.merge(shard_id, rows)
+        yield
+    checked.rescued.remove(shard_id)
+    checked.scan(shard_id, FIRST_KEY, MAX_TIME, 1)  # records the shard if it has rows
+
+
+def _valid_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
+    after = FIRST_KEY
+    while rows := read_valid_page(checked, shard_id, after, limit):
+        after = rows[-1].key
+        yield rows
+
+
+def _recovered_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
+    rows = filter(is_intact, (Row(*row) for row in checked.storage.recover(shard_id)))
+    while page := list(islice(rows, limit)):
+        yield page
+
+
+def _save_pages(path: Path, pages: Iterable[list[Row]]) -> Steps:
+    """The file gets its name only when it is complete and durable."""
+    path.parent.mkdir(exist_ok=True)
+    sync_folder(path.parent.parent)
+    unfinished = path.with_name("unfinished")  # one shard is salvaged at a time, so crashes leave at most one such file
+    try:
+        with unfinished.open("wb") as file:
+            for rows in pages:
+                file.write(wire.encode_checked_rows(rows) + b"\n")
+                yield
+            file.flush()
+            os.fsync(file.fileno())
+        unfinished.replace(path)
+    finally:
+        unfinished.unlink(missing_ok=True)
+    sync_folder(path.parent)
+
+
+def _load_pages(path: Path) -> Iterator[list[Row]]:
+    with path.open("rb") as file:
+        for line in file:
+            try:
+                rows = wire.decode_checked_rows(line)
+            except PointsRefused:
+                log.warning("a part of %s is damaged, too; its rows are left out", path)
+            else:
+                yield rows
