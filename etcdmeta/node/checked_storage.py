@@ -5,16 +5,15 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.digests import Comparison, RowDigest
+from etcdmeta.node.digests import Comparison, RowDigest, digest_scans
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
 from etcdmeta.node.storage import ShardStorage
+from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
-
-_READ_ERRORS = frozenset({errno.EIO, errno.EISDIR, errno.EBADMSG})
-"""The disk or the file system cannot return what it was given."""
 
 
 class CheckedStorage:
@@ -130,16 +129,21 @@ class CheckedStorage:
                 digests.append(digest)
         return digests
 
-    def find_differences(self, shard_id: int, comparison: Comparison) -> list[int]:
-        """The indexes of the ranges in which this node may have other rows."""
+    def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
+        """The indexes of the ranges in which this node may have other rows.
+
+        A storage's own digests say nothing about its checksums. ``checks_rows`` takes them from checked scans instead.
+        """
         self.open(shard_id)
+        scan = partial(self.scan, shard_id)
+        make_digests = partial(digest_scans, scan) if checks_rows else partial(self.storage.digests, shard_id)
         theirs, differing, index = comparison.digests, [], 0
         while index < len(theirs):
             # After a difference the storage must begin again, because its digests no longer end at the same keys.
             counts = [digest.rows for digest in theirs[index:]]
             with (
                 self._noticing_damage(shard_id, is_reading=True),
-                closing(self.storage.digests(shard_id, comparison.start_of(index), counts)) as ours,
+                closing(make_digests(comparison.start_of(index), counts)) as ours,
             ):
                 while index < len(theirs) and next(ours, None) == theirs[index]:
                     index += 1
@@ -177,7 +181,7 @@ class CheckedStorage:
             raise
         except Exception as error:
             code = error.errno if isinstance(error, OSError) else None
-            if is_reading and code in _READ_ERRORS:
+            if is_reading and code in READ_ERRORS:
                 reason = "its files cannot be read"
             elif not may_be_missing and code in (None, errno.ENOENT) and shard_id not in self.list_ids():
                 reason = "its files are missing"

@@ -6,9 +6,10 @@ Nodes with different storages compare them, so their form never changes. etcdmet
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import NamedTuple
 
+from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.rows import Row, RowKey
 
 RANGE_ROWS = 256
@@ -16,6 +17,7 @@ RANGE_ROWS = 256
 SEPARATOR = b"\xff"
 """Between the items of a column. No UTF-8 text has this byte."""
 _COLUMN_SEPARATOR = b"\xfe"
+_DIGESTS_PER_SCAN = 8
 
 
 class RowDigest(NamedTuple):
@@ -62,6 +64,22 @@ class Comparison(NamedTuple):
     def end_of(self, index: int) -> RowKey | None:
         """The last key of a range. None if it reaches to the end of the shard."""
         return self.digests[index].last if index < len(self.digests) else None
+
+
+def digest_scans(
+    scan: Callable[[RowKey, int, int], list[Row]], after: RowKey, counts: Sequence[int]
+) -> Generator[RowDigest, None, None]:
+    """`ShardStorage.digests` by means of `ShardStorage.scan`. Each scan fetches the rows of several digests."""
+    rows: list[Row] = []
+    for index, count in enumerate(counts):
+        wanted = sum(counts[index : index + _DIGESTS_PER_SCAN])
+        while len(rows) < count and (more := scan(after, MAX_TIME, wanted - len(rows))):
+            after = more[-1].key
+            rows += more
+        if not rows:
+            return
+        yield RowDigest.of_rows(rows[:count])
+        del rows[:count]
 
 
 def _last_item(column: bytes) -> str:

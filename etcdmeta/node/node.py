@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import NamedTuple, Self
 
 from aiohttp import web
@@ -94,6 +95,7 @@ class DatabaseNode(Agent):
         if default_services and not config.services:
             self._service_names = DEFAULT_SERVICES
         self._storage = storage
+        self._gate_file = storage.folder / "gate"
         self._own_routes = routes
         self._grace = grace
         self._verify_every = verify_every
@@ -232,8 +234,9 @@ class DatabaseNode(Agent):
 
     async def _start_serving(self, shards: LocalShards, certificates: ServerCertificates | None) -> None:
         store, node_id, parts = self.store, self.node_id, self._parts
-        gate_file = self._storage.folder / "gate"
-        gate = self._gate = await run_in_daemon_thread(Gate, store, node_id, gate_file, shard_files=self._shard_files)
+        assert self._gate_file is not None
+        open_gate = partial(Gate, store, node_id, self._gate_file, shard_files=self._shard_files)
+        gate = self._gate = await run_in_daemon_thread(open_gate)
         guarded = GuardedShards(gate, shards)
         peers = Peers(node_id, guarded, certificates)
         parts.push_async_callback(peers.close)

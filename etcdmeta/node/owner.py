@@ -43,18 +43,20 @@ class GuardedShards:
         return self._scan(self._gate.export, ticket, start, end)
 
     def read_differences(self, ticket: Ticket, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
-        return self._compare(self._gate.read, ticket, comparison)
+        """The asker may delete its own rows after this, so an equal digest must stand for rows that are intact."""
+        return self._compare(self._gate.read, ticket, comparison, checks_rows=True)
 
     def export_differences(self, ticket: Ticket, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
-        return self._compare(self._gate.export, ticket, comparison)
+        """Only the rows that are sent need to be intact."""
+        return self._compare(self._gate.export, ticket, comparison, checks_rows=False)
 
     @asynccontextmanager
     async def _compare(
-        self, ask_gate: Callable[[Ticket], Admission], ticket: Ticket, comparison: Comparison
+        self, ask_gate: Callable[[Ticket], Admission], ticket: Ticket, comparison: Comparison, *, checks_rows: bool
     ) -> AsyncIterator[Differences]:
         """The digests are computed inside the gate. So an equal one proves as much as the rows of an export would."""
         async with ask_gate(ticket) as shard_id:
-            ranges = await self._shards.find_differences(shard_id, comparison)
+            ranges = await self._shards.find_differences(shard_id, comparison, checks_rows=checks_rows)
             async with aclosing(self._scan_ranges(shard_id, comparison, ranges)) as pages:
                 yield Differences(ranges, pages)
 

@@ -10,6 +10,7 @@ from http import HTTPStatus
 
 from aiohttp import (
     ClientConnectorCertificateError,
+    ClientConnectorError,
     ClientError,
     ClientResponse,
     ClientSession,
@@ -30,11 +31,14 @@ from etcdmeta.replication import Destination, remote_error
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
 _MAX_ERROR_BYTES = 4096
 _COMPARING_PATHS = (wire.READ_DIFFERENCES_PATH, wire.EXPORT_DIFFERENCES_PATH)
-_UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 
 
 class CannotCompare(Exception):
-    """The other node does not know digests. It is of an older release, or in another language."""
+    """The other node does not seem to know digests. It is of an older release, or in another language.
+
+    Such nodes refuse an unknown path in many ways, or just close the connection. If a fault is the cause, the plain
+    request that follows shows it.
+    """
 
 
 class Peers:
@@ -121,18 +125,23 @@ class Peers:
         context = None if self._certificates is None else self._certificates.mutual_tls().client
         url = f"{'http' if context is None else 'https'}://{to.host}{path}?ticket={to.ticket}{query}"
         headers = {} if body is None else {"Content-Type": "application/json"}
+        has_answer = False
         try:
             async with self._session.request(
                 method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False
             ) as response:
+                has_answer = True
                 if response.status not in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
                     text = wire.decode_error_text(await response.content.read(_MAX_ERROR_BYTES))
                     reason = response.headers.get(wire.REASON_HEADER, "")
-                    if path in _COMPARING_PATHS and (response.status in _UNKNOWN_PATH or not reason):
+                    if path in _COMPARING_PATHS and (response.status != HTTPStatus.SERVICE_UNAVAILABLE or not reason):
                         raise CannotCompare
                     raise remote_error(reason, text or f"{to.host} answered {response.status} {reason}")
                 yield response
         except (ClientError, OSError, EOFError) as error:
+            was_turned_away = not has_answer and not isinstance(error, ClientConnectorError | TimeoutError)
+            if path in _COMPARING_PATHS and was_turned_away:
+                raise CannotCompare from error
             raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
 
 

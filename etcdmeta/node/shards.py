@@ -111,9 +111,10 @@ class LocalShards:
         """See `ShardStorage.digests`. Creates the shard if it has never had rows."""
         return await self._call(shard_id, "scan", partial(self._checked.digest, shard_id, after, counts))
 
-    async def find_differences(self, shard_id: int, comparison: Comparison) -> list[int]:
-        """The indexes of the ranges in which this node may have other rows."""
-        return await self._call(shard_id, "scan", partial(self._checked.find_differences, shard_id, comparison))
+    async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
+        """See `CheckedStorage.find_differences`."""
+        find = partial(self._checked.find_differences, shard_id, comparison, checks_rows=checks_rows)
+        return await self._call(shard_id, "scan", find)
 
     async def salvage(self, shard_id: int) -> None:
         """Removes the damaged parts of a shard."""

@@ -7,11 +7,8 @@ from collections.abc import Generator, Iterable, Sequence
 from pathlib import Path
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.digests import RowDigest
+from etcdmeta.node.digests import RowDigest, digest_scans
 from etcdmeta.node.rows import Row, RowKey, is_intact
-
-_DIGESTS_PER_SCAN = 8
 
 
 class ShardStorage(ABC):
@@ -82,18 +79,11 @@ class ShardStorage(ABC):
         At the end of the shard, the last digest has fewer rows, and there are no more. The node may stop the iteration
         early. By default this uses `scan`. Override it if the storage can join the columns faster than return rows.
         """
-        rows: list[Row] = []
-        for index, count in enumerate(counts):
-            while len(rows) < count:
-                wanted = sum(counts[index : index + _DIGESTS_PER_SCAN]) - len(rows)
-                more = [Row(*row) for row in self.scan(shard_id, after, MAX_TIME, wanted)]
-                if not all(map(is_intact, more)):
-                    raise ShardDamaged("a row does not match its checksum", value=shard_id)
-                if not more:
-                    break
-                after = more[-1].key
-                rows += more
-            if not rows:
-                return
-            yield RowDigest.of_rows(rows[:count])
-            del rows[:count]
+
+        def scan(after: RowKey, end: int, limit: int) -> list[Row]:
+            rows = [Row(*row) for row in self.scan(shard_id, after, end, limit)]
+            if not all(map(is_intact, rows)):
+                raise ShardDamaged("a row does not match its checksum", value=shard_id)
+            return rows
+
+        return digest_scans(scan, after, counts)

@@ -379,8 +379,8 @@ class Admission:
     """A request at a `Gate`, for ``with`` or ``async with``. Entering returns the id of the shard.
 
     Entering raises `StaleRoute`, `ClusterRestored`, `ShardDamaged`, `TooStale` or `WaitTimedOut`. Return the error's
-    ``reason`` to the sender, for `remote_error`. Leaving a write raises `ShardDamaged` if the shard has turned out to be
-    damaged meanwhile, so answer the sender after the block.
+    ``reason`` to the sender, for `remote_error`. Leaving a write raises `ShardDamaged` if the shard has turned out to
+    be damaged meanwhile, so answer the sender after the block.
 
     Nothing is checked before it is entered. So one that is discarded unused causes a RuntimeWarning, as a coroutine
     does that is never awaited.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import hashlib
 import json
@@ -13,6 +14,8 @@ from etcdmeta.reading import decode_text, parse_json
 from etcdmeta.store.cache_file import replace_file
 
 GATE_FILE_FORMAT = "etcdmeta gate 1"
+READ_ERRORS = frozenset({errno.EIO, errno.EISDIR, errno.EBADMSG})
+"""The disk or the file system cannot return what it was given. That is damage, unlike a lack of rights or space."""
 _MAX_BYTES = 4096
 
 
@@ -66,6 +69,8 @@ class GateFile:
         except FileNotFoundError:
             return None
         except OSError as error:
+            if error.errno in READ_ERRORS:
+                return None
             raise self._unusable(error) from None
         if checksum.strip() != _checksum(line.rstrip()):
             return None

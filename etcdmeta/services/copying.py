@@ -149,7 +149,7 @@ class ShardTransfer(ABC):
 
         This is called after `Gate.report_damage`, while the gate keeps all requests away from the shard. A copy then
         brings what is missing. After an exception it is called again, and after a crash, too. By default it does
-        nothing, which suits a database that removes the damaged parts before it reports them.
+        nothing, which suits only a database whose `copy` replaces the damaged parts.
         """
 
     async def share(self, job: ShareJob) -> ShareResult:
@@ -189,8 +189,8 @@ class Copying:
     - ``gate``: the node's `Gate`. With it, the node also catches up by itself after it has missed writes or has
       reported damage.
     - ``at_once``: how many shards are copied at the same time.
-    - ``grace``: seconds until the files of a shard are deleted that the node no longer owns. None keeps them forever.
-      After a restore, files that the metadata does not explain are kept until an operator releases them.
+    - ``grace``: seconds until the files of a shard are deleted that the node no longer owns. None keeps them until an
+      operator deletes them. After a restore, files that the metadata does not explain are kept until they are released.
     - ``look_every``: seconds between two checks for such files.
     - ``verify_every``: if the transfer can `ShardTransfer.share`, all shards are verified within so many seconds. None
       turns off all verification in the background.
@@ -432,7 +432,9 @@ class Copying:
     async def _change_source(self, copy: RequestedCopy, other_source: int) -> None:
         """End this attempt, and start a new one from the other source, unless a plan does so."""
         shard_id, attempt = copy.shard.id, copy.attempt
-        reason = f"its source, node {copy.source}, is gone"
+        source = copy.shard.owner(copy.source)
+        is_damaged = source is not None and bool(source.damage)
+        reason = f"its source, node {copy.source}, is {'damaged' if is_damaged else 'gone'}"
         fail = FailOwner(shard_id=shard_id, node_id=self._node_id, reason=reason, attempt=attempt)
         if is_copied_by_plan(self._store.latest(), copy, self._node_id):
             log.info("the copy of shard %d ends: %s; its plan starts a new attempt", shard_id, reason)

@@ -36,7 +36,7 @@ def test_checksum_never_changes():
 
 def test_page_looks_as_in_all_releases():
     page = '[[-5,"cpu,host=ü","load",7,"\\"a\\"\\n"]]'.encode()
-    assert wire.encode_page([ROW._replace(checksum=1)]) == b"\0\0\0\0\0\0\0\x27" + page
+    assert wire.frame(wire.encode_rows([ROW._replace(checksum=1)])) == b"\0\0\0\0\0\0\0\x27" + page
     assert wire.END_OF_PAGES == b"\0" * 8
 
 
@@ -86,7 +86,7 @@ def test_stream_that_is_cut_off_anywhere_has_no_end():
             with pytest.raises(EOFError):
                 await receive(whole[:length])
 
-    asyncio.run(check(wire.encode_page([ROW]) * 2 + wire.END_OF_PAGES))
+    asyncio.run(check(wire.frame(wire.encode_rows([ROW])) * 2 + wire.END_OF_PAGES))
 
 
 def not_acknowledged(*causes):
@@ -202,7 +202,7 @@ def test_cancelled_write_stays_in_the_gate_until_the_storage_returns(meta_store,
     storage = MemoryStorage(tmp_path)
 
     async def cancel_a_write(gate):
-        shards = LocalShards(storage)
+        shards = LocalShards(storage, on_damage=Mock())
         guarded = GuardedShards(gate, shards)
         with storage.hold("merge") as reached:
             running = asyncio.ensure_future(guarded.write(ticket, [ROW]))
@@ -230,7 +230,7 @@ def test_hanging_shard_holds_up_only_its_own_calls(tmp_path):
     storage = MemoryStorage(tmp_path)
 
     async def use_two_shards():
-        shards = LocalShards(storage)
+        shards = LocalShards(storage, on_damage=Mock())
         with storage.hold("drop") as reached:
             calls = [asyncio.ensure_future(shards.drop(1))]
             assert await asyncio.to_thread(reached.wait, TIMEOUT)
