@@ -12,6 +12,7 @@ from etcdmeta.admin.hints import names_cluster
 
 if TYPE_CHECKING:
     from etcdmeta.admin.hold import kept_files, merge, prepare_file_release, prepare_release
+    from etcdmeta.admin.leftovers import leftover_files, prepare_file_deletion
     from etcdmeta.admin.maintenance import end_maintenance, ok_to_stop, start_maintenance
     from etcdmeta.admin.nodes import (
         NodeChange,
@@ -28,20 +29,25 @@ if TYPE_CHECKING:
     from etcdmeta.admin.prepared import PreparedChange
     from etcdmeta.admin.recovery import Recovery, Restore, backup, prepare_recovery, prepare_restore
     from etcdmeta.admin.shards import (
+        merge_after_damage,
         prepare_cancel,
         prepare_copy,
+        prepare_damage_acceptance,
         prepare_first_owners,
         prepare_owner_removal,
         prepare_owner_status,
     )
     from etcdmeta.admin.status import HealthReport, explain_shard, export_document, health, shard_status
+    from etcdmeta.admin.verification import verify_shards
     from etcdmeta.model.plans import PlanLimits
     from etcdmeta.report.plan_progress import PlanProgress
     from etcdmeta.report.shard_status import ShardFilter
     from etcdmeta.report.stop_check import StopCheck
+    from etcdmeta.report.verification import Difference, VerificationProgress, VerificationResult
 
 __all__ = [
     "AgentTls",
+    "Difference",
     "HealthReport",
     "NodeChange",
     "PlanLimits",
@@ -51,6 +57,8 @@ __all__ = [
     "Restore",
     "ShardFilter",
     "StopCheck",
+    "VerificationProgress",
+    "VerificationResult",
     "backup",
     "drain",
     "end_maintenance",
@@ -58,11 +66,15 @@ __all__ = [
     "export_document",
     "health",
     "kept_files",
+    "leftover_files",
     "merge",
+    "merge_after_damage",
     "ok_to_stop",
     "prepare_cancel",
     "prepare_copy",
+    "prepare_damage_acceptance",
     "prepare_drain",
+    "prepare_file_deletion",
     "prepare_file_release",
     "prepare_first_owners",
     "prepare_owner_removal",
@@ -78,11 +90,13 @@ __all__ = [
     "run_plan",
     "shard_status",
     "start_maintenance",
+    "verify_shards",
 ]
 
 # Imported when they are first used, so that a command loads only its own operation.
 _MODULES = {
     "AgentTls": "admin.operator",
+    "Difference": "report.verification",
     "HealthReport": "admin.status",
     "NodeChange": "admin.nodes",
     "PlanLimits": "model.plans",
@@ -92,6 +106,8 @@ _MODULES = {
     "Restore": "admin.recovery",
     "ShardFilter": "report.shard_status",
     "StopCheck": "report.stop_check",
+    "VerificationProgress": "report.verification",
+    "VerificationResult": "report.verification",
     "backup": "admin.recovery",
     "drain": "admin.nodes",
     "end_maintenance": "admin.maintenance",
@@ -99,11 +115,15 @@ _MODULES = {
     "export_document": "admin.status",
     "health": "admin.status",
     "kept_files": "admin.hold",
+    "leftover_files": "admin.leftovers",
     "merge": "admin.hold",
+    "merge_after_damage": "admin.shards",
     "ok_to_stop": "admin.maintenance",
     "prepare_cancel": "admin.shards",
     "prepare_copy": "admin.shards",
+    "prepare_damage_acceptance": "admin.shards",
     "prepare_drain": "admin.nodes",
+    "prepare_file_deletion": "admin.leftovers",
     "prepare_file_release": "admin.hold",
     "prepare_first_owners": "admin.shards",
     "prepare_owner_removal": "admin.shards",
@@ -119,6 +139,7 @@ _MODULES = {
     "run_plan": "admin.plans",
     "shard_status": "admin.status",
     "start_maintenance": "admin.maintenance",
+    "verify_shards": "admin.verification",
 }
 
 

@@ -71,10 +71,11 @@ def test_commands_survive_encoding(kind: type[Command]) -> None:
 
 
 NUMBERS = {
-    "at_once", "attempt", "cluster_id", "databases", "epoch", "expected_cluster_id", "first_database", "first_group",
-    "first_policy", "first_shard", "first_user", "floor", "generation", "group_id", "groups", "import_id", "most",
-    "node_id", "number", "page", "per_source", "per_target", "plan_id", "policies", "records", "replacement",
-    "replicas", "shard_id", "source", "target", "total", "undoes", "users", "version",
+    "at_once", "attempt", "cluster_id", "compared_rows", "databases", "done", "epoch", "expected_cluster_id",
+    "first_database", "first_group", "first_policy", "first_shard", "first_user", "floor", "generation", "grace",
+    "group_id", "groups", "import_id", "lacking", "most", "node_id", "number", "page", "per_source", "per_target",
+    "plan_id", "policies", "records", "replacement", "replicas", "request", "revision", "seen", "sent_rows", "shard_id",
+    "source", "starts", "target", "total", "undoes", "users", "version", "withheld_rows",
 }  # fmt: skip
 
 
