@@ -9,6 +9,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from etcdmeta.commands.cluster import AcceptRestore, InitCluster, RaiseLedgerFloor, SetReadOnly, UpgradeSchema
+from etcdmeta.commands.damage import AcceptDamage, CountStart, EndDamage, ReportDamage
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import (
@@ -21,6 +22,7 @@ from etcdmeta.commands.group_maintenance import (
 from etcdmeta.commands.hold import HoldCluster, ReleaseCluster, ReleaseFiles, ReportFiles, ReportMerge, RequestMerge
 from etcdmeta.commands.imports import AbortImport
 from etcdmeta.commands.join import JoinNode
+from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportHandOver, ReportLeftovers
 from etcdmeta.commands.node import (
     AddNode,
     BeginNodeRemoval,
@@ -58,6 +60,7 @@ from etcdmeta.commands.shard import (
 )
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword
+from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
 from etcdmeta.consensus.local import LocalCluster
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, PlanKind
@@ -98,6 +101,9 @@ BASE: tuple[Command, ...] = (
     CreateDatabase(name="metrics", replicas=2, duration=Duration(30 * DAY), group_duration=Duration(HOUR)),
     CreateDatabase(name="empty"),
     ReportFiles(node_id=1, epoch=1, kept=(900,)),
+    CountStart(node_id=1, starts=1),
+    RequestVerification(node_id=1, shard_ids=(1,)),
+    DiscardShardFiles(shard_id=910, node_id=1, epoch=1),
     CreatePolicy(database="metrics", name="long", duration=Duration(0), replicas=1, group_duration=Duration(HOUR)),
     *(CreateShardGroup(database="metrics", at=NOW + hours * HOUR) for hours in (0, 1, 5, 9)),
     DeleteShardGroup(group_id=3),
@@ -199,6 +205,7 @@ def create_base() -> Base:
             BeginCatchUp(shard_id=shard.id, source=source, target=target),
         ),
         (UndrainNode(node_id=8), AdvanceMove(plan_id=8, number=0)),
+        _give_up_damage(degraded.id, degraded.owners[1].node_id),
         *BATCHES,
     )
     return Base(cluster, list_snapshot(cluster), requests)
@@ -220,6 +227,15 @@ def _commands_on_failed_copies(lost: int, degraded: int, last: int) -> tuple[Com
         FailOwner(shard_id=degraded, node_id=last, reason="disk", force=True),
         RemoveOwner(shard_id=degraded, node_id=last, force=True, reason="gone", allow_last=True),
         BeginCopy(shard_id=degraded, source=last, target=IDLE_NODE),
+    )
+
+
+def _give_up_damage(degraded: int, last: int) -> tuple[Command, ...]:
+    """A batch, because each of these commands needs the one before it."""
+    return (
+        ReportDamage(shard_id=degraded, node_id=last, reason="bad row"),
+        AcceptDamage(shard_id=degraded, node_id=last),
+        EndDamage(shard_id=degraded, node_id=last, attempt=0),
     )
 
 
@@ -288,6 +304,12 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         FailOwner(shard_id=shard, node_id=second, reason="disk"),
         MarkMissedWrites(node_id=source, marks=((shard, 0, second),), reason="silent"),
         MarkMissedWrites(node_id=target, marks=((shard, 1, source), (other, 0, leaving)), reason="silent"),
+        ReportDamage(shard_id=shard, node_id=source, reason="bad row"),
+        ReportDamage(shard_id=shard, node_id=second, reason="bad row"),
+        ReportHandOver(shard_id=shard, node_id=1, sent=((2, 5),)),
+        ReportLeftovers(node_id=2, epoch=1, shards=((910,),), delete_at=(NOW,), problems=("",), grace=DAY),
+        DeleteLeftovers(node_id=1, epoch=1, shard_ids=(910,)),
+        DiscardShardFiles(shard_id=911, node_id=1, epoch=1),
         StartMaintenance(node_id=8, duration="1h"),
         EndMaintenance(node_id=8),
         SetGateUse(node_id=8, uses_gate=True),
@@ -372,5 +394,12 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
         GrantPrivilege(user="bob", database="empty", privilege=Privilege.READ),
         DropUser(name="bob"),
         CreateUser(name="bob", password_hash=HASH),
+    ),
+    # The number of pairs grows with the square of the requests, so commands for the same record share one.
+    (CountStart(node_id=1, starts=2), RequestVerification(node_id=1, shard_ids=(2,))),
+    (
+        AnswerVerification(node_id=1, epoch=1, request=1, done=1),
+        ReportFinding(node_id=1, epoch=1, shard_id=1, at=NOW, lacking=2, sent_rows=900),
+        ReportVerified(node_id=1, epoch=1, revision=1, at=NOW, spans=((1, 3, NOW),)),
     ),
 )

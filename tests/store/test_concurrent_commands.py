@@ -181,7 +181,7 @@ def comparable(snapshot: Snapshot) -> Any:
 
     def comparable_group(group: Any) -> Any:
         def owners(shard: Any) -> Any:
-            described = sorted((o.node_id, str(o.status), o.source, o.attempt) for o in shard.owners)
+            described = sorted((o.node_id, str(o.status), o.source, o.attempt, o.damage) for o in shard.owners)
             return described if group.id in known else len(described)
 
         shards = tuple(map(owners, group.shards))
@@ -213,7 +213,12 @@ def comparable(snapshot: Snapshot) -> Any:
         (str(plan.state), plan.note, str(dict(plan.prior_states)), snapshot.plan_moves(plan.id))
         for plan in snapshot.plans()
     )
-    return databases, users, nodes, plans
+    verification, leftovers = snapshot.verification(1), snapshot.leftovers(1)
+    reports = (
+        verification and (verification.starts, verification.request, verification.answer, verification.repaired_rows),
+        leftovers and (leftovers.due, leftovers.discarded),
+    )
+    return databases, users, nodes, plans, reports
 
 
 NOT_ATOMIC = (AbortImport, TruncateShardGroups)
