@@ -14,9 +14,10 @@ from etcdmeta.node.rows import Row, RowKey
 
 RANGE_ROWS = 256
 """The rows of one digest. A missed row costs so many in a copy."""
-SEPARATOR = b"\xff"
-"""Between the items of a column. No UTF-8 text has this byte."""
+_COMMA = b","
+_TEXT_SEPARATOR = b"\xff"
 _COLUMN_SEPARATOR = b"\xfe"
+"""No text in UTF-8 has either of these two bytes."""
 _DIGESTS_PER_SCAN = 8
 
 
@@ -31,19 +32,23 @@ class RowDigest(NamedTuple):
     def of_rows(cls, rows: Sequence[Row]) -> RowDigest:
         """There must be at least one row."""
         return cls.of_columns(
-            SEPARATOR.join([b"%d" % row.time for row in rows]),
-            SEPARATOR.join([row.series.encode() for row in rows]),
-            SEPARATOR.join([row.field.encode() for row in rows]),
-            SEPARATOR.join([b"%d" % row.version for row in rows]),
-            SEPARATOR.join([row.value.encode() for row in rows]),
+            _COMMA.join([b"%d" % row.time for row in rows]),
+            _TEXT_SEPARATOR.join([row.series.encode() for row in rows]),
+            _TEXT_SEPARATOR.join([row.field.encode() for row in rows]),
+            _COMMA.join([b"%d" % row.version for row in rows]),
+            _TEXT_SEPARATOR.join([row.value.encode() for row in rows]),
         )
 
     @classmethod
     def of_columns(cls, times: bytes, series: bytes, fields: bytes, versions: bytes, values: bytes) -> RowDigest:
-        """Each argument has one item for each row, in UTF-8 or decimal digits, with the byte 0xFF between two items."""
-        last = RowKey(int(_last_item(times)), _last_item(series), _last_item(fields))
+        """Each argument has one item for each row.
+
+        Numbers are decimal, with a comma between two. Texts are in UTF-8, with the byte 0xFF between two.
+        """
+        _, _, last_time = times.rpartition(_COMMA)
+        last = RowKey(int(last_time), _last_text(series), _last_text(fields))
         content = _COLUMN_SEPARATOR.join((times, series, fields, versions, values))
-        return cls(last, times.count(SEPARATOR) + 1, hashlib.sha256(content).hexdigest())
+        return cls(last, times.count(_COMMA) + 1, hashlib.sha256(content).hexdigest())
 
 
 class Comparison(NamedTuple):
@@ -82,5 +87,5 @@ def digest_scans(
         del rows[:count]
 
 
-def _last_item(column: bytes) -> str:
-    return column[column.rfind(SEPARATOR) + 1 :].decode()
+def _last_text(column: bytes) -> str:
+    return column[column.rfind(_TEXT_SEPARATOR) + 1 :].decode()

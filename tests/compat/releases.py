@@ -10,6 +10,7 @@ import os
 import re
 import shlex
 import shutil
+import sqlite3
 import subprocess
 import sys
 import time
@@ -20,7 +21,7 @@ from pathlib import Path
 import pytest
 
 import etcdmeta
-from etcdmeta import MetaStore, new_operation_id
+from etcdmeta import MetaStore, admin, new_operation_id
 from etcdmeta.backup.file import EPHEMERAL_PREFIXES
 from etcdmeta.commands.group_maintenance import ExpireShardGroups
 from etcdmeta.commands.subscription import CreateSubscription
@@ -488,10 +489,28 @@ def test_reference_nodes_side_by_side(old, new):
             absent.wait_until_ready()
             cluster.check_files()
 
+        # The new node compares through the old one's reads. The old one cannot share, so nothing counts as verified.
+        lost = "DELETE FROM points WHERE time < 100 AND field = 'count'"
+        with closing(sqlite3.connect(older.shards / f"{shards[0].id}.sqlite", SECONDS)) as file, file:
+            missing = file.execute(lost).rowcount
+        result = admin.verify_shards(store, [shards[0].id], timeout=SECONDS)
+        assert [(each.node_id, each.sent_rows) for each in result.differences] == [(older.id, missing)]
+        assert list(result.problems) == [shards[0].id]
+        cluster.check_files()
+
         identity = older.id
         newer.stop()  # so that all points come from the old node's files
         new.start_node(older, *options)
         older.wait_until_ready()
         assert older.id == identity
         cluster.write(older, make_lines(range(10), "upgraded"))
+        cluster.check_reads([older])
+
+        older.stop()
+        [go_back] = [b.text for b in read_blocks(ROOT / "etcdmeta/docs/reference.md") if "DROP COLUMN" in b.text]
+        command = go_back.replace("python", shlex.quote(sys.executable), 1)
+        subprocess.run(["bash", "-ec", command], cwd=older.shards.parent, check=True)
+        old.start_node(older, *options)
+        older.wait_until_ready()
+        cluster.write(older, make_lines(range(5), "back"))
         cluster.check_reads([older])

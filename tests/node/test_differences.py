@@ -1,0 +1,225 @@
+"""Copies and comparisons send only what differs, and a damaged shard is built again from its valid rows."""
+
+import errno
+import hashlib
+import itertools
+import json
+import secrets
+from contextlib import closing, suppress
+from unittest.mock import Mock, patch
+
+import pytest
+
+from etcdmeta import admin, errors
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node import Row, RowDigest, sharing
+from etcdmeta.node.checked_storage import CheckedStorage
+from etcdmeta.node.rows import FIRST_KEY, compute_checksum
+from etcdmeta.node.salvage import salvage
+from tests.node.nodes import NOW, TIMEOUT, MemoryStorage, Site, make_points, times
+
+pytestmark = pytest.mark.xdist_group("node-differences")
+
+RANGE_ROWS = 4
+
+
+def make_rows(count):
+    rows = [Row(NOW + number, "m", "v", 1, "9") for number in range(count)]
+    return [row._replace(checksum=compute_checksum(row)) for row in rows]
+
+
+def test_a_digest_never_changes():
+    digest = RowDigest.of_rows([Row(-5, "ü", "a", 7, ""), Row(6, "m", "b", 8, "x")])
+    assert digest == ((6, "m", "b"), 2, hashlib.sha256(b"-5,6\xfe\xc3\xbc\xffm\xfea\xffb\xfe7,8\xfe\xffx").hexdigest())
+
+
+# --- One storage
+
+
+@pytest.fixture
+def checked(tmp_path):
+    checked = CheckedStorage(MemoryStorage(tmp_path), Mock())
+    checked.merge(1, make_rows(50))
+    return checked
+
+
+def restart(checked):
+    on_damage = Mock()
+    return CheckedStorage(checked.storage, on_damage), on_damage
+
+
+@pytest.mark.parametrize("lose", [dict.clear, lambda shards: shards[1].clear()], ids=["missing", "empty"])
+def test_a_shard_that_has_had_rows_does_not_come_back_empty(checked, lose):
+    lose(checked.storage.rows)
+    checked, on_damage = restart(checked)
+    for _ in range(2):
+        with pytest.raises(errors.ShardDamaged):
+            checked.merge(1, make_rows(1))
+    assert on_damage.called
+    assert not checked.storage.rows.get(1)
+
+
+def test_a_shard_of_an_older_release_is_recorded(tmp_path):
+    storage = MemoryStorage(tmp_path)
+    storage.create(1)
+    storage.merge(1, make_rows(1))
+    checked = CheckedStorage(storage, Mock())
+    checked.check(*checked.find_unopened())
+    storage.rows.clear()
+    assert checked.find_vanished() == {1}
+
+
+@pytest.mark.parametrize(("code", "is_damage"), [(errno.EIO, True), (errno.EMFILE, False), (errno.ENOSPC, False)])
+def test_which_errors_are_damage(checked, code, is_damage):
+    checked.storage.fail("scan", OSError(code, "a text"))
+    with pytest.raises(errors.ShardDamaged if is_damage else OSError):
+        checked.scan(1, FIRST_KEY, MAX_TIME, 9)
+    assert checked.has_failed(1) == is_damage
+
+
+def test_salvage_reads_past_a_part_that_is_unreadable(checked, monkeypatch):
+    storage, hole = checked.storage, range(NOW + 17, NOW + 23)
+    scan, damaged_files = storage.scan, storage.rows[1]
+
+    def scan_with_hole(*arguments):
+        rows = scan(*arguments)
+        if storage.rows[1] is damaged_files and any(row.time in hole for row in rows):
+            raise errors.ShardDamaged("a bad block")
+        return rows
+
+    monkeypatch.setattr(storage, "scan", scan_with_hole)
+    list(salvage(checked, 1, 10))
+    assert storage.times(1) == [time for time in times(make_rows(50)) if time not in hole]
+
+
+def test_an_interrupted_salvage_loses_no_row_and_serves_no_part(checked):
+    good = make_rows(50)
+    bad = good.pop(20)._replace(value="7")
+    checked.storage.rows[1][bad.key] = bad
+    for steps in itertools.count(1):
+        checked, _ = restart(checked)
+        with closing(salvage(checked, 1, 10)) as work:
+            if len(list(itertools.islice(work, steps))) < steps:
+                break
+        with suppress(errors.ShardDamaged):
+            assert restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99) == good
+    assert restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99) == good
+
+
+# --- Two nodes
+
+
+@pytest.fixture(scope="module")
+def site(etcd_cluster, tmp_path_factory):
+    with (
+        patch("etcdmeta.node.transfer.RANGE_ROWS", RANGE_ROWS),
+        patch("etcdmeta.node.transfer._RANGES_PER_REQUEST", 8),
+        patch.object(sharing, "RANGE_ROWS", RANGE_ROWS),
+        patch.object(sharing, "SETTLE_SECONDS", 0),
+        closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site,
+    ):
+        site.start_nodes(2, verify_every=None)
+        yield site
+
+
+def record_merges(node, monkeypatch, *, fail_at=None):
+    """Returns a list that gets the rows that the node stores."""
+    stored, merge, calls = [], node.storage.merge, itertools.count(1)
+
+    def recording_merge(shard_id, rows):
+        if next(calls) == fail_at:
+            raise OSError(errno.ENOSPC, "full")
+        merge(shard_id, rows)
+        stored.extend(rows)
+
+    monkeypatch.setattr(node.storage, "merge", recording_merge)
+    return stored
+
+
+def test_a_catch_up_sends_only_the_ranges_that_differ(site, monkeypatch):
+    shard = site.create_shard(replicas=2, points=200)
+    source, target = shard.owners
+    site.store.fail_owner(shard.id, target.node_id, "away")
+    missed = [*make_points(1, first=3, value="2"), *make_points(1, first=100, value="2"), *make_points(1, first=900)]
+    source.write(shard.database, missed, timeout=TIMEOUT)
+    stored = record_merges(target, monkeypatch)
+    site.store.begin_copy(shard.id, source.node_id, target.node_id)
+    shard.wait_until_all_serve()
+    assert target.storage.rows[shard.id] == source.storage.rows[shard.id]
+    assert len(stored) == 2 * RANGE_ROWS + 1
+
+
+def test_an_interrupted_copy_does_not_send_its_rows_again(site, monkeypatch):
+    shard = site.create_shard(replicas=1, points=200)
+    [source], [target] = shard.owners, shard.others
+    stored = record_merges(target, monkeypatch, fail_at=14)
+    site.store.begin_copy(shard.id, source.node_id, target.node_id)
+    site.store.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status == "failed")
+    assert len(stored) == 130
+    site.store.begin_copy(shard.id, source.node_id, target.node_id)
+    shard.wait_until_all_serve()
+    assert times(stored) == times(make_points(200))
+
+
+def test_a_row_without_a_checksum_gets_none_by_a_copy(site):
+    shard = site.create_shard(replicas=1, points=3)
+    [source], [target] = shard.owners, shard.others
+    old = Row(NOW + 9, "cpu,host=a", "load", 1, "1")
+    source.storage.rows[shard.id][old.key] = old
+    site.store.begin_copy(shard.id, source.node_id, target.node_id)
+    shard.wait_until_all_serve()
+    assert target.storage.rows[shard.id] == source.storage.rows[shard.id]
+
+
+def test_a_changed_row_without_a_checksum_does_not_spread(site):
+    shard = site.create_shard(replicas=2, points=3)
+    first, second = shard.owners
+    good, only_here = Row(NOW + 8, "cpu,host=a", "load", 1, "1"), Row(NOW + 9, "cpu,host=a", "load", 1, "1")
+    first.storage.rows[shard.id] |= {good.key: good._replace(value="9"), only_here.key: only_here}
+    second.storage.rows[shard.id][good.key] = good
+    result = admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT)
+    assert "without a checksum" in result.problems[shard.id]
+    assert second.storage.rows[shard.id][good.key] == good
+    assert only_here.key in second.storage.rows[shard.id]
+
+
+def test_a_row_that_is_on_its_way_is_no_difference(site, monkeypatch):
+    shard = site.create_shard(replicas=2, points=3)
+    first, second = shard.owners
+    late = second.storage.rows[shard.id].popitem()
+
+    async def let_it_arrive(_seconds):
+        second.storage.rows[shard.id].update([late])
+
+    monkeypatch.setattr(sharing, "asyncio", Mock(sleep=let_it_arrive))
+    result = admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT)
+    assert (result.is_complete, result.differences) == (True, [])
+    assert first.storage.rows[shard.id] == second.storage.rows[shard.id]
+
+
+def test_a_source_that_hangs_up_at_an_unknown_path_is_copied_in_full(site, monkeypatch):
+    shard = site.create_shard(replicas=1, points=30)
+    [source], [target] = shard.owners, shard.others
+
+    async def hang_up(request):
+        request.transport.abort()
+        raise errors.Unavailable("it has hung up")
+
+    monkeypatch.setattr("etcdmeta.node.server._read_body", hang_up)
+    site.store.begin_copy(shard.id, source.node_id, target.node_id)
+    shard.wait_until_all_serve()
+    assert target.storage.times(shard.id) == times(make_points(30))
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {},
+        {"after": [5, "m", "v"], "ranges": [[5, "m", "v", 1, ""]]},
+        {"after": [0, "", ""], "ranges": [[5, "m", "v", 10**9, ""]]},
+        {"after": [2**63, "", ""], "ranges": []},
+    ],
+)
+def test_an_invalid_comparison_is_refused(site, body):
+    response, _ = site.nodes[0].request("POST", "/shard/read-differences?ticket=1.1.1.1.1.1", json.dumps(body))
+    assert response.status == 400

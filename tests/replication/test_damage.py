@@ -1,0 +1,113 @@
+"""A database that uses the gate directly reports damage."""
+
+import threading
+
+import pytest
+
+from etcdmeta import errors
+from etcdmeta.commands.damage import AcceptDamage, ReportDamage
+from etcdmeta.commands.replication import Mark, MarkMissedWrites
+from etcdmeta.model.entities import ShardOwner
+from tests.replication.database import TIMEOUT
+
+
+def passing(gate, ticket):
+    """The names of the requests that the gate lets in."""
+    passed = set()
+    for use in (gate.admit, gate.read, gate.export):
+        try:
+            with use(ticket):
+                passed.add(use.__name__)
+        except errors.ShardDamaged:
+            pass
+    return passed
+
+
+def owner(snapshot, node_id):
+    return snapshot.shard(1).owner(node_id)
+
+
+def test_a_damaged_copy_refuses_everything_also_after_a_restart(db):
+    node, _ = db.create(nodes=2, replicas=2)
+    ticket = db.ticket(1)
+    with pytest.raises(errors.ShardDamaged, match="a bad row"), node.gate.admit(ticket):
+        node.gate.report_damage(1, "a bad\nrow", is_partial=True)
+    assert passing(node.gate, ticket) == set()
+    node.open_gate()
+    assert node.gate.damaged_shards() == {1: "a bad row"}
+    assert passing(node.gate, ticket) == set()
+    with pytest.raises(errors.StaleRoute), node.gate.salvage(1):
+        pytest.fail("the node is not marked yet")
+
+
+@pytest.mark.parametrize(("is_partial", "expected"), [(False, {"admit"}), (True, {"admit", "read"})])
+def test_the_last_copy_does_what_it_still_can(db, is_partial, expected):
+    (node,) = db.create(nodes=1, replicas=1)
+    node.gate.report_damage(1, "a bad row", is_partial=is_partial)
+    node.open_gate()
+    assert passing(node.gate, db.ticket(1)) == expected
+
+
+def test_an_intact_owner_is_not_marked_in_favour_of_a_damaged_one():
+    intact, damaged = ShardOwner(node_id=1), ShardOwner(node_id=2, damage="a bad row")
+    assert not Mark(shard_id=1, attempt=0, stored_on=2).applies(intact, damaged)
+    assert Mark(shard_id=1, attempt=0, stored_on=1).applies(damaged, intact)
+
+
+def test_a_damaged_last_copy_is_no_source_and_does_not_block_a_forced_owner(db):
+    db.create(nodes=2, replicas=2)
+    store = db.store
+    store.execute(MarkMissedWrites(node_id=2, marks=((1, 0, 1),), reason="silent"))
+    store.execute(ReportDamage(shard_id=1, node_id=1, reason="a bad row"))
+    assert db.statuses() == {1: "active", 2: "catching up"}
+    with pytest.raises(errors.TransitionRefused, match="damaged"):
+        store.begin_copy(1, 1, 2)
+    store.set_owner_status(1, 2, "active", reason="it has nearly all", force=True)
+    with pytest.raises(errors.TransitionRefused):
+        store.execute(AcceptDamage(shard_id=1, node_id=1))
+    assert db.statuses() == {1: "failed", 2: "active"}
+
+
+@pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
+def test_a_damaged_copy_is_salvaged_after_its_mark_and_catches_up(db):
+    node, _ = db.create(nodes=2, replicas=2)
+    seen = []
+
+    async def salvage(shard_id):
+        seen.append(owner(node.store.latest(), 1))
+        node.points[shard_id].clear()
+
+    node.salvage = salvage
+    node.gate.report_damage(1, "a bad row")
+    node.start()
+    db.store.wait_for(lambda now: owner(now, 1).attempt > 0 and owner(now, 1).serves)
+    assert [(each.serves, each.damage) for each in seen] == [(False, "a bad row")]
+    assert owner(db.store.latest(), 1).damage == ""
+    db.write()
+    db.check()
+
+
+def test_damage_at_the_target_fails_a_running_copy(db):
+    db.create(nodes=1, replicas=1)
+    target, first_copy = db.add_node(), threading.Lock()
+
+    def damage_once():
+        if first_copy.acquire(blocking=False):
+            target.gate.report_damage(1, "a bad row")
+
+    db.after_export = damage_once
+    target.start()
+    db.store.begin_copy(1, 1, 2)
+    db.wait_until_all_serve()
+    assert owner(db.store.latest(), 2).attempt == 2
+
+
+def test_recorded_damage_outlasts_the_loss_of_the_gates_list(db):
+    (node,) = db.create(nodes=1, replicas=1)
+    node.store.execute(ReportDamage(shard_id=1, node_id=1, reason="a bad row"))
+    assert passing(node.gate, db.ticket(1)) == {"admit"}
+    db.store.execute(AcceptDamage(shard_id=1, node_id=1))
+    node.start()
+    node.store.wait_for(lambda now: owner(now, 1).damage == "" and bool(now.shard(1).data_losses), TIMEOUT)
+    assert len(node.store.latest().shard(1).data_losses) == 1
+    assert passing(node.gate, db.ticket(1)) == {"admit", "read", "export"}
