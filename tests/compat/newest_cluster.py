@@ -4,12 +4,17 @@ Older releases back it up, export it and write to it in `tests.compat.releases`.
 ``test_newest_cluster.py`` fails until `fill_newest_cluster` uses it.
 """
 
+from unittest.mock import patch
+
 from etcdmeta.backup.import_source import read_source
+from etcdmeta.commands.damage import AcceptDamage, CountStart, ReportDamage
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
+from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
+from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
 from etcdmeta.placement import plan_decommission
-from etcdmeta.records import keys
+from etcdmeta.records import codec, keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store.importer import ImportRequest, run_import
@@ -33,6 +38,8 @@ def fill_newest_cluster(store):
     store.execute(SetGateUse(node_id=1, uses_gate=True))
     store.execute(StartMaintenance(node_id=1, duration="1h", reason="new kernel"))
     _restore(store)
+    _verify_shards(store)
+    _list_leftovers(store)
     _write_directly(store)
 
 
@@ -48,6 +55,8 @@ def _damage_shards(store):
     for owner in lost.owners:
         store.fail_owner(lost.id, owner.node_id, "disk lost", force=True)
     store.set_owner_status(lost.id, lost.owners[0].node_id, "active", reason="nothing else is left", force=True)
+    store.execute(ReportDamage(shard_id=lost.id, node_id=lost.owners[0].node_id, reason="a row was changed"))
+    store.execute(AcceptDamage(shard_id=lost.id, node_id=lost.owners[0].node_id))
 
 
 def _restore(store):
@@ -56,7 +65,27 @@ def _restore(store):
     store.execute(ReportFiles(node_id=1, epoch=epoch, shards=(1, 900, 901), kept=(900, 901)))
     store.release_files(1, [901])
     store.execute(ReportMerge(node_id=1, epoch=epoch, merged=((1, 2),), failed=((1, 3),), failure="no answer"))
-    store.execute(ReportFiles(node_id=2, epoch=epoch, is_final=True))
+    # Only a report of about 100,000 shards is packed, so the limit is lowered. Older releases see no report of node 2.
+    with patch.object(codec, "_MAX_PLAIN_REPORT_BYTES", 0):
+        store.execute(ReportFiles(node_id=2, epoch=epoch, shards=(902,), kept=(902,), is_final=True))
+
+
+def _verify_shards(store):
+    sender = {"node_id": 1, "epoch": store.snapshot().position.epoch}
+    store.execute(CountStart(node_id=1, starts=3))
+    store.execute(RequestVerification(node_id=1, shard_ids=(1, 2)))
+    difference, problem = (1, NOW, 2, 900, 0, ""), (2, NOW, 2, 0, 5, "rows without a checksum differ")
+    counts = {"done": 2, "compared_rows": 5000, "sent_rows": 900}
+    store.execute(AnswerVerification(**sender, **counts, request=1, failed_shards=(2,), findings=(difference, problem)))
+    store.execute(ReportFinding(**sender, shard_id=1, at=NOW, lacking=2, sent_rows=900))
+    store.execute(ReportVerified(**sender, revision=store.snapshot().revision, at=NOW, spans=((1, 1, NOW),)))
+
+
+def _list_leftovers(store):
+    sender = {"node_id": 1, "epoch": store.snapshot().position.epoch}
+    store.execute(ReportLeftovers(**sender, shards=((903,),), delete_at=(NOW,), problems=("no answer",), grace=DAY))
+    store.execute(DeleteLeftovers(**sender, shard_ids=(903,)))
+    store.execute(DiscardShardFiles(**sender, shard_id=904))
 
 
 def _write_directly(store):
