@@ -132,11 +132,12 @@ class CheckedStorage:
     def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
         """The indexes of the ranges in which this node may have other rows.
 
-        A storage's own digests say nothing about its checksums. ``checks_rows`` takes them from checked scans instead.
+        ``checks_rows``: the digests are those of a verification, of the contents of rows that were checked.
         """
         self.open(shard_id)
-        scan = partial(self.scan, shard_id)
-        make_digests = partial(digest_scans, scan) if checks_rows else partial(self.storage.digests, shard_id)
+        make_digests = partial(self.storage.digests, shard_id)
+        if checks_rows:
+            make_digests = partial(digest_scans, partial(self.scan, shard_id), RowDigest.of_contents)
         theirs, differing, index = comparison.digests, [], 0
         while index < len(theirs):
             # After a difference the storage must begin again, because its digests no longer end at the same keys.

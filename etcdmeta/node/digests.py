@@ -14,6 +14,7 @@ from etcdmeta.node.rows import Row, RowKey
 
 RANGE_ROWS = 256
 """The rows of one digest. A missed row costs so many in a copy."""
+VERSION_MODULUS = 2**32
 _COMMA = b","
 _TEXT_SEPARATOR = b"\xff"
 _COLUMN_SEPARATOR = b"\xfe"
@@ -22,14 +23,37 @@ _DIGESTS_PER_SCAN = 8
 
 
 class RowDigest(NamedTuple):
-    """Stands for so many consecutive ``rows``, of which the last one has the key ``last``."""
+    """Stands for so many consecutive ``rows``, of which the last one has the key ``last``.
+
+    A verification hashes the contents of the rows. A copy hashes their checksums, which is several times as fast,
+    unless one of the rows has none.
+    """
 
     last: RowKey
     rows: int
     sha256: str
 
     @classmethod
-    def of_rows(cls, rows: Sequence[Row]) -> RowDigest:
+    def for_copy(cls, rows: Sequence[Row]) -> RowDigest:
+        """There must be at least one row."""
+        checksums = [b"%d" % row.checksum for row in rows if row.checksum is not None]
+        if len(checksums) < len(rows):
+            return cls.of_contents(rows)
+        return cls.of_checksums(
+            rows[-1].key, _COMMA.join(checksums), sum(row.version % VERSION_MODULUS for row in rows)
+        )
+
+    @classmethod
+    def of_checksums(cls, last: RowKey, checksums: bytes, version_sum: int) -> RowDigest:
+        """``checksums``: decimal, with a comma between two. ``version_sum``: of each version modulo 2^32.
+
+        A checksum has only 32 bits. With the versions, an overwritten row differs even if its checksum does not.
+        """
+        content = b"%b%b%d" % (checksums, _COLUMN_SEPARATOR, version_sum)
+        return cls(last, checksums.count(_COMMA) + 1, hashlib.sha256(content).hexdigest())
+
+    @classmethod
+    def of_contents(cls, rows: Sequence[Row]) -> RowDigest:
         """There must be at least one row."""
         return cls.of_columns(
             _COMMA.join([b"%d" % row.time for row in rows]),
@@ -41,7 +65,7 @@ class RowDigest(NamedTuple):
 
     @classmethod
     def of_columns(cls, times: bytes, series: bytes, fields: bytes, versions: bytes, values: bytes) -> RowDigest:
-        """Each argument has one item for each row.
+        """`of_contents` for a storage that can join its columns. Each argument has one item for each row.
 
         Numbers are decimal, with a comma between two. Texts are in UTF-8, with the byte 0xFF between two.
         """
@@ -72,7 +96,10 @@ class Comparison(NamedTuple):
 
 
 def digest_scans(
-    scan: Callable[[RowKey, int, int], list[Row]], after: RowKey, counts: Sequence[int]
+    scan: Callable[[RowKey, int, int], list[Row]],
+    make_digest: Callable[[Sequence[Row]], RowDigest],
+    after: RowKey,
+    counts: Sequence[int],
 ) -> Generator[RowDigest, None, None]:
     """`ShardStorage.digests` by means of `ShardStorage.scan`. Each scan fetches the rows of several digests."""
     rows: list[Row] = []
@@ -83,7 +110,7 @@ def digest_scans(
             rows += more
         if not rows:
             return
-        yield RowDigest.of_rows(rows[:count])
+        yield make_digest(rows[:count])
         del rows[:count]
 
 

@@ -119,7 +119,7 @@ class RowSharing:
 
 def _describe(after: RowKey, rows: Sequence[Row]) -> Comparison:
     starts = range(0, len(rows), RANGE_ROWS)
-    return Comparison(after, [RowDigest.of_rows(rows[start : start + RANGE_ROWS]) for start in starts])
+    return Comparison(after, [RowDigest.of_contents(rows[start : start + RANGE_ROWS]) for start in starts])
 
 
 def _remove_known(lacking: _Lacking, theirs: Sequence[Row]) -> None:

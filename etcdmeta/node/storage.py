@@ -76,8 +76,9 @@ class ShardStorage(ABC):
     def digests(self, shard_id: int, after: RowKey, counts: Sequence[int]) -> Generator[RowDigest, None, None]:
         """Yield the digest of the first ``counts[0]`` rows with ``key > after``, then that of the next ``counts[1]`` …
 
-        At the end of the shard, the last digest has fewer rows, and there are no more. The node may stop the iteration
-        early. By default this uses `scan`. Override it if the storage can join the columns faster than return rows.
+        Each equals `RowDigest.for_copy` of its rows. At the end of the shard, the last digest has fewer rows, and there
+        are no more. The node may stop the iteration early. By default this uses `scan`. Override it if the storage can
+        join the checksums faster than it returns rows.
         """
 
         def scan(after: RowKey, end: int, limit: int) -> list[Row]:
@@ -86,4 +87,4 @@ class ShardStorage(ABC):
                 raise ShardDamaged("a row does not match its checksum", value=shard_id)
             return rows
 
-        return digest_scans(scan, after, counts)
+        return digest_scans(scan, RowDigest.for_copy, after, counts)

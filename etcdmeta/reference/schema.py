@@ -36,6 +36,10 @@ class ChecksumColumns(NamedTuple):
     checksum: str
     time_check: str
 
+    @property
+    def are_present(self) -> bool:
+        return self == _PRESENT
+
 
 _PRESENT = ChecksumColumns("checksum", "time_check")
 _ABSENT = ChecksumColumns("NULL", "NULL")
@@ -54,6 +58,6 @@ def find_checksum_columns(connection: sqlite3.Connection) -> ChecksumColumns:
 def migrate(connection: sqlite3.Connection) -> None:
     """Begins a transaction for writing, in which the table has version 2. No row is rewritten for that."""
     connection.execute("BEGIN IMMEDIATE")
-    if find_checksum_columns(connection) == _ABSENT:
+    if not find_checksum_columns(connection).are_present:
         connection.execute("ALTER TABLE points ADD COLUMN checksum INTEGER")
         connection.execute("ALTER TABLE points ADD COLUMN time_check INTEGER")

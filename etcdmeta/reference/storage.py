@@ -9,10 +9,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import Row, RowDigest, RowKey, ShardStorage
-from etcdmeta.node.rows import key_before
 from etcdmeta.reference.damage import check_neighbours, explain_damage
+from etcdmeta.reference.digests import make_digests
 from etcdmeta.reference.schema import CREATE, TIME_CHECK, find_checksum_columns, migrate
 from etcdmeta.reference.sqlite_pages import read_rows
 from etcdmeta.store.cache_file import sync_folder
@@ -31,24 +30,6 @@ _SCAN = """
     ORDER BY time, series, field
     LIMIT ?
 """
-_LATER_KEY = """
-    SELECT time, series, field FROM points
-    WHERE (time, series, field) > (?, ?, ?)
-    ORDER BY time, series, field
-    LIMIT 1 OFFSET ?
-"""
-# SQLite joins the columns several times as fast as Python could fetch their rows. It reads the rows in the order of
-# their keys, because the table has no other. A subquery with ORDER BY and LIMIT would take half as long again.
-_COLUMNS = """
-    SELECT CAST(group_concat(time) AS BLOB),
-        CAST(group_concat(series, CAST(x'ff' AS TEXT)) AS BLOB),
-        CAST(group_concat(field, CAST(x'ff' AS TEXT)) AS BLOB),
-        CAST(group_concat(received) AS BLOB),
-        CAST(group_concat(value, CAST(x'ff' AS TEXT)) AS BLOB)
-    FROM points
-    WHERE (time, series, field) > (?, ?, ?) AND (time, series, field) <= (?, ?, ?)
-"""
-_END = key_before(MAX_TIME)
 _LOCK_TIMEOUT_SECONDS = 30
 """Other programs may read the files while the node runs."""
 
@@ -98,19 +79,7 @@ class Storage(ShardStorage):
     def digests(self, shard_id: int, after: RowKey, counts: Sequence[int]) -> Generator[RowDigest, None, None]:
         with self._transaction(shard_id) as connection:
             connection.execute("BEGIN")
-            find_checksum_columns(connection)  # raises an error if the table has changed
-            for count in counts:
-                last = connection.execute(_LATER_KEY, (*after, count - 1)).fetchone() or _END
-                times, *others = connection.execute(_COLUMNS, (*after, *last)).fetchone()
-                if times is None:
-                    return
-                try:
-                    # SQLite gives NULL for one empty text.
-                    digest = RowDigest.of_columns(times, *(column or b"" for column in others))
-                except ValueError:
-                    raise ShardDamaged("a row has an invalid key", value=shard_id) from None
-                after = digest.last
-                yield digest
+            yield from make_digests(connection, after, counts)
 
     def recover(self, shard_id: int) -> Iterator[Row]:
         return read_rows(self._path(shard_id))

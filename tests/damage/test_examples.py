@@ -165,7 +165,7 @@ def test_damage_that_the_catch_up_of_the_other_owner_finds(cluster, rng):
     shard, victim, behind = make_shard(cluster, 2)
     behind.stop()
     shard.write(victim, range(POINTS, POINTS + 10))
-    shard.change_value(victim, DAMAGED_POINT, rng)
+    shard.change_value(victim, POINTS - 1, rng)  # a catch-up reads only the rows near those that it lacks
     behind.start()
     wait_until_reported(shard, victim)
     shard.check_disks(damaged=victim)

@@ -29,8 +29,11 @@ def make_rows(count):
 
 
 def test_a_digest_never_changes():
-    digest = RowDigest.of_rows([Row(-5, "ü", "a", 7, ""), Row(6, "m", "b", 8, "x")])
-    assert digest == ((6, "m", "b"), 2, hashlib.sha256(b"-5,6\xfe\xc3\xbc\xffm\xfea\xffb\xfe7,8\xfe\xffx").hexdigest())
+    rows = [Row(-5, "ü", "a", -1, "", 11), Row(6, "m", "b", 8, "x", 12)]
+    contents, checksums = b"-5,6\xfe\xc3\xbc\xffm\xfea\xffb\xfe-1,8\xfe\xffx", b"11,12\xfe4294967303"
+    assert RowDigest.of_contents(rows) == ((6, "m", "b"), 2, hashlib.sha256(contents).hexdigest())
+    assert RowDigest.for_copy(rows) == ((6, "m", "b"), 2, hashlib.sha256(checksums).hexdigest())
+    assert RowDigest.for_copy([rows[0]._replace(checksum=None), rows[1]]) == RowDigest.of_contents(rows)
 
 
 # --- One storage

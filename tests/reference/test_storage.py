@@ -56,13 +56,11 @@ def test_only_create_makes_a_file(tmp_path):
 
 
 TEXTS = st.text("a,\0ü🌡", max_size=3)
+ROWS = st.builds(checked, st.integers(-3, 3), TEXTS.filter(bool), TEXTS, st.integers(-(2**63), 2**63 - 1), TEXTS)
 
 
-@settings(max_examples=examples(10))
-@given(
-    st.lists(st.builds(checked, st.integers(-3, 3), TEXTS.filter(bool), TEXTS, st.integers(-9, 9), TEXTS), max_size=9),
-    st.lists(st.integers(1, 4), max_size=5),
-)
+@settings(max_examples=examples(20))
+@given(st.lists(ROWS | ROWS.map(lambda row: row._replace(checksum=None)), max_size=9), st.lists(st.integers(1, 4)))
 def test_digests_equal_those_of_any_other_storage(tmp_path_factory, rows, counts):
     storage, _ = make_shard(tmp_path_factory.mktemp("digests"), rows)
     assert list(storage.digests(1, FIRST_KEY, counts)) == list(ShardStorage.digests(storage, 1, FIRST_KEY, counts))
