@@ -5,8 +5,8 @@ from __future__ import annotations
 import sqlite3
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from contextlib import closing
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -31,6 +31,8 @@ class Census:
     """Points that have no shard with a serving owner."""
     unread: dict[Copy, str] = field(default_factory=dict)
     """Why a file was not compared. A paused node can hold its lock, for example."""
+    stored: dict[Copy, set[str]] = field(default_factory=dict, repr=False)
+    """All points in the files that were compared."""
 
     @property
     def lost(self) -> int:
@@ -53,19 +55,29 @@ class Census:
 
 
 def count_points(
-    store: MetaStore, database: str, logs: Iterable[Path], folders: Mapping[int, Path], *, lock_timeout: float = 30.0
+    store: MetaStore,
+    database: str,
+    logs: Iterable[Path],
+    folders: Mapping[int, Path],
+    *,
+    lock_timeout: float = 30.0,
+    damaged: Collection[Copy] = (),
 ) -> Census:
     """Compare the logs of `Writer`s with the files. ``folders``: `ReferenceNode.shards` by the id of the node.
 
     Writes and moves may continue, because of the order: first the logs, then the owners, then their files. An owner
     counts by its status, also while its node is down. Raises the errors of `MetaStore.read_consistent`.
+
+    A damaged copy is ``unread``, whether etcd says so or the argument ``damaged``. Files that a node has set aside
+    never count, because it does not answer from them.
     """
-    points = {line for log in logs for line in log.read_text().split("\n")[:-1]}
+    points = read_logs(logs)
     snapshot = store.read_consistent()
     census = Census(len(points), snapshot.generation)
-    expected = _assign(points, list(snapshot.policy(database).groups()))
+    expected = assign_points(points, list(snapshot.policy(database).groups()))
     shards = {shard_id: snapshot.shard(shard_id) for shard_ids in expected for shard_id in shard_ids}
-    stored = _read_copies(store, shards.values(), folders, lock_timeout, census.unread)
+    census.unread = _find_damaged(shards.values(), damaged)
+    stored = census.stored = _read_copies(store, shards.values(), folders, lock_timeout, census.unread)
     census.copies = len(stored)
     for shard_ids, wanted in expected.items():
         served = [shard_id for shard_id in shard_ids if shards[shard_id].serving_owners()]
@@ -80,7 +92,12 @@ def count_points(
     return census
 
 
-def _assign(points: Iterable[str], groups: list[ShardGroup]) -> dict[tuple[int, ...], set[str]]:
+def read_logs(logs: Iterable[Path]) -> set[str]:
+    """Without a last line that is still being written."""
+    return {line for log in logs for line in log.read_text().split("\n")[:-1]}
+
+
+def assign_points(points: Iterable[str], groups: list[ShardGroup]) -> dict[tuple[int, ...], set[str]]:
     """The points by the ids of the shards in which a read looks for them."""
     bounds = sorted({bound for group in groups for bound in (group.start, group.end)})
     spans = [[], *([group for group in groups if group.start <= bound < group.end] for bound in bounds)]
@@ -98,12 +115,21 @@ def _assign(points: Iterable[str], groups: list[ShardGroup]) -> dict[tuple[int, 
     return assigned
 
 
+def _find_damaged(shards: Iterable[Shard], known: Collection[Copy]) -> dict[Copy, str]:
+    return {
+        (shard.id, owner.node_id): "the copy is damaged"
+        for shard in shards
+        for owner in shard.serving_owners()
+        if owner.damage or (shard.id, owner.node_id) in known
+    }
+
+
 def _read_copies(
     store: MetaStore, shards: Iterable[Shard], folders: Mapping[int, Path], timeout: float, unread: dict[Copy, str]
 ) -> dict[Copy, set[str]]:
     attempts = {(shard.id, owner.node_id): owner.attempt for shard in shards for owner in shard.serving_owners()}
     stored = {}
-    for shard_id, node_id in attempts:
+    for shard_id, node_id in sorted(attempts.keys() - unread.keys()):
         try:
             stored[shard_id, node_id] = read_shard_file(folders[node_id] / f"{shard_id}.sqlite", timeout)
         except sqlite3.Error as error:
@@ -115,6 +141,9 @@ def _read_copies(
         if owner is None or owner.attempt != attempts[copy]:  # so its node may have deleted the file
             unread[copy] = "the owner changed during the count"
             del stored[copy]
+        elif owner.damage:  # so its node may have set the file aside
+            unread[copy] = "the copy turned out to be damaged during the count"
+            del stored[copy]
     return stored
 
 
@@ -122,11 +151,24 @@ def read_shard_file(path: Path, lock_timeout: float = 30.0) -> set[str]:
     """One line for each field of each point, and none if there is no file. Raises `sqlite3.Error`."""
     if not path.exists():
         return set()
-    # Not read-only: SQLite must roll back what a killed node has left unfinished.
-    with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", lock_timeout, uri=True)) as connection:
+    with open_shard_file(path, lock_timeout) as connection:
         if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'points'").fetchall():
             return set()
         # As one row: between rows, other threads would run while the file is locked against the node's writes.
         query = "SELECT group_concat(series || ' ' || field || '=' || value || ' ' || time, char(10)) FROM points"
         [(text,)] = connection.execute(query).fetchall()
     return set(text.split("\n")) if text else set()
+
+
+@contextmanager
+def lock_shard_file(path: Path) -> Iterator[None]:
+    """During the block, the node waits with each read and write of this file. Raises `sqlite3.Error`."""
+    with open_shard_file(path) as connection:
+        connection.execute("BEGIN EXCLUSIVE")
+        yield
+
+
+def open_shard_file(path: Path, lock_timeout: float = 30.0) -> closing[sqlite3.Connection]:
+    """For ``with``. Never creates the file. Raises `sqlite3.Error`."""
+    # Not read-only: SQLite must roll back what a killed node has left unfinished.
+    return closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", lock_timeout, uri=True))

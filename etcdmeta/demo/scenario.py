@@ -1,7 +1,8 @@
 """The steps of the demo.
 
 A client writes points to three nodes of the reference database. Meanwhile a fourth node joins and takes over shards, it
-is killed and returns, and etcd loses its leader. At the end, the points are counted in the nodes' files.
+is killed and returns, a shard's file is deleted, and etcd loses its leader. At the end, the points are counted in the
+nodes' files.
 """
 
 from __future__ import annotations
@@ -10,18 +11,20 @@ import os
 import shlex
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import IO
 
 from etcdmeta.agent import Agent, AgentConfig
-from etcdmeta.demo.census import count_points
+from etcdmeta.demo.census import count_points, lock_shard_file, read_shard_file
 from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
 from etcdmeta.demo.processes import BackgroundProcess, Transcript, defer_interrupt
-from etcdmeta.demo.writer import Writer
+from etcdmeta.demo.writer import Answer, Writer, ask_node
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.errors import Defect
 from etcdmeta.model.durations import DAY
+from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store import MetaStore
 
@@ -57,7 +60,8 @@ class Demo:
         # The commands must neither read the user's configuration, nor remember the demo's agents afterwards.
         private = {"ETCDMETA_CONFIG": os.devnull, "ETCDMETA_CONTEXT": "", "XDG_CACHE_HOME": str(self._folder / "cache")}
         self._transcript = Transcript(client_environment(etcd) | private, out)
-        ages = [0] * DAYS_WITH_DATA + [days * DAY for days in range(1, DAYS_WITH_DATA)]
+        # The oldest day gets no further points, so that `_delete_shard_file` can lock a file without delaying writes.
+        ages = [0] * DAYS_WITH_DATA + [days * DAY for days in range(1, DAYS_WITH_DATA - 1)]
         hosts = [node.host for node in self._nodes[:3]]
         self._writer = Writer(hosts, "metrics", self._folder / "cpu.points", ages=ages, batch=25)
 
@@ -74,6 +78,7 @@ class Demo:
             self._add_fourth_node(watcher)
             watcher.stop()
             self._crash_node()
+            self._delete_shard_file()
             self._crash_etcd_leader()
         self._count_points()
         self._transcript.show("")
@@ -157,6 +162,33 @@ class Demo:
         self._writer.hosts = [node.host for node in self._nodes]
         self._show_more_writes()
 
+    def _delete_shard_file(self) -> None:
+        transcript, store = self._transcript, self._store
+        self._wait_until_all_serve()
+        oldest = min(store.snapshot().policy("metrics").groups(), key=lambda group: group.start)
+        shard = oldest.shards[0]
+        victim, other = (node for node in self._nodes if shard.owner(node.id) is not None)
+        file, good_file = (node.shards / f"{shard.id}.sqlite" for node in (victim, other))
+        points = read_shard_file(good_file)
+        transcript.explain(f"A file vanishes while node {victim.id} runs, and a client asks that node for its points.")
+        transcript.show("# Healing is too fast to watch, so the demo locks the good copy for a moment.", indent="# ")
+        with ThreadPoolExecutor(1) as client, lock_shard_file(good_file):
+            transcript.show_command(f"rm {file.relative_to(self._folder)}")
+            file.unlink()
+            reading = client.submit(_read_group, victim, oldest)
+            store.wait_for(lambda now: any(owner.damage for owner in now.shard(shard.id).owners), WAIT_TIMEOUT_SECONDS)
+            transcript.run("etcdmeta shard status", expect=(_DEGRADED,))
+        answer = reading.result()
+        if not answer.is_success:  # on a busy machine, the lock can last longer than a read may wait
+            answer = _read_group(victim, oldest)
+        found = points.intersection(answer.text.splitlines())
+        if found != points:
+            raise Defect(f"node {victim.id} returned {len(found)} of {len(points)} points: {str(answer)[:200]}")
+        transcript.explain(f"Node {other.id} answers the read instead, and node {victim.id} heals by itself.")
+        transcript.show(f"[reader] got all {len(points)} points of shard {shard.id}")
+        self._wait_until_all_serve()
+        transcript.run(f"etcdmeta history --shard {shard.id} --limit 3")
+
     def _crash_etcd_leader(self) -> None:
         transcript, etcd = self._transcript, self._etcd
         leader = etcd.leader(WAIT_TIMEOUT_SECONDS)
@@ -198,7 +230,7 @@ class Demo:
 
         def do_all_serve(snapshot: Snapshot) -> bool:
             are_live = all(snapshot.is_live(node.id) for node in snapshot.nodes())
-            return are_live and all(owner.serves for *_, owner in snapshot.shards_of(None))
+            return are_live and all(owner.has_intact_copy for *_, owner in snapshot.shards_of(None))
 
         self._store.read_consistent()
         self._store.wait_for(do_all_serve, WAIT_TIMEOUT_SECONDS)
@@ -217,3 +249,7 @@ class Demo:
         writer = self._writer
         counts = f"{writer.acknowledged:,} points acknowledged, {writer.unacknowledged:,} not"
         self._transcript.show(f"[writer] {counts}; longest pause {writer.longest_pause:.1f} s")
+
+
+def _read_group(node: ReferenceNode, group: ShardGroup) -> Answer:
+    return ask_node(node.host, f"/read?db=metrics&start={group.start}&end={group.end}", timeout=WAIT_TIMEOUT_SECONDS)
