@@ -1,5 +1,6 @@
-"""Write points to four reference nodes while shards move, and nodes, caches and etcd fail. Check all the time that
-every serving owner has every acknowledged point, and at the end that the cluster becomes OK by itself."""
+"""Write and read points on four reference nodes while shards move, files are damaged, and nodes, caches and etcd fail.
+Check all the time that every serving owner and every read has every acknowledged point and no wrong one, that each
+damage heals, and at the end that the cluster becomes OK by itself."""
 
 import argparse
 import logging
@@ -16,13 +17,14 @@ from pathlib import Path
 
 from etcdmeta import MetaStore, errors
 from etcdmeta.demo.nodes import reference_nodes
-from etcdmeta.demo.writer import Writer
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.durations import DAY
 from etcdmeta.testing.proxy import Proxy
 from tests.points_campaign import node as node_program
-from tests.points_campaign.checker import DATABASE, Checker, find_unsettled
+from tests.points_campaign.cells import format_cells, make_decks
+from tests.points_campaign.checker import DATABASE, Checker, RecordingWriter, find_unsettled
 from tests.points_campaign.faults import LANES, Faults
+from tests.points_campaign.stage import Stage
 
 ROUND_SECONDS = 300
 """Each round has a new cluster, because a check reads all points."""
@@ -34,8 +36,8 @@ NODE_OPTIONS = ("--ttl", "5", "--grace", "1")
 class Round:
     """One cluster, from its start to the last count."""
 
-    def __init__(self, folder, seed, options):
-        self.folder, self.seed, self.options = folder, seed, options
+    def __init__(self, folder, seed, options, decks):
+        self.folder, self.seed, self.options, self.decks = folder, seed, options, decks
         self.recovery_seconds = None
 
     def note(self, text):
@@ -56,7 +58,7 @@ class Round:
                 self._check_progress()
             self._wait_until_settled()  # the last writes may have marked an owner
             if not self.checker.findings:
-                self.checker.check_at_rest()
+                self.checker.check_at_rest(self.stage.nodes)
             self._collect_figures()
 
     def _start(self, resources):
@@ -77,20 +79,21 @@ class Round:
         self.store.create_database(DATABASE, replicas=replicas, group_duration="1d", timeout=60)
         # Each router has writers of its own, so that a stuck one does not spare the others.
         self.writers = [
-            Writer([node.host], DATABASE, log, ages=ages, interval=WRITE_SECONDS, seed=self.seed + node.id)
+            RecordingWriter([node.host], DATABASE, log, ages=ages, interval=WRITE_SECONDS, seed=self.seed + node.id)
             for node in nodes
             for name, ages in {"hot": [0], "old": [DAY, 2 * DAY]}.items()
             for log in [self.folder / f"{name}{node.id}.points"]
         ]
         self.checker = Checker(self.store, [w.log for w in self.writers], {node.id: node.shards for node in nodes})
-        self.faults = Faults(etcd, self.store, nodes, proxies, self.note)
+        self.stage = Stage(self.store, nodes, self.checker, self.note, self.options.patience)
+        self.faults = Faults(etcd, self.stage, proxies, self.decks)
 
     def _keep_checking(self, seconds):
         """Yields after each check, until the time is over or something is found."""
         end = time.monotonic() + seconds
         while not self.checker.findings and time.monotonic() < end:
             self.checker.check_running()
-            self.checker.findings += self.faults.find_crashes()
+            self.checker.findings.extend(self.faults.find_crashes())
             yield
 
     def _check_progress(self):
@@ -126,20 +129,28 @@ class Round:
             marks=commands["mark missed writes"],
             catch_ups=commands["begin catch-up"],
             copies=commands["finish copy"],
+            damage_reports=commands["report damage"],
         )
 
 
 def print_figures(rounds, seconds):
     total = sum((each.figures for each in rounds), Counter())
-    events = sum((each.faults.counts for each in rounds), Counter())
+    events = sum((each.stage.counts for each in rounds), Counter())
+    cells = sum((each.stage.cells for each in rounds), Counter())
     recoveries = ("not seen" if each.recovery_seconds is None else f"{each.recovery_seconds:.0f} s" for each in rounds)
     print(
         f"points:   {total['acknowledged']:,} acknowledged, {total['missing']:,} missing on a serving owner; "
-        f"{total['unacknowledged']:,} not acknowledged",
+        f"{total['unacknowledged']:,} not acknowledged; {total['wrong']:,} wrong in a read or a file",
+        f"reads:    {total['reads']:,} answered, {total['refused reads']:,} refused",
+        f"excused:  {total['excused reads']} incomplete reads and {total['excused copies']} incomplete files, "
+        "between a fault without a trace and the next verification",
+        f"damage:   {cells.total()} faults of {len(cells)} kinds",
+        *(f"          {line}" for line in format_cells(cells)),
         f"events:   {', '.join(f'{count} {kind}' for kind, count in sorted(events.items())) or 'none'}",
-        f"commits:  {total['marks']} marks, {total['catch_ups']} catch-ups begun, {total['copies']} copies finished",
-        f"checks:   {total['checks']:,} of {total['files']:,} files; skipped: {total['unread']} locked or moved files, "
-        f"{total['checks without etcd']} checks without etcd",
+        f"commits:  {total['marks']} marks, {total['catch_ups']} catch-ups begun, {total['copies']} copies finished, "
+        f"{total['damage_reports']} reports of damage",
+        f"checks:   {total['checks']:,} of {total['files']:,} files; skipped: {total['unread']} locked, moved or "
+        f"damaged files, {total['checks without etcd']} checks without etcd",
         f"OK again: {', '.join(recoveries)} (for each round, after its last fault)",
         f"cost:     {seconds:.0f} s, {sum(os.times()[:4]) / seconds:.2f} cores",
         f"findings: {len(rounds[-1].checker.findings)}",
@@ -161,14 +172,15 @@ def main():
     add("--seed", type=int, default=secrets.randbits(32), help="determines the faults, but not how they interleave")
     add("--only", nargs="+", default=[], choices=LANES, help="cause only these events, with short rests")
     add("--without", choices=node_program.REMOVALS, help="remove a rule of the protocol: the run should fail")
-    add("--patience", type=positive, default=180.0, help="seconds for the cluster to become OK (default: 180)")
+    add("--patience", type=positive, default=180.0, help="seconds to heal, and to become OK (default: 180)")
     options = parser.parse_args()
     logging.getLogger("etcdmeta").setLevel(logging.ERROR)
     print(f"seed {options.seed}: repeat this run with --seed={options.seed}", flush=True)
     started, count, rounds = time.monotonic(), math.ceil(60 * options.minutes / ROUND_SECONDS), []
+    decks = make_decks(options.seed)
     for number in range(count):
         folder = Path(tempfile.mkdtemp(prefix="etcdmeta-points-"))
-        rounds.append(Round(folder, options.seed + number, options))
+        rounds.append(Round(folder, options.seed + number, options, decks))
         rounds[-1].run(60 * options.minutes / count)
         print(f"--- totals after round {number + 1} of {count}")
         print_figures(rounds, time.monotonic() - started)

@@ -1,12 +1,35 @@
-"""Judges a cluster by the writers' logs, etcd and the SQLite files."""
+"""Judges a cluster by the writers' logs, etcd, the SQLite files, and the answers to reads."""
 
+import sqlite3
+import threading
+import time
 from collections import Counter
+from contextlib import suppress
 
 from etcdmeta import errors
-from etcdmeta.demo.census import count_points
+from etcdmeta.demo.census import count_points, read_logs, read_shard_file
+from etcdmeta.demo.writer import Writer, ask_node
 from etcdmeta.model.states import OwnerStatus
 
 DATABASE = "points"
+READ_TIMEOUT_SECONDS = 10.0
+
+
+class RecordingWriter(Writer):
+    """Also logs each point before it is sent, because a node may have one that was never acknowledged."""
+
+    def __enter__(self):
+        log_of_sent(self.log).touch()
+        return super().__enter__()
+
+    def _post(self, lines):
+        with log_of_sent(self.log).open("a") as log:
+            log.write(lines)
+        return super()._post(lines)
+
+
+def log_of_sent(log):
+    return log.with_suffix(".sent")
 
 
 class Checker:
@@ -16,26 +39,94 @@ class Checker:
         self.store, self.logs, self.folders = store, logs, folders
         self.findings = []
         self.figures = Counter()
+        self.injuries = []
+        self.files_lock = threading.Lock()
+        """Hold it to add an `Injury` and damage the file: closing a file drops this process's SQLite locks on it."""
 
     def check_running(self):
         """During faults: what cannot be read now is left to a later check."""
         try:
-            self._count(lock_timeout=0.2)
+            self._check_disks(lock_timeout=0.2)
         except (errors.Unavailable, errors.WaitTimedOut):
             self.figures["checks without etcd"] += 1
 
-    def check_at_rest(self):
-        census = self._count(lock_timeout=30)
+    def check_at_rest(self, nodes=()):
+        """Each of the ``nodes`` must answer a read."""
+        census = self._check_disks(lock_timeout=30)
         if not census.lost and (census.unread or not census.acknowledged):
             self.findings.append(f"the last count proves nothing: {census}")
+        for node in nodes:
+            if not (answer := self.check_read(node, timeout=60)).is_success:
+                self.findings.append(f"node {node.id} refuses a read at rest: {answer}")
 
-    def _count(self, lock_timeout):
-        census = count_points(self.store, DATABASE, self.logs, self.folders, lock_timeout=lock_timeout)
+    def _check_disks(self, lock_timeout):
+        with self.files_lock:
+            injuries = self._list_injuries_since(time.monotonic())
+            damaged = {injury.copy for injury in injuries}
+            census = count_points(
+                self.store, DATABASE, self.logs, self.folders, lock_timeout=lock_timeout, damaged=damaged
+            )
+            stored = census.stored | self._read_other_files(damaged | census.stored.keys(), lock_timeout)
+        for copy in [copy for copy in census.missing if any(injury.excuses_copy(*copy) for injury in injuries)]:
+            self.figures["excused copies"] += 1
+            del census.missing[copy]
         self.figures.update(checks=1, files=census.copies, unread=len(census.unread))
         self.figures["missing"] = max(self.figures["missing"], census.lost)
         if census.lost:
             self.findings.append(f"generation {census.generation}: {census}")
+        sent = self._read_sent()
+        for (shard_id, node_id), points in sorted(stored.items()):
+            self._check_sent(points - sent, f"the file of shard {shard_id} on node {node_id}")
         return census
+
+    def _read_other_files(self, skipped, lock_timeout):
+        """Damage must not reach the target of a copy, a failed owner or a former one either."""
+        stored = {}
+        for node_id, folder in self.folders.items():
+            for path in folder.glob("*.sqlite"):
+                if (copy := (int(path.stem), node_id)) not in skipped:
+                    with suppress(sqlite3.Error):
+                        stored[copy] = read_shard_file(path, lock_timeout)
+        return stored
+
+    def check_read(self, node, dice=None, timeout=READ_TIMEOUT_SECONDS):
+        """Reads all points through a node, or with ``dice`` those of some time range. The node may refuse."""
+        began, expected, path = time.monotonic(), read_logs(self.logs), f"/read?db={DATABASE}"
+        if dice is not None and expected:
+            start, end = sorted(dice.choices([_time_of(point) for point in expected], k=2))
+            expected = {point for point in expected if start <= _time_of(point) < end}
+            path += f"&start={start}&end={end}"
+        answer = ask_node(node.host, path, timeout=timeout)
+        self.figures["reads" if answer.is_success else "refused reads"] += 1
+        if answer.is_success:
+            self.judge_read(f"{path} of node {node.id}", set(answer.text.splitlines()), expected, began)
+        return answer
+
+    def judge_read(self, name, found, expected, began):
+        """``expected``: what was acknowledged at ``began``, when the read began."""
+        self._check_sent(found - self._read_sent(), name)
+        lacking = expected - found
+        excused = set().union(*(injury.find_excused(lacking) for injury in self._list_injuries_since(began)))
+        self.figures["excused reads"] += bool(excused)
+        if lacking := lacking - excused:
+            self.findings.append(f"{name} lacks {len(lacking):,} acknowledged points, such as: {min(lacking)}")
+
+    def _list_injuries_since(self, moment):
+        return [injury for injury in self.injuries if injury.ended_at >= moment]
+
+    def _read_sent(self):
+        """Call it after reading the points, because the writers continue."""
+        return read_logs(map(log_of_sent, self.logs))
+
+    def _check_sent(self, invented, where):
+        """No point is sent twice, so a wrong value is a point that nobody has sent, too."""
+        if invented:
+            self.figures["wrong"] += len(invented)
+            self.findings.append(f"{where} has {len(invented):,} points that nobody sent, such as: {min(invented)!r}")
+
+
+def _time_of(point):
+    return int(point.rpartition(" ")[2])
 
 
 def find_unsettled(snapshot):
@@ -44,7 +135,8 @@ def find_unsettled(snapshot):
     found += [f"plan {plan.id} is {plan.state} {plan.note}".strip() for plan in snapshot.plans() if plan.is_active]
     policy = snapshot.policy(DATABASE)
     for shard in (shard for group in policy.groups() for shard in group.shards):
-        if len(shard.owners) < policy.replicas or any(owner.status != OwnerStatus.ACTIVE for owner in shard.owners):
-            owners = ", ".join(f"n{owner.node_id} {owner.status} {owner.reason}".strip() for owner in shard.owners)
+        are_ok = all(owner.status == OwnerStatus.ACTIVE and not owner.damage for owner in shard.owners)
+        if len(shard.owners) < policy.replicas or not are_ok:
+            owners = ", ".join(f"n{o.node_id} {o.status} {o.damage or o.reason}".strip() for o in shard.owners)
             found.append(f"shard {shard.id} has {owners}")
     return found

@@ -1,46 +1,71 @@
 """What happens to the cluster. Each lane causes one event after the other, and the lanes overlap."""
 
 import random
-import threading
 import time
-from collections import Counter
+import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 from etcdmeta import errors
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement.planners import plan_decommission
 from etcdmeta.placement.rebalance import plan_rebalance
+from tests.points_campaign.node_damage import NodeDamage
+from tests.points_campaign.shard_damage import ShardDamage
+from tests.points_campaign.stage import Aborted, Finding
 
-LANES = {"move": 3, "kill": 55, "pause": 25, "lag": 12, "etcd": 40, "truncate": 200}
+LANES = {
+    "move": 3,
+    "kill": 55,
+    "pause": 25,
+    "lag": 12,
+    "etcd": 40,
+    "truncate": 200,
+    "shard-file": 3,
+    "gate-file": 50,
+    "agent-file": 30,
+}
 """The longest rest between two events, in seconds."""
 TARGETED_REST = 4
+READ_REST = 3
 
 
 class Faults:
     """``proxies``: by node, those through which it reaches etcd. A node without any lags when its agent does."""
 
-    def __init__(self, etcd, store, nodes, proxies, note):
-        self.etcd, self.store, self.nodes, self.proxies, self.note = etcd, store, nodes, proxies, note
-        self.counts = Counter()
-        self._busy = {node: threading.Lock() for node in nodes}
-        self._stopping = threading.Event()
+    def __init__(self, etcd, stage, proxies, decks):
+        self.etcd, self.stage, self.proxies = etcd, stage, proxies
+        self.store, self.nodes = stage.store, stage.nodes
+        self._events = {
+            "move": self._move,
+            "kill": self._kill,
+            "pause": self._pause,
+            "lag": self._lag,
+            "etcd": self._etcd,
+            "truncate": self._truncate,
+            "shard-file": ShardDamage(stage, decks["shard-file"], keepers=list(proxies)).cause,
+            "gate-file": NodeDamage(stage, decks["gate-file"]).cause,
+            "agent-file": NodeDamage(stage, decks["agent-file"]).cause,
+            "read": self._read,
+        }
 
     @contextmanager
     def running(self, seed, only):
-        """After the block every fault is healed. Plans are left as they are."""
-        lanes = dict.fromkeys(only, TARGETED_REST) or LANES
+        """After the block every fault is healed, or there is a finding. Plans are left as they are."""
+        lanes = (dict.fromkeys(only, TARGETED_REST) or LANES) | {"read": READ_REST}
         with ThreadPoolExecutor(len(lanes)) as threads:
             try:
-                running = [threads.submit(self._run_lane, name, rest, seed) for name, rest in lanes.items()]
+                for name, rest in lanes.items():
+                    threads.submit(self._run_lane, name, rest, seed)
                 yield
+            except BaseException:
+                self.stage.is_interrupted = True
+                raise
             finally:
-                self._stopping.set()
-        for lane in running:
-            lane.result()
+                self.stage.stopping.set()
 
     def find_crashes(self):
-        for node, lock in self._busy.items():
+        for node, lock in self.stage.busy.items():
             if lock.acquire(blocking=False):
                 is_running = node.is_running
                 lock.release()
@@ -48,21 +73,27 @@ class Faults:
                     yield f"node {node.id} ended by itself: {node.output()[-500:]}"
 
     def _run_lane(self, name, rest, seed):
-        dice = random.Random(f"{seed} {name}")
-        while not self._stopping.wait(dice.uniform(0, rest)):
-            getattr(self, f"_{name}")(dice)
+        dice, findings = random.Random(f"{seed} {name}"), self.stage.checker.findings
+        try:
+            while not self.stage.stopping.wait(dice.uniform(0, rest)):
+                self._events[name](dice)
+        except Aborted:
+            pass
+        except Finding as finding:
+            findings.append(str(finding))
+        except Exception:  # noqa: BLE001 - the round must not go on without this lane
+            findings.append(f"the lane {name} has failed: {traceback.format_exc()}")
 
-    def _count(self, kind, detail):
-        self.counts[kind] += 1
-        self.note(f"{kind}: {detail}")
+    def _read(self, dice):
+        self.stage.checker.check_read(dice.choice(self.nodes), dice.choice((dice, None)))
 
     def _last(self, kind, victim, seconds):
-        self._count(kind, f"{victim} for {seconds:.1f} s")
-        self._stopping.wait(seconds)
+        self.stage.count(kind, f"{victim} for {seconds:.1f} s")
+        self.stage.stopping.wait(seconds)
 
     def _kill(self, dice):
         node = dice.choice(self.nodes)
-        with self._busy[node]:
+        with self.stage.busy[node]:
             if node.is_running:  # a restart must not hide a crash
                 node.kill()
                 self._last("kill -9", f"node {node.id}", dice.uniform(0, 5))
@@ -73,7 +104,7 @@ class Faults:
     def _pause(self, dice):
         """Shorter or longer than the timeout of a send, and than the node's lease."""
         node = dice.choice(self.nodes)
-        with self._busy[node]:
+        with self.stage.busy[node]:
             node.pause()
             self._last("SIGSTOP", f"node {node.id}", dice.uniform(1, 8))
             node.resume()
@@ -82,11 +113,14 @@ class Faults:
         """The nodes hear nothing from etcd, but their requests arrive, and clients and other nodes reach them."""
         nodes = dice.sample(list(self.proxies), dice.choice((1, 1, 2)))
         proxies = [proxy for node in nodes for proxy in self.proxies[node]]
-        for proxy in proxies:
-            proxy.hold_answers()
-        self._last("lagging cache", f"nodes {[node.id for node in nodes]}", dice.uniform(1, 7))
-        for proxy in proxies:
-            proxy.heal()
+        with ExitStack() as links:
+            for node in nodes:
+                links.enter_context(self.stage.link[node])
+            for proxy in proxies:
+                proxy.hold_answers()
+            self._last("lagging cache", f"nodes {[node.id for node in nodes]}", dice.uniform(1, 7))
+            for proxy in proxies:
+                proxy.heal()
 
     def _etcd(self, dice):
         leader, is_killed = self.etcd.leader(60), dice.random() < 0.5
@@ -105,7 +139,7 @@ class Faults:
     def _truncate(self, _dice):
         with self._as_operator():
             self.store.truncate_shard_groups(time.time_ns())
-            self._count("truncation", "the hot groups end now")
+            self.stage.count("truncation", "the hot groups end now")
 
     def _move(self, dice):
         """Drain a node, take it back and rebalance, and so on. Some plans are aborted on their way."""
@@ -120,10 +154,10 @@ class Faults:
                 kind, draft = "drain", plan_decommission(snapshot, [dice.choice(self.nodes).id])
             if draft.moves:
                 plan = self.store.start_plan(self.store.propose(draft).id)
-                self._count(kind, f"plan {plan.id}, {plan.moves} moves")
-                if dice.random() < 0.2 and not self._stopping.wait(dice.uniform(0, 4)):
+                self.stage.count(kind, f"plan {plan.id}, {plan.moves} moves")
+                if dice.random() < 0.2 and not self.stage.stopping.wait(dice.uniform(0, 4)):
                     self.store.abort_plan(plan.id)
-                    self._count("abort", f"plan {plan.id}")
+                    self.stage.count("abort", f"plan {plan.id}")
 
     @contextmanager
     def _as_operator(self):
@@ -132,4 +166,4 @@ class Faults:
         except errors.Defect:
             raise
         except errors.EtcdMetaError as error:
-            self.note(f"the operator's command failed: {error.message}")
+            self.stage.note(f"the operator's command failed: {error.message}")

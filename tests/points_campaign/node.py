@@ -1,18 +1,22 @@
 """The reference node as the campaign runs it: ``python node.py [--without RULE] OPTIONS``.
 
-Its copies pause, as if shards were large, so that writes and faults fall into them. ``--without`` breaks the protocol,
-to see that the campaign notices. `patch` fails if what it replaces was renamed.
+Its copies and salvages pause, as if shards were large, so that writes and faults fall into them. ``--without`` breaks
+the protocol, to see that the campaign notices. `patch` fails if what it replaces was renamed.
 """
 
 import asyncio
 import random
 import sys
+import time
 from unittest.mock import patch
 
 from etcdmeta import errors
 from etcdmeta.model.routing import Route
+from etcdmeta.node import checked_storage, shards
+from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.reference import main
+from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Destination, gate
 from etcdmeta.replication.write import Write
 from etcdmeta.services.catching_up import CatchingUp
@@ -28,6 +32,18 @@ async def copy_slowly(copy, transfer, job):
     await asyncio.sleep(random.uniform(0, 0.3))
     await copy(transfer, job)
     await asyncio.sleep(random.choice((0, 1, 2)))
+
+
+def salvage_slowly(salvage, *arguments):
+    for _ in salvage(*arguments):
+        time.sleep(0.2)
+        yield
+
+
+def set_aside_slowly(set_aside, storage, shard_id):
+    time.sleep(0.2)
+    set_aside(storage, shard_id)
+    time.sleep(0.3)
 
 
 def skip_copying_owners():
@@ -73,6 +89,27 @@ def never_return():
     wrap(CatchingUp, "find_next", lambda *_: None)
 
 
+def trust_every_row():
+    wrap(checked_storage, "is_intact", lambda *_: True)
+
+
+def create_lost_files():
+    def begin(original, storage, shard_id):
+        storage.create(shard_id)
+        return original(storage, shard_id)
+
+    wrap(Storage, "_transaction", begin)
+    wrap(checked_storage.CheckedStorage, "_require_rows", lambda *_: None)
+
+
+def never_salvage():
+    wrap(shards, "salvage", lambda *_: iter(()))
+
+
+def share_nothing():
+    wrap(RowSharing, "_repair", lambda *_: asyncio.sleep(0))
+
+
 REMOVALS = {
     "write-to-all": skip_copying_owners,
     "mark": acknowledge_without_mark,
@@ -80,11 +117,17 @@ REMOVALS = {
     "merge": replace_the_file,
     "return-by-copying": return_without_copy,
     "return": never_return,
+    "checksums": trust_every_row,
+    "notice-loss": create_lost_files,
+    "salvage": never_salvage,
+    "share": share_nothing,
 }
 
 if __name__ == "__main__":
     sys.argv.append("--no-sync")  # an agent that follows etcd's member list might find a way around its proxies
     wrap(RowTransfer, "copy", copy_slowly)
+    wrap(shards, "salvage", salvage_slowly)
+    wrap(Storage, "set_aside", set_aside_slowly)
     if sys.argv[1] == "--without":
         REMOVALS[sys.argv[2]]()
         del sys.argv[1:3]

@@ -1,28 +1,47 @@
 """The checker, on metadata and files that the tests make. No node runs."""
 
 import sqlite3
+import time
 from contextlib import closing
 
 import pytest
 
+from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.demo import census
 from etcdmeta.node import Row
 from etcdmeta.reference.storage import Storage
-from tests.points_campaign.checker import DATABASE, Checker, find_unsettled
+from tests.points_campaign.checker import DATABASE, Checker, find_unsettled, log_of_sent
+from tests.points_campaign.injuries import Injury
 
 
 @pytest.fixture
 def checker(meta_store, tmp_path):
-    """Shard 1 is on the nodes 1 and 2. The points 10 and 20 are acknowledged, and node 1 has them."""
+    """Shard 1 is on the nodes 1 and 2. The points 10 and 20 are acknowledged, and node 1 has them. 30 was only sent."""
     for host in ("a:1", "b:1"):
         meta_store.add_node(host)
     meta_store.create_database(DATABASE, replicas=2)
     meta_store.create_shard_group(DATABASE, "autogen", 10)
     log = tmp_path / "m.points"
     log.write_text("m,host=a n=1i 10\nm,host=a n=1i 20\nm,host=a n=1i 3")  # the last line is being written
+    log_of_sent(log).write_text("".join(f"{point}\n" for point in points(10, 20, 30)))
     checker = Checker(meta_store, [log], {node: tmp_path / str(node) for node in (1, 2)})
     put(checker, 1, [10, 20])
     return checker
+
+
+def points(*times):
+    return {f"m,host=a n=1i {at}" for at in times}
+
+
+def injure(checker, *, victim, keeper, may_lack_rows):
+    injury = Injury(checker.store.snapshot().group_of_shard(1), 1, victim, keeper, may_lack_rows)
+    checker.injuries.append(injury)
+    return injury
+
+
+def take_findings(checker):
+    findings, checker.findings = checker.findings, []
+    return " ".join(findings)
 
 
 def put(checker, node, times, value="1i", shard=1):
@@ -31,21 +50,21 @@ def put(checker, node, times, value="1i", shard=1):
     storage.merge(shard, [Row(time, "m,host=a", "n", 0, value) for time in times])
 
 
-@pytest.mark.parametrize(
-    ("stored", "missing"),
-    [
+def test_each_owner_needs_each_point(checker, tmp_path):
+    """The cases share the metadata, which takes most of the time."""
+    cases = [
         ({"times": [10, 20]}, 0),
         ({"times": [10, 20, 30]}, 0),
         ({"times": [10, 30]}, 1),
         ({"times": []}, 2),
         ({"times": [10, 20], "value": "2i"}, 2),
         ({"times": [10, 20], "shard": 7}, 2),
-    ],
-)
-def test_each_owner_needs_each_point(checker, stored, missing):
-    put(checker, 2, **stored)
-    checker.check_at_rest()
-    assert (checker.figures["missing"], bool(checker.findings)) == (missing, bool(missing))
+    ]
+    for number, (stored, missing) in enumerate(cases):
+        fresh = Checker(checker.store, checker.logs, checker.folders | {2: tmp_path / f"case-{number}"})
+        put(fresh, 2, **stored)
+        fresh.check_at_rest()
+        assert (fresh.figures["missing"], bool(fresh.findings)) == (missing, bool(missing)), stored
 
 
 def test_a_hole_that_is_filled_later_stays_a_finding(checker):
@@ -66,6 +85,48 @@ def test_a_failed_owner_may_have_holes_but_is_not_ok(checker, meta_store):
     meta_store.fail_owner(1, 1, "away", force=True)
     checker.check_running()
     assert "no node serves 2" in checker.findings[0]
+
+
+def test_damage_must_stay_on_its_victim_and_end(checker, meta_store):
+    put(checker, 2, [10, 40])
+    injury = injure(checker, victim=2, keeper=1, may_lack_rows=False)
+    checker.check_running()
+    assert take_findings(checker) == ""
+    injury.end()
+    meta_store.fail_owner(1, 2, "away")
+    checker.check_running()
+    assert "shard 1 on node 2 has 1 points that nobody sent, such as: 'm,host=a n=1i 40'" in take_findings(checker)
+
+
+def test_only_a_fault_without_a_trace_excuses_missing_points(checker):
+    put(checker, 2, [10])
+    began = time.monotonic()
+
+    def judge(found, since=began):
+        checker.check_running()
+        checker.judge_read("a read", found, points(10, 20), since)
+        return take_findings(checker)
+
+    injury = injure(checker, victim=3, keeper=1, may_lack_rows=False)
+    assert "node 2 serves shard 1 without 1" in judge(points(10, 20))
+    assert "a read lacks 1 acknowledged" in judge(points(10))
+    injury.may_lack_rows = True
+    assert judge(points(10, 30)) == ""
+    assert "a read has 1 points that nobody sent" in judge({"m,host=a n=2i 10"})
+    injury.keeper = 2
+    assert "node 2 serves shard 1 without 1" in judge(points(10))
+    injury.end()
+    assert "a read lacks" not in judge(points(10))
+    assert "a read lacks" in judge(points(10), since=injury.ended_at + 1)
+
+
+def test_a_damaged_last_copy_is_neither_counted_nor_ok(checker, meta_store):
+    meta_store.fail_owner(1, 2, "away")
+    meta_store.execute(ReportDamage(shard_id=1, node_id=1, reason="its file is corrupt"))
+    Storage(checker.folders[1]).set_aside(1)
+    checker.check_at_rest()
+    assert "shard 1 on node 1 was not read: the copy is damaged" in take_findings(checker)
+    assert "n1 active its file is corrupt" in find_unsettled(meta_store.snapshot())[0]
 
 
 def test_an_owner_may_leave_during_a_check(checker, meta_store, monkeypatch):

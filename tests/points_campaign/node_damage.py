@@ -1,0 +1,138 @@
+"""The lanes ``gate-file`` and ``agent-file``: damage a file that a node reads only at its start, and restart it."""
+
+import json
+from collections import defaultdict
+from contextlib import nullcontext, suppress
+
+from etcdmeta.agent.datadir import CACHE_FILE, IDENTITY_FILE, load_identity
+from etcdmeta.errors import ConfigurationInvalid, Defect
+from etcdmeta.store.cache_file import parse_cache_file
+from tests.damage import faults
+from tests.points_campaign.stage import Finding, end_process
+
+_PATHS = {"gate": "shards/gate", "identity": f"agent/{IDENTITY_FILE}", "cache": f"agent/{CACHE_FILE}"}
+_WAY_OUT = "--shard-files"
+
+
+class NodeDamage:
+    """One lane. No other one may damage the files of its deck."""
+
+    def __init__(self, stage, deck):
+        self._stage, self._deck = stage, deck
+        self._versions = defaultdict(list)
+        """The earlier contents of each path."""
+
+    def cause(self, dice):
+        """Does nothing if the chosen node may not be damaged now."""
+        stage, cell, node = self._stage, self._deck.top(), dice.choice(self._stage.nodes)
+        path = node.folder / _PATHS[cell.file]
+        # After the loss of its gate's file, a node gives up its copies. One of them might be the keeper's.
+        with stage.storage if cell.file == "gate" else nullcontext(), stage.holding(node):
+            if stage.stopping.is_set() or not path.exists():
+                return
+            self._remember_files(cell.file)
+            if cell.file == "gate" and not _may_damage_gate(stage.store.latest(), node):
+                return
+            older = self._choose_older(cell.file, path, dice)
+            if cell.fault == faults.OLDER_VERSION and older is None:
+                return
+            self._deck.discard()
+            has_healed = self._make_check(cell.file, node, path, older)
+            if not cell.is_running:
+                end_process(node, dice)
+            stage.count_cell(cell, node, faults.inflict(cell.fault, path, dice, older))
+            if cell.is_running:
+                stage.stopping.wait(dice.uniform(0, 6))
+                end_process(node, dice)
+            self._start(node, cell.file)
+            stage.wait_until(has_healed, f"{path} has not healed")
+            stage.count("healed at a start", path)
+
+    def _remember_files(self, file):
+        for path in (node.folder / _PATHS[file] for node in self._stage.nodes):
+            with suppress(FileNotFoundError):
+                self._versions[path].append(path.read_bytes())
+
+    def _choose_older(self, file, path, dice):
+        content = path.read_bytes()
+        if file == "identity":  # it has had only one other content: from before the node joined
+            return json.dumps(json.loads(content) | {"nodeId": "0", "clusterId": "0", "cluster": ""}).encode()
+        others = [version for version in self._versions[path] if version != content]
+        return dice.choice(others) if others else None
+
+    def _make_check(self, file, node, path, older):
+        """Call it before the fault. The result says whether the damage has healed."""
+        match file:
+            case "gate":
+                starts = _count_starts(self._stage.store.latest(), node)
+                return lambda: self._has_gate_healed(node, starts)
+            case "identity":
+                identity = load_identity(path)
+                return lambda: _has_identity(path, identity)
+            case _:
+                return lambda: _has_new_cache(path, older)
+
+    def _has_gate_healed(self, node, starts_before):
+        """A node counts its start in a new file, after it has stepped back if the old one was from an earlier start."""
+        stage = self._stage
+        stage.accept_damage_of_last_copies()
+        snapshot = stage.store.read_consistent()
+        is_damaged = any(owner.damage for *_, owner in snapshot.shards_of(node.id))
+        is_damage_unreported = any(node.shards.glob("gate.damaged/*"))
+        return _count_starts(snapshot, node) > starts_before and not (is_damaged or is_damage_unreported)
+
+    def _start(self, node, file):
+        """If the node refuses, it must name the one thing to do, and that must work."""
+        stage, node_id = self._stage, node.id
+        if not _try_to_start(node):
+            if file != "gate" or _WAY_OUT not in node.output():
+                raise Finding(f"node {node_id} does not start, and names no way out: {node.last_output()}")
+            # Both answers are true to the advice, but "lost" would give up a last serving copy.
+            stage.wait_until(stage.store.read_consistent, "etcd does not answer")
+            answer = "lost" if _can_others_serve(stage.store.latest(), node) else "intact"
+            stage.count(f"start with {_WAY_OUT} {answer}", f"node {node_id}")
+            if not _try_to_start(node, _WAY_OUT, answer):
+                raise Finding(f"node {node_id} does not start with {_WAY_OUT} {answer}: {node.last_output()}")
+        if node.id != node_id:
+            raise Finding(f"node {node_id} has started as node {node.id}")
+
+
+def _try_to_start(node, *options):
+    """The ``options`` apply only to this start."""
+    usual = node.arguments
+    node.arguments = [*usual, *options]
+    try:
+        node.start()
+    except Defect:
+        return False
+    finally:
+        node.arguments = usual
+    return True
+
+
+def _may_damage_gate(snapshot, node):
+    """A node without shards would simply make a new file."""
+    return any(owner.serves for *_, owner in snapshot.shards_of(node.id)) and _can_others_serve(snapshot, node)
+
+
+def _can_others_serve(snapshot, node):
+    shards = (shard for _, shard, _ in snapshot.shards_of(node.id))
+    return all(any(owner.node_id != node.id for owner in shard.intact_owners()) for shard in shards)
+
+
+def _count_starts(snapshot, node):
+    record = snapshot.verification(node.id)
+    return 0 if record is None else record.starts
+
+
+def _has_identity(path, identity):
+    with suppress(ConfigurationInvalid):
+        return load_identity(path) == identity
+    return False
+
+
+def _has_new_cache(path, older):
+    with suppress(OSError):
+        content = path.read_bytes()
+        return content != older and parse_cache_file(content) is not None
+    return False
