@@ -308,8 +308,8 @@ def _force_best_copy(status: ShardStatus, condition: str) -> list[Advice]:
         record = owner.record
         served_until_failure = record.source is None
         was_complete = served_until_failure or (record.is_catching_up and record.has_served)
-        # An owner that only missed writes has an intact disk.
-        return was_complete, not record.damage, record.is_catching_up, served_until_failure, record.since or 0
+        # An owner that only missed writes has an intact disk. A damaged one has more than one that lost its files.
+        return was_complete, record.is_catching_up, not record.damage, served_until_failure, record.since or 0
 
     failed = [o for o in status.owners if o.status == OwnerStatus.FAILED and o.availability not in _UNREACHABLE]
     if not failed:

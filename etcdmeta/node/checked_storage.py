@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -14,6 +15,9 @@ from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
 from etcdmeta.node.storage import ShardStorage
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
+
+_PAUSE_PER_LISTING = 10
+"""After an error, the shards are not listed again for so many times as long as that took."""
 
 
 class CheckedStorage:
@@ -34,6 +38,7 @@ class CheckedStorage:
         self._has_rows: dict[int, bool] = {}
         """For each shard that this process has opened."""
         self._failed: set[int] = set()
+        self._next_listing = 0.0
 
     def has_failed(self, shard_id: int) -> bool:
         """Whether this process has found damage in the shard's present files."""
@@ -118,9 +123,11 @@ class CheckedStorage:
             self._has_rows.pop(shard_id, None)  # a write must not make it look complete again
             raise self._report(shard_id, "it had rows, and is empty now")
 
-    def digest(self, shard_id: int, after: RowKey, counts: Sequence[int]) -> list[RowDigest]:
-        """See `ShardStorage.digests`."""
+    def digest(self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool) -> list[RowDigest]:
+        """See `ShardStorage.digests`. ``checks_rows``: the same digests are made from rows that were checked."""
         self.open(shard_id)
+        if checks_rows:
+            return list(digest_scans(partial(self.scan, shard_id), RowDigest.for_copy, after, counts))
         digests: list[RowDigest] = []
         with self._noticing_damage(shard_id, is_reading=True):
             for digest in self.storage.digests(shard_id, after, counts):
@@ -184,11 +191,21 @@ class CheckedStorage:
             code = error.errno if isinstance(error, OSError) else None
             if is_reading and code in READ_ERRORS:
                 reason = "its files cannot be read"
-            elif not may_be_missing and code in (None, errno.ENOENT) and shard_id not in self.list_ids():
+            elif not may_be_missing and code in (None, errno.ENOENT) and self._has_vanished(shard_id):
                 reason = "its files are missing"
             else:
                 raise
             raise self._report(shard_id, reason) from error
+
+    def _has_vanished(self, shard_id: int) -> bool:
+        """False if that is unknown. On a full disk each write fails, and must not list all shards."""
+        began = time.monotonic()
+        if began < self._next_listing:
+            return False
+        if shard_id not in self.list_ids():
+            return True
+        self._next_listing = began + _PAUSE_PER_LISTING * (time.monotonic() - began)
+        return False
 
     def _report(self, shard_id: int, reason: str) -> ShardDamaged:
         self._failed.add(shard_id)
@@ -212,9 +229,9 @@ def _check_page(shard_id: int, rows: Sequence[Row], after: RowKey, end: int) -> 
         raise _out_of_order(shard_id, misplaced.time)
 
 
-def _out_of_order(shard_id: int, time: int) -> ShardDamaged:
+def _out_of_order(shard_id: int, at: int) -> ShardDamaged:
     return ShardDamaged(
-        f"scan() returned a row at the time {time} out of order",
+        f"scan() returned a row at the time {at} out of order",
         value=shard_id,
         rule="it returns each key once, ordered by time, series and field, with key > after and time < end",
         remedy="check the disk, and the order in the storage",

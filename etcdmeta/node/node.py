@@ -238,11 +238,11 @@ class DatabaseNode(Agent):
         open_gate = partial(Gate, store, node_id, self._gate_file, shard_files=self._shard_files)
         gate = self._gate = await run_in_daemon_thread(open_gate)
         guarded = GuardedShards(gate, shards)
-        peers = Peers(node_id, guarded, certificates)
+        peers = Peers(node_id, guarded, certificates, lambda other: store.latest().verification(other) is not None)
         parts.push_async_callback(peers.close)
 
         look_every = min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace))
-        transfer = RowTransfer(shards, peers)
+        transfer = RowTransfer(store, node_id, shards, peers)
         copying = Copying(
             store,
             node_id,

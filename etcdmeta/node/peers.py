@@ -30,24 +30,29 @@ from etcdmeta.replication import Destination, remote_error
 
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
 _MAX_ERROR_BYTES = 4096
+_UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 _COMPARING_PATHS = (wire.READ_DIFFERENCES_PATH, wire.EXPORT_DIFFERENCES_PATH)
 
 
 class CannotCompare(Exception):
-    """The other node does not seem to know digests. It is of an older release, or in another language.
-
-    Such nodes refuse an unknown path in many ways, or just close the connection. If a fault is the cause, the plain
-    request that follows shows it.
-    """
+    """The other node does not know digests. It is of an older release, or in another language."""
 
 
 class Peers:
     """Reaches other nodes over the wire, and this node directly. Belongs to one event loop.
 
     Whichever node is asked, the methods raise only what `remote_error` returns. ``certificates``: for mutual TLS.
+    ``can_share``: whether a node has recorded that it takes part in verification.
     """
 
-    def __init__(self, node_id: int, own: GuardedShards, certificates: ServerCertificates | None) -> None:
+    def __init__(
+        self,
+        node_id: int,
+        own: GuardedShards,
+        certificates: ServerCertificates | None,
+        can_share: Callable[[int], bool],
+    ) -> None:
+        self._can_share = can_share
         self._node_id = node_id
         self._own = own
         self._certificates = certificates
@@ -125,7 +130,10 @@ class Peers:
         context = None if self._certificates is None else self._certificates.mutual_tls().client
         url = f"{'http' if context is None else 'https'}://{to.host}{path}?ticket={to.ticket}{query}"
         headers = {} if body is None else {"Content-Type": "application/json"}
-        has_answer = False
+        is_comparison, has_answer = path in _COMPARING_PATHS, False
+        # Older nodes refuse an unknown path in many ways, or hang up. From a newer one that is a fault, and a copy
+        # without digests would lose the checksums of its rows.
+        may_not_know_path = is_comparison and not self._can_share(to.node_id)
         try:
             async with self._session.request(
                 method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False
@@ -134,13 +142,15 @@ class Peers:
                 if response.status not in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
                     text = wire.decode_error_text(await response.content.read(_MAX_ERROR_BYTES))
                     reason = response.headers.get(wire.REASON_HEADER, "")
-                    if path in _COMPARING_PATHS and (response.status != HTTPStatus.SERVICE_UNAVAILABLE or not reason):
+                    is_refusal_of_gate = response.status == HTTPStatus.SERVICE_UNAVAILABLE and bool(reason)
+                    is_unknown_path = is_comparison and response.status in _UNKNOWN_PATH
+                    if is_unknown_path or (may_not_know_path and not is_refusal_of_gate):
                         raise CannotCompare
                     raise remote_error(reason, text or f"{to.host} answered {response.status} {reason}")
                 yield response
         except (ClientError, OSError, EOFError) as error:
             was_turned_away = not has_answer and not isinstance(error, ClientConnectorError | TimeoutError)
-            if path in _COMPARING_PATHS and was_turned_away:
+            if may_not_know_path and was_turned_away:
                 raise CannotCompare from error
             raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
 

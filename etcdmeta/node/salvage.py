@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gzip
 import logging
 import os
+import zlib
 from collections.abc import Generator, Iterable, Iterator
 from itertools import chain, islice
 from pathlib import Path
@@ -13,6 +15,8 @@ from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import wire
 from etcdmeta.node.checked_storage import CheckedStorage
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, is_intact, key_before
+from etcdmeta.node.storage import ShardStorage
+from etcdmeta.replication.markers import MarkerFolder
 from etcdmeta.store.cache_file import sync_folder
 
 log = logging.getLogger("etcdmeta.node")
@@ -65,28 +69,47 @@ def _read_behind_damage(checked: CheckedStorage, shard_id: int, after: RowKey) -
     return rows
 
 
-def salvage(checked: CheckedStorage, shard_id: int, page_rows: int) -> Steps:
+def salvage(checked: CheckedStorage, shard_id: int, page_rows: int, *, keeps_unchecked_rows: bool) -> Steps:
     """Leaves a shard that has only the valid rows, and takes writes.
 
     The rows wait in a file while the shard is replaced. So this can be interrupted at any point, and repeated.
     """
     rescued = checked.rescued.file(shard_id)
+    replaced = MarkerFolder(checked.rescued.path / "replaced")
     if not checked.rescued.has(shard_id):
         # After a restart, or if the whole disk was an older image, the files may turn out to be sound.
         for _ in () if checked.has_failed(shard_id) else _valid_pages(checked, shard_id, page_rows):
             yield
         if not checked.has_failed(shard_id):
             return
+        replaced.remove(shard_id)
         pages = chain(_valid_pages(checked, shard_id, page_rows), _recovered_pages(checked, shard_id, page_rows))
-        yield from _save_pages(rescued, pages)
-    checked.storage.set_aside(shard_id)
+        yield from _save_pages(rescued, pages if keeps_unchecked_rows else map(_without_unchecked_rows, pages))
+    # Only once, or each try on a full disk would set another unfinished shard aside.
+    if not replaced.has(shard_id):
+        checked.storage.set_aside(shard_id)
+        replaced.add(shard_id)
     checked.forget(shard_id)
-    checked.storage.create(shard_id)
-    for rows in _load_pages(rescued):
-        checked.storage.merge(shard_id, rows)
-        yield
+    try:
+        yield from _fill(checked.storage, shard_id, _load_pages(rescued))
+    except ShardDamaged:
+        replaced.remove(shard_id)
+        raise
     checked.rescued.remove(shard_id)
+    replaced.remove(shard_id)
     checked.scan(shard_id, FIRST_KEY, MAX_TIME, 1)  # records the shard if it has rows
+
+
+def _fill(storage: ShardStorage, shard_id: int, pages: Iterable[list[Row]]) -> Steps:
+    storage.create(shard_id)
+    for rows in pages:
+        if rows:
+            storage.merge(shard_id, rows)
+        yield
+
+
+def _without_unchecked_rows(rows: list[Row]) -> list[Row]:
+    return [row for row in rows if row.checksum is not None]
 
 
 def _valid_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
@@ -109,9 +132,10 @@ def _save_pages(path: Path, pages: Iterable[list[Row]]) -> Steps:
     unfinished = path.with_name("unfinished")  # one shard is salvaged at a time, so crashes leave at most one such file
     try:
         with unfinished.open("wb") as file:
-            for rows in pages:
-                file.write(wire.encode_checked_rows(rows) + b"\n")
-                yield
+            with gzip.open(file, "wb", compresslevel=1) as compressed:
+                for rows in pages:
+                    compressed.write(wire.encode_checked_rows(rows) + b"\n")
+                    yield
             file.flush()
             os.fsync(file.fileno())
         unfinished.replace(path)
@@ -121,11 +145,8 @@ def _save_pages(path: Path, pages: Iterable[list[Row]]) -> Steps:
 
 
 def _load_pages(path: Path) -> Iterator[list[Row]]:
-    with path.open("rb") as file:
-        for line in file:
-            try:
-                rows = wire.decode_checked_rows(line)
-            except PointsRefused:
-                log.warning("a part of %s is damaged, too; its rows are left out", path)
-            else:
-                yield rows
+    try:
+        with gzip.open(path, "rb") as file:
+            yield from map(wire.decode_checked_rows, file)
+    except (PointsRefused, gzip.BadGzipFile, EOFError, zlib.error):
+        log.warning("%s is damaged, too; the rest of its rows is left out", path)

@@ -107,18 +107,21 @@ class LocalShards:
             with suppress(ShardDamaged):
                 await self._call(shard_id, "scan", partial(self._checked.check_not_emptied, shard_id))
 
-    async def digest(self, shard_id: int, after: RowKey, counts: Sequence[int]) -> list[RowDigest]:
-        """See `ShardStorage.digests`. Creates the shard if it has never had rows."""
-        return await self._call(shard_id, "scan", partial(self._checked.digest, shard_id, after, counts))
+    async def digest(
+        self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool
+    ) -> list[RowDigest]:
+        """See `CheckedStorage.digest`. Creates the shard if it has never had rows."""
+        digest = partial(self._checked.digest, shard_id, after, counts, checks_rows=checks_rows)
+        return await self._call(shard_id, "scan", digest)
 
     async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
         """See `CheckedStorage.find_differences`."""
         find = partial(self._checked.find_differences, shard_id, comparison, checks_rows=checks_rows)
         return await self._call(shard_id, "scan", find)
 
-    async def salvage(self, shard_id: int) -> None:
+    async def salvage(self, shard_id: int, *, keeps_unchecked_rows: bool) -> None:
         """Removes the damaged parts of a shard."""
-        steps = salvage(self._checked, shard_id, PAGE_ROWS)
+        steps = salvage(self._checked, shard_id, PAGE_ROWS, keeps_unchecked_rows=keeps_unchecked_rows)
         async with self._lock(shard_id):
             while await self._run("salvage", shard_id, partial(next, steps, True)) is None:
                 pass

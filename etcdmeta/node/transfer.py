@@ -8,6 +8,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from etcdmeta.model.kept_files import find_owner
 from etcdmeta.node.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.owner import Pages
 from etcdmeta.node.peers import CannotCompare, Peers
@@ -17,6 +18,7 @@ from etcdmeta.node.sharing import RowSharing
 from etcdmeta.replication import Destination
 from etcdmeta.services.copying import CopyJob, ShardTransfer
 from etcdmeta.services.sharing import ShareJob, ShareResult
+from etcdmeta.store import MetaStore
 
 T = TypeVar("T")
 
@@ -27,7 +29,9 @@ _RANGES_PER_REQUEST = 64
 class RowTransfer(ShardTransfer):
     """Create it on the node's event loop. `Copying` has another one, so each method passes its work on."""
 
-    def __init__(self, shards: LocalShards, peers: Peers) -> None:
+    def __init__(self, store: MetaStore, node_id: int, shards: LocalShards, peers: Peers) -> None:
+        self._store = store
+        self._node_id = node_id
         self._shards = shards
         self._peers = peers
         self._loop = asyncio.get_running_loop()
@@ -42,7 +46,10 @@ class RowTransfer(ShardTransfer):
         return await _run_on(self._loop, self._shards.list_ids())
 
     async def salvage(self, shard_id: int) -> None:
-        await _run_on(self._loop, self._shards.salvage(shard_id))
+        # A row without a checksum may be the damaged one. It is kept only if no copy will bring it again.
+        owner = find_owner(self._store.latest(), self._node_id, shard_id)
+        is_last_copy = owner is not None and owner.serves
+        await _run_on(self._loop, self._shards.salvage(shard_id, keeps_unchecked_rows=is_last_copy))
 
     async def share(self, job: ShareJob) -> ShareResult:
         callers_loop = asyncio.get_running_loop()
@@ -66,7 +73,7 @@ class RowTransfer(ShardTransfer):
         """The rows of the ranges in which the source differs. Empty pages show that the comparison makes progress."""
         source = Destination(job.source.node_id, job.source.host, job.ticket)
         try:
-            async with aclosing(self._describe_own_rows(job.shard.id)) as comparisons:
+            async with aclosing(self._describe_own_rows(job)) as comparisons:
                 async for comparison in comparisons:
                     async with self._peers.export_differences(source, comparison) as differences:
                         async for rows in differences.pages:
@@ -77,20 +84,25 @@ class RowTransfer(ShardTransfer):
                 async for rows in pages:
                     yield rows
 
-    async def _describe_own_rows(self, shard_id: int) -> AsyncGenerator[Comparison, None]:
+    async def _describe_own_rows(self, job: CopyJob) -> AsyncGenerator[Comparison, None]:
         """Together, the comparisons cover all keys. Each is computed while the source works on the previous one."""
-        upcoming = asyncio.ensure_future(self._describe_part(shard_id, FIRST_KEY))
+        upcoming = asyncio.ensure_future(self._describe_part(job, FIRST_KEY))
         try:
             while not (comparison := await upcoming).to_end:
-                upcoming = asyncio.ensure_future(self._describe_part(shard_id, comparison.digests[-1].last))
+                upcoming = asyncio.ensure_future(self._describe_part(job, comparison.digests[-1].last))
                 yield comparison
             yield comparison
         finally:
             upcoming.cancel()
             await asyncio.gather(upcoming, return_exceptions=True)
 
-    async def _describe_part(self, shard_id: int, after: RowKey) -> Comparison:
-        digests = await self._shards.digest(shard_id, after, [RANGE_ROWS] * _RANGES_PER_REQUEST)
+    async def _describe_part(self, job: CopyJob, after: RowKey) -> Comparison:
+        # A new owner may replace the source, so it must not rely on old files that nobody has checked. An owner that
+        # catches up only returns to what it was, and is verified like any other.
+        owner = job.shard.owner(self._node_id)
+        is_returning = owner is not None and owner.is_catching_up and owner.has_served
+        counts = [RANGE_ROWS] * _RANGES_PER_REQUEST
+        digests = await self._shards.digest(job.shard.id, after, counts, checks_rows=not is_returning)
         return Comparison(after, digests, to_end=len(digests) < _RANGES_PER_REQUEST)
 
 

@@ -41,12 +41,14 @@ class KnownDamage:
                 rule="it is a readable folder",
                 remedy="check its permissions; if the disk has damaged it, delete it",
             ) from None
+        self._reasons = {shard_id: damage.reason for shard_id, damage in self._shards.items()}
+        """Kept apart, because copying a dict is much faster than building one."""
 
     def find(self, shard_id: int) -> Damage | None:
         return self._shards.get(shard_id)
 
     def reasons(self) -> dict[int, str]:
-        return {shard_id: damage.reason for shard_id, damage in self._shards.copy().items()}
+        return self._reasons.copy()
 
     def add(self, shard_id: int, reason: str, *, is_partial: bool) -> None:
         """The first report of a shard stays, unless this one is worse."""
@@ -55,7 +57,7 @@ class KnownDamage:
             known = self._shards.get(shard_id)
             if known is not None and (is_partial or not known.is_partial):
                 return
-            self._shards[shard_id] = damage
+            self._shards[shard_id], self._reasons[shard_id] = damage, damage.reason
             log.error("shard %d is damaged: %s", shard_id, damage.reason)
             try:
                 self._markers.add(shard_id, f"{_PARTIAL if is_partial else _WHOLE}\n{damage.reason}")
@@ -71,6 +73,7 @@ class KnownDamage:
             except OSError as error:
                 log.warning("shard %d will count as damaged again after a restart: %s", shard_id, error.strerror)
             self._shards.pop(shard_id, None)
+            self._reasons.pop(shard_id, None)
 
     def _read(self, shard_id: int) -> Damage:
         try:

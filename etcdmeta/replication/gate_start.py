@@ -112,7 +112,9 @@ def _give_up_copies(store: MetaStore, node_id: int) -> Snapshot:
             return snapshot
         marks = []
         for shard, owner in owned:
-            others = [other.node_id for other in shard.serving_owners() if other.node_id != node_id]
+            # A mark does not apply in favour of a damaged owner, unless this one is damaged, too.
+            candidates = shard.intact_owners() if owner.has_intact_copy else shard.serving_owners()
+            others = [other.node_id for other in candidates if other.node_id != node_id]
             if others:
                 marks.append(Mark(shard.id, owner.attempt, others[0]))
             else:

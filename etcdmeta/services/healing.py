@@ -8,7 +8,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, ExitStack
 from typing import Protocol, runtime_checkable
 
 from etcdmeta.commands.base import Command
@@ -18,10 +18,12 @@ from etcdmeta.errors import EtcdMetaError, StoreClosed, UnknownCommand
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.kept_files import find_owner
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import parse_group
 from etcdmeta.replication.marks import commit_marks, format_reason
+from etcdmeta.services.cancellation import fail_if_cancelled_within
 from etcdmeta.services.file_inventory import NodeFiles, read_as_member
 
 log = logging.getLogger(__name__)
@@ -32,6 +34,9 @@ _MAX_REPORT_DELAY_SECONDS = 2.0
 _OLD_AGENT_SECONDS = 60.0
 """How often the node tries to count its start through an agent that does not know the command."""
 _REPORTS_PER_COMMIT = 16
+_PAUSE_PER_CHECK = 4
+_UNOWNED = -1
+"""Stands for all shards that the node does not own, among the ids of those whose healing has failed."""
 _OLD_DISK = "the disk is older than the node's last start"
 
 
@@ -68,8 +73,10 @@ class Healing:
         self._gate = gate
         self._salvage = salvage
         self._commit = commit
-        self._adopted_in: int | None = None
-        """The epoch whose damaged owners the gate knows."""
+        self._scanned_in: int | None = None
+        """The epoch in which all shards were searched for recorded damage."""
+        self._unhealed: set[int] = set()
+        """Shards whose record may still say that this node's copy is damaged, whether or not the gate does."""
         self._salvaging: int | None = None
         self._is_agent_old = False
         self._failures: Counter[int] = Counter()
@@ -97,8 +104,10 @@ class Healing:
         while True:
             pause = _CHECK_SECONDS
             try:
-                if self._gate.damaged_shards() or self._adopted_in != self._files.store.latest().position.epoch:
+                if self._gate.damaged_shards():
+                    began = time.monotonic()
                     await asyncio.to_thread(self._report)
+                    pause = _pause_after(began)
                 failures, last_problem = 0, ""
             except StoreClosed:
                 raise
@@ -112,7 +121,6 @@ class Healing:
     def _report(self) -> None:
         files = self._files
         snapshot = files.store.latest()
-        self._adopt_recorded_damage(snapshot)
         reports = [
             ReportDamage(shard_id=shard_id, node_id=files.node_id, reason=reason)
             for shard_id, reason in self._gate.damaged_shards().items()
@@ -133,19 +141,6 @@ class Healing:
         shard, owner = found
         return not owner.damage or must_step_back(snapshot, shard, owner)
 
-    def _adopt_recorded_damage(self, snapshot: Snapshot) -> None:
-        """The gate may have lost what it knew, and only a shard that it calls damaged is healed."""
-        if self._adopted_in == snapshot.position.epoch:
-            return
-        known = self._gate.damaged_shards()
-        for shard_id in _find_shards_with_damage(snapshot):
-            found = self._find_own_copy(snapshot, shard_id)
-            if found is not None and shard_id not in known:
-                _, owner = found
-                if owner.serves and owner.damage:
-                    self._gate.report_damage(shard_id, owner.damage)
-        self._adopted_in = snapshot.position.epoch
-
     def _mark(self, snapshot: Snapshot, shard_ids: list[int], reason: str) -> None:
         """Marks this node at those of the shards that have an intact owner elsewhere."""
         node_id, marks = self._files.node_id, []
@@ -158,20 +153,67 @@ class Healing:
 
     async def _keep_salvaging(self) -> None:
         while True:
-            damaged = self._gate.damaged_shards()
-            self._leftovers.intersection_update(damaged)
-            for shard_id in sorted(damaged, reverse=True):  # the newest data first
-                if self._next_tries.get(shard_id, 0.0) <= time.monotonic():
-                    await self._try_to_heal(shard_id)
-            await asyncio.sleep(_CHECK_SECONDS)
+            pause, is_scanned = _CHECK_SECONDS, self._scanned_in == self._files.store.latest().position.epoch
+            if self._gate.damaged_shards() or self._unhealed or not is_scanned:
+                began = time.monotonic()
+                owned, unowned = await asyncio.to_thread(self._find_work)
+                pause = _pause_after(began)
+                for shard_id in sorted(owned, reverse=True):  # the newest data first
+                    await self._try(shard_id, self._heal(shard_id))
+                if unowned:
+                    await self._try(_UNOWNED, self._forget_those_without_files(unowned))
+            await asyncio.sleep(pause)
 
-    async def _try_to_heal(self, shard_id: int) -> None:
+    def _find_work(self) -> tuple[list[int], list[int]]:
+        """The damaged shards that can be salvaged now, and those that the node does not own."""
+        snapshot, now = self._files.store.latest(), time.monotonic()
+        if snapshot.has_unaccepted_restore or snapshot.unreadable:
+            return [], []
+        self._adopt_recorded_damage(snapshot)
+        damaged = self._gate.damaged_shards()
+        self._leftovers.intersection_update(damaged)
+        owned, unowned = [], []
+        for shard_id in damaged:
+            if self._find_own_copy(snapshot, shard_id) is None:
+                if shard_id not in self._leftovers and self._next_tries.get(_UNOWNED, now) <= now:
+                    unowned.append(shard_id)
+            elif self._may_salvage(snapshot, shard_id) and self._next_tries.get(shard_id, now) <= now:
+                owned.append(shard_id)
+        return owned, unowned
+
+    def _adopt_recorded_damage(self, snapshot: Snapshot) -> None:
+        """Only a shard that the gate calls damaged is healed.
+
+        The gate may have lost its list. It also forgets a shard after its salvage, and an operator may then force the
+        owner to active before it has caught up.
+        """
+        if self._scanned_in != snapshot.position.epoch:
+            self._unhealed.update(_find_shards_with_damage(snapshot))
+            self._scanned_in = snapshot.position.epoch
+        known = self._gate.damaged_shards()
+        for shard_id in self._unhealed.difference(known):
+            owner = find_owner(snapshot, self._files.node_id, shard_id)
+            if owner is None or not owner.damage or find_live_shard(snapshot, shard_id) is None:
+                self._unhealed.discard(shard_id)
+            elif owner.serves:
+                self._gate.report_damage(shard_id, owner.damage)
+
+    def _may_salvage(self, snapshot: Snapshot, shard_id: int) -> bool:
+        found = self._find_own_copy(snapshot, shard_id)
+        if found is None:
+            return False
+        shard, owner = found
+        is_recorded = bool(owner.damage) or self._is_agent_old  # otherwise the history would never show the damage
+        return is_recorded and may_salvage(snapshot, shard, owner)
+
+    async def _try(self, shard_id: int, work: Awaitable[None]) -> None:
         try:
-            await self._heal(shard_id)
+            await fail_if_cancelled_within(work)
         except StoreClosed:
             raise
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
-            log.warning("cannot remove the damaged parts of shard %d yet: %s", shard_id, format_reason(error))
+            what = "look at damaged files" if shard_id == _UNOWNED else f"remove the damaged parts of shard {shard_id}"
+            log.warning("cannot %s yet: %s", what, format_reason(error))
             self._failures[shard_id] += 1
             delay = backoff_delay(self._failures[shard_id], 1.0, first=1.0, maximum=_MAX_DELAY_SECONDS)
             self._next_tries[shard_id] = time.monotonic() + delay
@@ -181,21 +223,15 @@ class Healing:
 
     async def _heal(self, shard_id: int) -> None:
         files = self._files
-        snapshot = files.store.latest()
-        if snapshot.has_unaccepted_restore or snapshot.unreadable:
-            return
-        found = self._find_own_copy(snapshot, shard_id)
-        if found is None:
-            await self._forget_if_without_files(shard_id)
-            return
-        shard, owner = found
-        is_recorded = bool(owner.damage) or self._is_agent_old  # otherwise the history would never show the damage
-        if not (is_recorded and may_salvage(snapshot, shard, owner)):
-            return
         with files.reserve(shard_id) as is_reserved:
             if not is_reserved:
                 return
-            await asyncio.to_thread(read_as_member, files.store, files.node_id, files.fence)
+            # Check again, because the shards before this one may have taken a long time.
+            snapshot = await asyncio.to_thread(read_as_member, files.store, files.node_id, files.fence)
+            owner = find_owner(snapshot, files.node_id, shard_id)
+            if owner is None or not self._may_salvage(snapshot, shard_id):
+                return
+            self._unhealed.add(shard_id)
             try:
                 async with self._gate.salvage(shard_id):
                     self._salvaging = shard_id
@@ -206,16 +242,13 @@ class Healing:
         if owner.damage_accepted:
             await self._commit(EndDamage(shard_id=shard_id, node_id=files.node_id, attempt=owner.attempt))
 
-    async def _forget_if_without_files(self, shard_id: int) -> None:
+    async def _forget_those_without_files(self, shard_ids: list[int]) -> None:
         """Somebody may have deleted files that the node no longer needs. A drop ends the damage."""
-        if shard_id in self._leftovers:
-            return
-        with self._files.reserve(shard_id) as is_reserved:
-            if not is_reserved:
-                return
-            if shard_id in await self._files.shards():
-                self._leftovers.add(shard_id)
-            else:
+        with ExitStack() as reservations:  # so that no copy can bring new files after the list was made
+            reserved = {i for i in shard_ids if reservations.enter_context(self._files.reserve(i))}
+            with_files = reserved.intersection(await self._files.shards())
+            self._leftovers |= with_files
+            for shard_id in reserved - with_files:
                 await self._files.drop(shard_id)
 
     def _find_own_copy(self, snapshot: Snapshot, shard_id: int) -> tuple[Shard, ShardOwner] | None:
@@ -262,6 +295,11 @@ class Healing:
 
     def _count_in_etcd(self, starts: int) -> None:
         self._files.store.execute(CountStart(node_id=self._files.node_id, starts=starts), fence=self._files.fence())
+
+
+def _pause_after(began: float) -> float:
+    """With many damaged shards, looking at all of them must not take the whole time."""
+    return min(max(_CHECK_SECONDS, _PAUSE_PER_CHECK * (time.monotonic() - began)), _MAX_REPORT_DELAY_SECONDS)
 
 
 def _find_shards_with_damage(snapshot: Snapshot) -> Iterator[int]:

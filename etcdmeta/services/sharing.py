@@ -20,6 +20,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate_start import read_current
 from etcdmeta.replication.marks import format_reason, shorten_reason
 from etcdmeta.replication.tickets import Destination, make_destination
+from etcdmeta.services.cancellation import fail_if_cancelled_within
 from etcdmeta.store import MetaStore
 
 log = logging.getLogger(__name__)
@@ -95,7 +96,7 @@ class Sharing:
             before = await asyncio.to_thread(read_current, self._store, None)
             job = self._make_job(before, shard_id, is_requested, on_progress)
             had_damage = self._find_damage(shard_id)
-            result = await self._share(job)
+            result = await self._run(job)
             after = await asyncio.to_thread(read_current, self._store, None)
             self._check_unchanged(before, after, shard_id)
             if damage := had_damage or self._find_damage(shard_id):
@@ -108,6 +109,13 @@ class Sharing:
             log.exception("sharing shard %d failed", shard_id)
             return ShareOutcome(result, format_reason(error))
         return ShareOutcome(result, _describe_withheld(result))
+
+    async def _run(self, job: ShareJob) -> ShareResult:
+        """A mistake in the transfer must not end `Copying`."""
+        result: object = await fail_if_cancelled_within(self._share(job))
+        if not isinstance(result, ShareResult):
+            raise TypeError(f"share() returned a {type(result).__name__} instead of a ShareResult")
+        return result
 
     def _make_job(self, snapshot: Snapshot, shard_id: int, is_requested: bool, on_progress: OnProgress) -> ShareJob:
         """Raises an error whose message says why the shard cannot be shared now."""

@@ -11,6 +11,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from etcdmeta import admin, errors
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import Row, RowDigest, sharing
 from etcdmeta.node.checked_storage import CheckedStorage
@@ -91,7 +92,7 @@ def test_salvage_reads_past_a_part_that_is_unreadable(checked, monkeypatch):
         return rows
 
     monkeypatch.setattr(storage, "scan", scan_with_hole)
-    list(salvage(checked, 1, 10))
+    list(salvage(checked, 1, 10, keeps_unchecked_rows=True))
     assert storage.times(1) == [time for time in times(make_rows(50)) if time not in hole]
 
 
@@ -101,12 +102,33 @@ def test_an_interrupted_salvage_loses_no_row_and_serves_no_part(checked):
     checked.storage.rows[1][bad.key] = bad
     for steps in itertools.count(1):
         checked, _ = restart(checked)
-        with closing(salvage(checked, 1, 10)) as work:
+        with closing(salvage(checked, 1, 10, keeps_unchecked_rows=True)) as work:
             if len(list(itertools.islice(work, steps))) < steps:
                 break
         with suppress(errors.ShardDamaged):
             assert restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99) == good
     assert restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99) == good
+
+
+@pytest.mark.parametrize("keeps_unchecked_rows", [False, True])
+def test_rows_without_a_checksum_survive_only_the_salvage_of_the_last_copy(checked, keeps_unchecked_rows):
+    bad, unchecked = make_rows(1)[0]._replace(value="7"), Row(NOW + 99, "m", "v", 1, "9")
+    checked.storage.rows[1] |= {bad.key: bad, unchecked.key: unchecked}
+    list(salvage(checked, 1, 10, keeps_unchecked_rows=keeps_unchecked_rows))
+    assert len(checked.storage.rows[1]) == 49 + keeps_unchecked_rows
+
+
+def test_a_salvage_on_a_full_disk_sets_the_shard_aside_only_once(checked, monkeypatch):
+    storage, bad = checked.storage, make_rows(1)[0]._replace(value="7")
+    storage.rows[1][bad.key] = bad
+    monkeypatch.setattr(storage, "set_aside", Mock(wraps=storage.set_aside))
+    for _ in range(3):
+        storage.fail("merge", OSError(errno.ENOSPC, "full"), after_calls=2)
+        with pytest.raises(OSError, match="full"):
+            list(salvage(checked, 1, 10, keeps_unchecked_rows=True))
+    storage.before.clear()
+    list(salvage(checked, 1, 10, keeps_unchecked_rows=True))
+    assert (storage.set_aside.call_count, len(storage.rows[1])) == (1, 49)
 
 
 # --- Two nodes
@@ -200,18 +222,34 @@ def test_a_row_that_is_on_its_way_is_no_difference(site, monkeypatch):
     assert first.storage.rows[shard.id] == second.storage.rows[shard.id]
 
 
-def test_a_source_that_hangs_up_at_an_unknown_path_is_copied_in_full(site, monkeypatch):
+@pytest.mark.parametrize(("is_old", "status"), [(True, "active"), (False, "failed")])
+def test_only_an_old_source_that_hangs_up_is_copied_in_full(site, monkeypatch, is_old, status):
     shard = site.create_shard(replicas=1, points=30)
     [source], [target] = shard.owners, shard.others
+    target.store.wait_for(lambda now: now.verification(source.node_id) is not None)
 
     async def hang_up(request):
         request.transport.abort()
         raise errors.Unavailable("it has hung up")
 
     monkeypatch.setattr("etcdmeta.node.server._read_body", hang_up)
+    if is_old:
+        monkeypatch.setattr(Snapshot, "verification", lambda *_: None)
+    site.store.begin_copy(shard.id, source.node_id, target.node_id)
+    site.store.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status != "copying")
+    assert shard.statuses()[target.node_id] == status
+    assert len(target.storage.times(shard.id)) == 30 * is_old
+
+
+def test_a_new_owner_does_not_serve_the_damage_in_its_old_files(site):
+    shard = site.create_shard(replicas=2, points=30)
+    source, target = shard.owners
+    site.store.remove_owner(shard.id, target.node_id, force=True, reason="a test")
+    key, row = target.storage.rows[shard.id].popitem()
+    target.storage.rows[shard.id][key] = row._replace(value="9")
     site.store.begin_copy(shard.id, source.node_id, target.node_id)
     shard.wait_until_all_serve()
-    assert target.storage.times(shard.id) == times(make_points(30))
+    assert target.storage.rows[shard.id] == source.storage.rows[shard.id]
 
 
 @pytest.mark.parametrize(

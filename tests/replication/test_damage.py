@@ -1,5 +1,6 @@
 """A database that uses the gate directly reports damage."""
 
+import asyncio
 import threading
 
 import pytest
@@ -8,6 +9,7 @@ from etcdmeta import errors
 from etcdmeta.commands.damage import AcceptDamage, ReportDamage
 from etcdmeta.commands.replication import Mark, MarkMissedWrites
 from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.snapshot import Snapshot
 from tests.replication.database import TIMEOUT
 
 
@@ -111,3 +113,35 @@ def test_recorded_damage_outlasts_the_loss_of_the_gates_list(db):
     node.store.wait_for(lambda now: owner(now, 1).damage == "" and bool(now.shard(1).data_losses), TIMEOUT)
     assert len(node.store.latest().shard(1).data_losses) == 1
     assert passing(node.gate, db.ticket(1)) == {"admit", "read", "export"}
+
+
+def test_an_owner_that_is_forced_to_active_after_its_salvage_serves_again(db):
+    node, _ = db.create(nodes=2, replicas=2)
+    salvages = []
+
+    async def salvage(shard_id):
+        salvages.append(shard_id)
+        if len(salvages) == 1:
+            raise asyncio.CancelledError  # a mistake of the database, which must not end the healing
+
+    def lose_the_source():
+        db.store.fail_owner(1, 2, "it is gone", force=True)
+        raise ConnectionResetError
+
+    node.salvage, db.after_export = salvage, lose_the_source
+    node.gate.report_damage(1, "a bad row")
+    node.start()
+    db.store.wait_for(lambda now: owner(now, 1).status == owner(now, 2).status == "failed")
+    db.store.set_owner_status(1, 1, "active", reason="the best copy left", force=True)
+    node.store.wait_for(lambda now: owner(now, 1).has_intact_copy)
+    assert passing(node.gate, db.ticket(1)) == {"admit", "read", "export"}
+
+
+def test_a_node_with_lost_files_starts_beside_a_damaged_owner(db, monkeypatch):
+    _, wiped = db.create(nodes=2, replicas=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(Snapshot, "is_live", lambda _, node_id: node_id != 2)
+        db.store.execute(ReportDamage(shard_id=1, node_id=1, reason="a bad row"))
+    wiped.path.unlink()
+    wiped.open_gate(shard_files="lost")
+    assert db.statuses() == {1: "active", 2: "failed"}
