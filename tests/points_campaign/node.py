@@ -34,8 +34,8 @@ async def copy_slowly(copy, transfer, job):
     await asyncio.sleep(random.choice((0, 1, 2)))
 
 
-def salvage_slowly(salvage, *arguments):
-    for _ in salvage(*arguments):
+def salvage_slowly(salvage, *arguments, **options):
+    for _ in salvage(*arguments, **options):
         time.sleep(0.2)
         yield
 
@@ -103,7 +103,7 @@ def create_lost_files():
 
 
 def never_salvage():
-    wrap(shards, "salvage", lambda *_: iter(()))
+    wrap(shards, "salvage", lambda *_, **__: iter(()))
 
 
 def share_nothing():

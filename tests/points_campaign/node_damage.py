@@ -5,13 +5,15 @@ from collections import defaultdict
 from contextlib import nullcontext, suppress
 
 from etcdmeta.agent.datadir import CACHE_FILE, IDENTITY_FILE, load_identity
+from etcdmeta.cli.runtime.exit_codes import ERROR_EXIT_CODES
 from etcdmeta.errors import ConfigurationInvalid, Defect
 from etcdmeta.store.cache_file import parse_cache_file
 from tests.damage import faults
-from tests.points_campaign.stage import Finding, end_process
+from tests.points_campaign.stage import ETCD_IS_AWAY, Finding, end_process
 
 _PATHS = {"gate": "shards/gate", "identity": f"agent/{IDENTITY_FILE}", "cache": f"agent/{CACHE_FILE}"}
 _WAY_OUT = "--shard-files"
+_EXIT_CODES_WITHOUT_ETCD = {code for kind, code in ERROR_EXIT_CODES if kind in ETCD_IS_AWAY}
 
 
 class NodeDamage:
@@ -82,19 +84,30 @@ class NodeDamage:
         return _count_starts(snapshot, node) > starts_before and not (is_damaged or is_damage_unreported)
 
     def _start(self, node, file):
-        """If the node refuses, it must name the one thing to do, and that must work."""
-        stage, node_id = self._stage, node.id
-        if not _try_to_start(node):
-            if file != "gate" or _WAY_OUT not in node.output():
-                raise Finding(f"node {node_id} does not start, and names no way out: {node.last_output()}")
-            # Both answers are true to the advice, but "lost" would give up a last serving copy.
-            stage.wait_until(stage.store.read_consistent, "etcd does not answer")
-            answer = "lost" if _can_others_serve(stage.store.latest(), node) else "intact"
-            stage.count(f"start with {_WAY_OUT} {answer}", f"node {node_id}")
-            if not _try_to_start(node, _WAY_OUT, answer):
-                raise Finding(f"node {node_id} does not start with {_WAY_OUT} {answer}: {node.last_output()}")
+        node_id = node.id
+        if file == "gate":
+            self._stage.wait_until(lambda: self._start_with_advice(node), f"node {node_id} cannot reach etcd to start")
+        elif not _try_to_start(node):
+            raise Finding(f"node {node_id} does not start: {node.last_output()}")
         if node.id != node_id:
             raise Finding(f"node {node_id} has started as node {node.id}")
+
+    def _start_with_advice(self, node):
+        """If the node refuses, it must name the one thing to do, and that must work.
+
+        False if etcd was away, which a node needs to make a new file for its gate.
+        """
+        if _try_to_start(node):
+            return True
+        if _WAY_OUT in node.output():
+            # The advice offers both answers, and both are true. But "lost" would give up a last serving copy.
+            answer = "lost" if _can_others_serve(self._stage.store.read_consistent(), node) else "intact"
+            if _try_to_start(node, _WAY_OUT, answer):
+                self._stage.count(f"start with {_WAY_OUT} {answer}", f"node {node.id}")
+                return True
+        if node.exit_code not in _EXIT_CODES_WITHOUT_ETCD:
+            raise Finding(f"node {node.id} does not start, and no advice helps: {node.last_output()}")
+        return False
 
 
 def _try_to_start(node, *options):
