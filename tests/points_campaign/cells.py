@@ -17,12 +17,14 @@ class Cell(NamedTuple):
 
 
 class Deck:
-    """Deals all cells of some files in a random order before it repeats one. It lasts for all rounds of a run."""
+    """Deals all cells of some files in a random order before it begins again. It lasts for all rounds of a run."""
 
     def __init__(self, files, seed):
         self._all = [
             Cell(file, fault, is_running) for file in files for fault in FAULTS for is_running in (False, True)
         ]
+        if "shard" in files:  # what a changed byte does depends most on its place
+            self._all += 2 * [cell for cell in self._all if cell.fault == "changed byte"]
         self._dice = random.Random(f"{seed} {files}")
         self._left = []
 

@@ -12,10 +12,10 @@ from unittest.mock import patch
 
 from etcdmeta import errors
 from etcdmeta.model.routing import Route
-from etcdmeta.node import checked_storage, shards
+from etcdmeta.node import checked_storage, salvage, shards, storage, wire
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.transfer import RowTransfer
-from etcdmeta.reference import main
+from etcdmeta.reference import damage, main
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Destination, gate
 from etcdmeta.replication.write import Write
@@ -34,15 +34,15 @@ async def copy_slowly(copy, transfer, job):
     await asyncio.sleep(random.choice((0, 1, 2)))
 
 
-def salvage_slowly(salvage, *arguments, **options):
-    for _ in salvage(*arguments, **options):
+def salvage_slowly(original, *arguments, **options):
+    for _ in original(*arguments, **options):
         time.sleep(0.2)
         yield
 
 
-def set_aside_slowly(set_aside, storage, shard_id):
+def set_aside_slowly(original, files, shard_id):
     time.sleep(0.2)
-    set_aside(storage, shard_id)
+    original(files, shard_id)
     time.sleep(0.3)
 
 
@@ -90,13 +90,14 @@ def never_return():
 
 
 def trust_every_row():
-    wrap(checked_storage, "is_intact", lambda *_: True)
+    for module in (checked_storage, damage, salvage, storage, wire):
+        wrap(module, "is_intact", lambda *_: True)
 
 
 def create_lost_files():
-    def begin(original, storage, shard_id):
-        storage.create(shard_id)
-        return original(storage, shard_id)
+    def begin(original, files, shard_id):
+        files.create(shard_id)
+        return original(files, shard_id)
 
     wrap(Storage, "_transaction", begin)
     wrap(checked_storage.CheckedStorage, "_require_rows", lambda *_: None)

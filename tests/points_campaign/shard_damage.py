@@ -92,13 +92,16 @@ class ShardDamage:
             points = read_shard_file(path, _LOCK_SECONDS)
             if not points or not points <= read_shard_file(_file(keeper, shard_id), _LOCK_SECONDS):
                 return None
-            hits_a_row = cell.fault == "changed byte" and dice.random() < 0.5
+            hits_a_row = cell.fault == "changed byte" and dice.random() < 0.6
             # A byte outside the rows can be the number of rows in a page, or a pointer to one.
             may_lack_rows = cell.fault in (faults.OLDER_VERSION, "changed byte") and not hits_a_row
             injury = Injury(group, shard_id, victim.id, keeper.id, may_lack_rows)
             stage.checker.injuries.append(injury)
             if hits_a_row:
                 done = faults.change_byte(path, dice, within=_choose_text(points, dice))
+            elif cell.fault == "changed byte":
+                used = [offset for offset, byte in enumerate(path.read_bytes()) if byte]  # most zeros are free space
+                done = faults.change_byte_at(path, dice.choice(used), dice)
             else:
                 done = faults.inflict(cell.fault, path, dice, self._older.get(path))
             stage.count_cell(cell, victim, f"{done}; {_describe_owners(shard)}; node {keeper.id} is spared")
@@ -128,7 +131,11 @@ class Recovery:
 
         def is_safe():
             self._act()
-            return self._has_stepped_back or (time.monotonic() >= verify_at and self._verify())
+            if self._has_stepped_back or time.monotonic() < verify_at:
+                return self._has_stepped_back
+            if self._dice.random() < 0.75:  # a verification would hide that the node answers from its damaged copy
+                stage.checker.check_read(self._victim)
+            return self._verify()
 
         stage.wait_until(is_safe, f"the damage of {self._name} is neither noticed nor verified away")
 
