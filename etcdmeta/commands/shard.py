@@ -340,9 +340,11 @@ def _force_active(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: boo
         check_owner_transition(other.status, OwnerStatus.FAILED)
         edit.delete_progress(other)
         edit.set_status(other, OwnerStatus.FAILED, f"n{node_id} was forced to active, and may have other points")
+        on_return = "save its files before a repair or a plan replaces them"
+        if edit.context.snapshot.verification(other.node_id) is not None:
+            on_return = f"`etcdmeta shard verify {shard.id}` brings the copies together"
         notices.append(
-            f"node {other.node_id} fails at shard {shard.id}; if it returns, save its files before a repair or a plan "
-            "replaces them"
+            f"node {other.node_id} fails at shard {shard.id}; if it returns, {on_return}"
             if other.serves
             else f"the copy of shard {shard.id} to node {other.node_id} fails, and must begin again"
         )

@@ -44,6 +44,9 @@ class CheckedStorage:
         """Whether this process has found damage in the shard's present files."""
         return shard_id in self._failed
 
+    def count_opened(self) -> int:
+        return len(self._has_rows)
+
     def list_ids(self) -> set[int]:
         return {int(shard_id) for shard_id in self.storage.shards()} | self.rescued.list_ids()
 
@@ -217,12 +220,7 @@ def _check_page(shard_id: int, rows: Sequence[Row], after: RowKey, end: int) -> 
     for row in rows:
         if not is_intact(row):
             where = f" at the time {row.time}" if type(row.time) is int else ""
-            raise ShardDamaged(
-                f"a row{where} does not match its checksum",
-                value=shard_id,
-                rule="a storage returns each row exactly as it got it",
-                remedy="check the disk, and that the storage replaces the checksum together with the value",
-            )
+            raise ShardDamaged(f"a row{where} does not match its checksum", value=shard_id)
     # The next page begins after the last row of this one, so a wrong order would skip rows.
     misplaced = find_misplaced(rows, after, end)
     if misplaced is not None:
@@ -230,9 +228,4 @@ def _check_page(shard_id: int, rows: Sequence[Row], after: RowKey, end: int) -> 
 
 
 def _out_of_order(shard_id: int, at: int) -> ShardDamaged:
-    return ShardDamaged(
-        f"scan() returned a row at the time {at} out of order",
-        value=shard_id,
-        rule="it returns each key once, ordered by time, series and field, with key > after and time < end",
-        remedy="check the disk, and the order in the storage",
-    )
+    return ShardDamaged(f"scan() returned a row at the time {at} out of order", value=shard_id)

@@ -30,9 +30,8 @@ _MAX_THREADS = 32
 _LOG_INTERVAL_SECONDS = 60.0
 """How often the same kind of failure is logged, whichever shards it concerns."""
 _MIN_LOOK_SECONDS = 10.0
-_MAX_LOOK_SECONDS = 120.0
-_PAUSE_PER_LOOK = 200
-"""The search for vanished files pauses so many times as long as it takes."""
+_SHARDS_PER_SECOND = 1000
+"""With many shards, the search for vanished files pauses for longer, because it lists them all."""
 
 
 class LocalShards:
@@ -139,10 +138,8 @@ class LocalShards:
         """
         await self._check_all(self._checked.find_unopened)
         while True:
-            began = time.monotonic()
             await self._check_all(self._checked.find_vanished)
-            pause = _PAUSE_PER_LOOK * (time.monotonic() - began)
-            await asyncio.sleep(min(max(_MIN_LOOK_SECONDS, pause), _MAX_LOOK_SECONDS))
+            await asyncio.sleep(max(_MIN_LOOK_SECONDS, self._checked.count_opened() / _SHARDS_PER_SECOND))
 
     async def _check_all(self, find: Callable[[], set[int]]) -> None:
         """Errors are in the log, and damage is reported."""
@@ -189,7 +186,8 @@ class LocalShards:
             raise
         except ShardDamaged as error:  # the gate has logged it
             message = f"shard {shard_id} is damaged: {error.message}"
-            raise ShardDamaged(message, value=shard_id, rule=error.rule, remedy=error.remedy) from error
+            remedy = f"`etcdmeta shard explain {shard_id}` shows how it heals"
+            raise ShardDamaged(message, value=shard_id, remedy=remedy) from error
         except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
             where = f"{method}()" if shard_id is None else f"{method}() of shard {shard_id}"
             problem = f"the storage failed in {where}: {_describe(error)}"

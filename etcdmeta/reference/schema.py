@@ -1,7 +1,8 @@
 """The table in a shard's SQLite file, in its two versions.
 
 Version 1 is that of release 0.2.0. Version 2 adds two columns, which are NULL in the rows from before. A file is read
-in either version, and gets the new columns with its first write.
+in either version, and gets the new columns with its first write. Its header then also names
+its shard.
 """
 
 import sqlite3
@@ -19,6 +20,7 @@ CREATE = """
         PRIMARY KEY (time, series, field)
     ) WITHOUT ROWID
 """
+_NAME_FIELDS = ("application_id", "user_version")
 _DESCRIBE = "SELECT name, upper(type), pk FROM pragma_table_info('points')"
 _VERSION_1 = [
     ("time", "INTEGER", 1),
@@ -55,9 +57,37 @@ def find_checksum_columns(connection: sqlite3.Connection) -> ChecksumColumns:
     raise ShardDamaged("its file has an unknown table" if columns else "its file is empty")
 
 
-def migrate(connection: sqlite3.Connection) -> None:
+def check_name(connection: sqlite3.Connection, shard_id: int) -> None:
+    """Raises `ShardDamaged` unless the header names this shard, or none."""
+    names = set(_read_names(connection))
+    if names not in ({0}, {_name_of(shard_id)}):
+        raise ShardDamaged("its file is that of another shard" if len(names) == 1 else "its file is corrupt")
+
+
+def is_of_another_shard(connection: sqlite3.Connection, shard_id: int) -> bool:
+    """The name stands twice in the header, so that one changed byte does not make a file look like another one."""
+    first, second = _read_names(connection)
+    return first == second and first not in (0, _name_of(shard_id))
+
+
+def write_name(connection: sqlite3.Connection, shard_id: int) -> None:
+    for field in _NAME_FIELDS:
+        connection.execute(f"PRAGMA {field} = {_name_of(shard_id)}")
+
+
+def _read_names(connection: sqlite3.Connection) -> list[int]:
+    return [name for field in _NAME_FIELDS for (name,) in connection.execute(f"PRAGMA {field}")]
+
+
+def _name_of(shard_id: int) -> int:
+    """The fields of the header have 31 bits and a sign, and 0 means that they are not set."""
+    return shard_id % (2**31 - 1) + 1
+
+
+def migrate(connection: sqlite3.Connection, shard_id: int) -> None:
     """Begins a transaction for writing, in which the table has version 2. No row is rewritten for that."""
     connection.execute("BEGIN IMMEDIATE")
     if not find_checksum_columns(connection).are_present:
         connection.execute("ALTER TABLE points ADD COLUMN checksum INTEGER")
         connection.execute("ALTER TABLE points ADD COLUMN time_check INTEGER")
+        write_name(connection, shard_id)

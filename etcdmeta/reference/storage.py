@@ -5,14 +5,22 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Row, RowDigest, RowKey, ShardStorage
 from etcdmeta.reference.damage import check_neighbours, explain_damage
 from etcdmeta.reference.digests import make_digests
-from etcdmeta.reference.schema import CREATE, TIME_CHECK, find_checksum_columns, migrate
+from etcdmeta.reference.schema import (
+    CREATE,
+    TIME_CHECK,
+    check_name,
+    find_checksum_columns,
+    is_of_another_shard,
+    migrate,
+    write_name,
+)
 from etcdmeta.reference.sqlite_pages import read_rows
 from etcdmeta.store.cache_file import sync_folder
 
@@ -46,14 +54,17 @@ class Storage(ShardStorage):
         new.unlink(missing_ok=True)
         with closing(sqlite3.connect(new)) as connection:
             connection.execute("PRAGMA journal_mode = OFF")
+            connection.execute("BEGIN")
             connection.execute(CREATE)
+            write_name(connection, shard_id)
+            connection.commit()
         _journal(path).unlink(missing_ok=True)  # SQLite would apply that of a deleted file to this one
         new.replace(path)
         sync_folder(self.folder)
 
     def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
         with self._transaction(shard_id) as connection:
-            migrate(connection)
+            migrate(connection, shard_id)
             connection.executemany(_MERGE, rows)
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
@@ -82,13 +93,16 @@ class Storage(ShardStorage):
             yield from make_digests(connection, after, counts)
 
     def recover(self, shard_id: int) -> Iterator[Row]:
+        with suppress(sqlite3.DatabaseError, UnicodeDecodeError), closing(self._connect(shard_id)) as connection:
+            if is_of_another_shard(connection, shard_id):
+                return iter(())
         return read_rows(self._path(shard_id))
 
     def set_aside(self, shard_id: int) -> None:
         path, aside = self._path(shard_id), self._folder_of_damaged_files(shard_id)
         if os.path.lexists(path):
             aside.mkdir(exist_ok=True)
-            names = (aside / f"{number}.sqlite" for number in itertools.count(1))
+            names = (aside / f"{shard_id}-{number}.sqlite" for number in itertools.count(1))
             path.rename(next(name for name in names if not os.path.lexists(name)))
             sync_folder(aside)
         _journal(path).unlink(missing_ok=True)
@@ -100,19 +114,21 @@ class Storage(ShardStorage):
     def _path(self, shard_id: int) -> Path:
         return self.folder / f"{shard_id}.sqlite"
 
+    def _connect(self, shard_id: int) -> sqlite3.Connection:
+        # Without mode=rw, SQLite would create a file that has vanished.
+        return sqlite3.connect(f"{self._path(shard_id).absolute().as_uri()}?mode=rw", _LOCK_TIMEOUT_SECONDS, uri=True)
+
     @contextmanager
     def _transaction(self, shard_id: int) -> Iterator[sqlite3.Connection]:
         """Commits at the end of the block. Raises `ShardDamaged` in place of the errors that mean damage."""
-        path = self._path(shard_id)
-        # Without mode=rw, SQLite would create a file that has vanished.
-        uri = f"{path.absolute().as_uri()}?mode=rw"
         try:
-            with closing(sqlite3.connect(uri, _LOCK_TIMEOUT_SECONDS, uri=True)) as connection, connection:
+            with closing(self._connect(shard_id)) as connection, connection:
                 # With EXTRA, a commit survives a power failure.
                 connection.execute("PRAGMA synchronous = EXTRA")
+                check_name(connection, shard_id)
                 yield connection
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
-            if reason := explain_damage(error, path):
+            if reason := explain_damage(error, self._path(shard_id)):
                 raise ShardDamaged(reason, value=shard_id) from error
             raise
 

@@ -179,7 +179,8 @@ def explain_shard(
     if status.health is not Health.UNKNOWN:
         # A problem of verification usually follows from the shard's health, and then passes with it.
         lasting = [finding for finding in findings if finding.withheld_rows or status.health is Health.OK]
-        advice += advise_on_checks(shard.id, lasting, blocked)
+        # Until the shard is healthy, leftover files may be its best copy, so nobody is invited to discard them.
+        advice += advise_on_checks(shard.id, lasting, blocked if status.health is Health.OK else ())
 
     def explain_owner(node_id: int, state: str, waits_for: Sequence[str] = ()) -> OwnerExplanationItem:
         return OwnerExplanationItem(

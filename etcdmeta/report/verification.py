@@ -65,7 +65,7 @@ class VerificationResult:
         text = f"verified {len(self.verified):,} of {pluralize(len(self.verified) + len(self.problems), 'shard')}"
         if self.sent_rows:
             return f"{text}; sent {pluralize(self.sent_rows, 'missing row')}"
-        return f"{text}; nothing was missing" if self.verified and self.is_complete else text
+        return f"{text}; the owners had the same rows" if self.verified and self.is_complete else text
 
 
 class MissingRowsItem(Item):

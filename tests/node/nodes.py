@@ -65,11 +65,11 @@ class MemoryStorage(ShardStorage):
     def times(self, shard_id):
         return sorted(key.time for key in list(self.rows.get(shard_id, ())))
 
-    def fail(self, method, error, *, after_calls=0):
+    def fail(self, method, error, *, after_calls=0, only_shard=None):
         calls = itertools.count()
 
-        def raise_error(_shard_id):
-            if next(calls) >= after_calls:
+        def raise_error(shard_id):
+            if only_shard in (None, shard_id) and next(calls) >= after_calls:
                 raise error
 
         self.before[method] = raise_error

@@ -58,7 +58,8 @@ def make_routes(node):
 @pytest.fixture(scope="module")
 def shared_site(etcd_cluster, tmp_path_factory):
     with closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site:
-        site.start_nodes(3, routes=make_routes, grace=0, config={"metrics_listen": "127.0.0.1:0"})
+        # Verification in the background would use up the failures that tests put into the storages.
+        site.start_nodes(3, routes=make_routes, grace=0, verify_every=None, config={"metrics_listen": "127.0.0.1:0"})
         yield site
 
 
@@ -142,7 +143,7 @@ def test_errors_of_routes_become_answers(site, request_line, status, reason, tex
 def test_error_in_the_middle_of_an_own_answer_cuts_it_off(site, protocol):
     shard = site.create_shard(replicas=1, points=25)
     (node,) = shard.owners
-    node.storage.fail("scan", OSError(), after_calls=1)
+    node.storage.fail("scan", OSError(), after_calls=1, only_shard=shard.id)
     with socket.create_connection(node.config.host.split(":"), TIMEOUT) as client:
         client.sendall(f"GET /read?db={shard.database} {protocol}\r\nHost: n\r\nConnection: close\r\n\r\n".encode())
         with client.makefile("rb") as answer, pytest.raises(ConnectionResetError):
@@ -270,8 +271,12 @@ def test_changed_row_is_never_returned(site):
 
     change_last_row(shard.owners[0])
     assert [row.value for row in shard.owners[0].read(shard.database)] == ["1"] * 25
-    change_last_row(shard.owners[1])
+
+    shard = site.create_shard(replicas=1, points=25)
+    change_last_row(shard.owners[0])
     with pytest.raises(errors.ShardUnavailable, match="checksum"):
+        list(shard.owners[0].read(shard.database))
+    with pytest.raises(errors.ShardUnavailable):
         list(shard.others[0].read(shard.database))
 
 
@@ -336,7 +341,7 @@ def test_read_turns_to_another_owner_in_the_middle_of_a_point(site, is_local):
 @pytest.mark.parametrize("is_local", [True, False])
 def test_part_of_a_shard_is_not_returned_as_the_whole(site, is_local):
     shard = site.create_shard(replicas=1, points=25)
-    shard.owners[0].storage.fail("scan", OSError(), after_calls=1)
+    shard.owners[0].storage.fail("scan", OSError(), after_calls=1, only_shard=shard.id)
     rows = (shard.owners if is_local else shard.others)[0].read(shard.database)
     assert times(islice(rows, PAGE_ROWS)) == times(make_points(PAGE_ROWS))
     with pytest.raises(errors.ShardUnavailable, match=f"cannot read shard {shard.id}"):
@@ -450,7 +455,7 @@ def test_move_under_writes_and_the_deletion_afterwards(site, caplog):
 def test_copy_that_is_cut_off_fails(site):
     shard = site.create_shard(replicas=1, points=25)
     (source,), (target, _) = shard.owners, shard.others
-    source.storage.fail("scan", OSError(), after_calls=1)
+    source.storage.fail("scan", OSError(), after_calls=1, only_shard=shard.id)
     site.store.begin_copy(shard.id, source.node_id, target.node_id)
     wait_until(lambda: shard.statuses()[target.node_id] != "copying", "the copy ends")
     owner = shard.record().owner(target.node_id)

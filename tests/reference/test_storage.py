@@ -143,3 +143,15 @@ def test_files_that_were_set_aside_stay_until_the_shard_is_dropped(tmp_path):
     assert storage.shards() == [1]
     storage.drop(1)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_the_file_of_another_shard_has_no_rows_of_this_one(tmp_path):
+    rows = [checked(1, "m", "v", 1, "9")]
+    storage, path = make_shard(tmp_path, rows)
+    (tmp_path / "2.sqlite").write_bytes(path.read_bytes())
+    with pytest.raises(ShardDamaged, match="another shard"):
+        storage.scan(2, FIRST_KEY, END, 9)
+    assert list(storage.recover(2)) == []
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"\x07", 63)  # in one of the two names
+    assert list(storage.recover(1)) == rows

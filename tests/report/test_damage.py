@@ -203,6 +203,13 @@ def test_the_last_verification_is_the_oldest_of_the_owners_or_unknown():
     assert explanation.verification == ("Last verified: 2026-11-25T11:59:59Z.",)
 
 
+def test_nobody_is_invited_to_discard_leftover_files_while_the_shard_needs_them():
+    cluster = gated(owner(1).model_copy(update={"damage": "its file is missing"}))
+    batch = LeftoverBatch(shards=(1,), problem="the copy on node 1 is damaged")
+    cluster.put(keys.leftovers(3), Leftovers(node_id=3, epoch=1, batches=(batch,)))
+    assert not [command for command in explain(cluster).next if "--discard" in command]
+
+
 def test_findings_and_blocked_hand_overs_have_a_way_out_and_are_counted():
     cluster = gated(owner(1), owner(2))
     with_verification(cluster, 1, Finding(shard_id=1, time=NOW, node_id=2, sent_rows=3))

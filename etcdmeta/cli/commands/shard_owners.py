@@ -235,6 +235,8 @@ def _make_copies(session: CliSession, options: ImmediatePlanOptions, ids: list[i
         first = draft.left_out[0].shard_id
         (status,) = make_status_view(session, ShardFilter(shards=[first]), snapshot).statuses
         way_out = "add a node or lower --replicas; see " if status.ready and status.missing_nodes else ""
+        if not session.can_confirm and any(owner.record.serves and owner.record.damage for owner in status.owners):
+            way_out = "add --yes to give up damaged parts that no owner has intact; see "
         raise MoveBlocked(
             describe_left_out(draft.left_out),
             value=first,
@@ -324,7 +326,7 @@ def _merge_copies(session: CliSession, shard_ids: set[int]) -> bool:
         text = f"the copies of {count} are not merged (shard {first}: {result.problems[first]}); later, run `{command}`"
         session.note(text, level="warning")
     if session.output.is_table:
-        session.output.print_message(result.describe())
+        session.output.print_message(f"{result.describe()}; points that no node had intact are lost")
     return result.is_complete
 
 

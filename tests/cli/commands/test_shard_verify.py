@@ -8,7 +8,7 @@ def test_verify_says_what_was_missing_and_what_is_not_verified(etcd_cli, etcd_cl
     with cluster.resources:
         _, different, lost = (cluster.create_shard(hours) for hours in range(3))
         one, two = cluster.start(verify_every=None)
-        assert etcd_cli("shard", "verify").lines == ["verified 3 of 3 shards; nothing was missing"]
+        assert etcd_cli("shard", "verify").lines == ["verified 3 of 3 shards; the owners had the same rows"]
 
         for node in (one, two):
             cluster.store.fail_owner(lost, node.id, "lost", force=True)
