@@ -30,6 +30,7 @@ ROUND_SECONDS = 300
 """Each round has a new cluster, because a check reads all points."""
 CHECK_SECONDS = 1.0
 WRITE_SECONDS = 1.5
+COLD_AGE = 5 * DAY
 NODE_OPTIONS = ("--ttl", "5", "--grace", "1")
 
 
@@ -84,6 +85,9 @@ class Round:
             for name, ages in {"hot": [0], "old": [DAY, 2 * DAY]}.items()
             for log in [self.folder / f"{name}{node.id}.points"]
         ]
+        # A stopped node misses no write of these shards, so no ordinary catch-up heals their damage by the way.
+        for writer in 5 * self.writers:
+            writer.write(COLD_AGE)
         self.checker = Checker(self.store, [w.log for w in self.writers], {node.id: node.shards for node in nodes})
         self.stage = Stage(self.store, nodes, self.checker, self.note, self.options.patience)
         self.faults = Faults(etcd, self.stage, proxies, self.decks)

@@ -28,6 +28,7 @@ class ShardDamage:
         self._stage, self._deck, self._keepers = stage, deck, keepers
         self._older = {}
         """An earlier content for each path."""
+        self._remembered_at = {}
 
     def cause(self, dice):
         """Does nothing if no copy may be damaged now."""
@@ -49,6 +50,12 @@ class ShardDamage:
             if path not in self._older or dice.random() < 0.3:
                 with suppress(sqlite3.Error), open_shard_file(path, _LOCK_SECONDS) as connection:
                     self._older[path] = connection.serialize()
+                    self._remembered_at[path] = time.time()
+
+    def _has_older_version(self, path):
+        with suppress(FileNotFoundError):
+            return path in self._older and path.stat().st_mtime > self._remembered_at[path]
+        return False
 
     def _damage_a_copy(self, cell, keeper, dice):
         stage = self._stage
@@ -76,7 +83,7 @@ class ShardDamage:
             for node in self._stage.nodes
             if kept.has_intact_copy and node is not keeper and shard.owner(node.id) is not None
             if _file(node, shard.id).exists()
-            if cell.fault != faults.OLDER_VERSION or _file(node, shard.id) in self._older
+            if cell.fault != faults.OLDER_VERSION or self._has_older_version(_file(node, shard.id))
         ]
 
     def _inflict(self, cell, shard_id, victim, keeper, dice):
