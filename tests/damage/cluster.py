@@ -74,15 +74,16 @@ class Node:
             timeout=TIMEOUT,
         )
         options = {"grace": 0.3, "verify_every": None, "default_services": False} | options
+        earlier_starts = self._count_starts(self._cluster.store.read_consistent())
         self.database = DatabaseNode(config, Storage(self.folder / "shards"), **options)
         self.database.start()
         assert self.id in (0, self.database.node_id), f"{self} has started as node {self.database.node_id}"
         self.id = self.database.node_id
-        self._cluster.wait_for(lambda snapshot: snapshot.is_live(self.id) and self._has_counted_start(snapshot))
+        self._cluster.wait_for(lambda now: now.is_live(self.id) and self._count_starts(now) > earlier_starts)
 
-    def _has_counted_start(self, snapshot):
+    def _count_starts(self, snapshot):
         record = snapshot.verification(self.id)
-        return record is not None and f'"starts": {record.starts}}}' in self.gate_file.read_text()
+        return 0 if record is None else record.starts
 
     def stop(self):
         database, self.database = self.database, None
