@@ -57,6 +57,7 @@ from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.errors import Defect, EtcdMetaError, NodeAlreadyRunning, StoreClosed, Unavailable, WaitTimedOut
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.entities import StorageProblem, StorageProblemKind
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.store import Fence, MetaStore
@@ -162,6 +163,27 @@ class Agent:
         A fenced commit fails if the node is not live any more. None if the node may not be live. Thread-safe.
         """
         return self._info.fence()
+
+    def report_storage_problem(self, kind: StorageProblemKind, detail: str = "") -> None:
+        """Tells the cluster that the node's storage hangs, or that its disk is full, until `clear_storage_problem`.
+
+        The node stays live. The screens name it, it does not begin to catch up, and new shards avoid it. ``detail`` is
+        a short text without secrets: every reader of the metadata sees it. Repeating a report changes nothing.
+
+        Thread-safe, never waits, and may be called before the start.
+        """
+        if self._info.storage_problems.report(kind, detail):
+            self._wake_heartbeat()
+
+    def clear_storage_problem(self, kind: StorageProblemKind) -> None:
+        """Withdraws the report of this kind, if there is one. Thread-safe, and never waits."""
+        if self._info.storage_problems.clear(kind):
+            self._wake_heartbeat()
+
+    @property
+    def storage_problems(self) -> tuple[StorageProblem, ...]:
+        """What is reported now, the worst first. Unlike a snapshot, it is current even while etcd is unreachable."""
+        return self._info.storage_problems.current()
 
     @property
     def metrics_port(self) -> int | None:
@@ -437,6 +459,7 @@ class Agent:
                 starts=self._directory.starts_file,
                 on_refused=self._on_identity_refused,
                 database=lambda: self._info.database,
+                storage_problems=self._info.storage_problems.current,
             )
             heartbeat.start()
             self._create_task(self._stay_member(membership))
@@ -455,6 +478,9 @@ class Agent:
 
     def _on_database_state(self, state: DatabaseState) -> None:
         self._info.database = state
+        self._wake_heartbeat()
+
+    def _wake_heartbeat(self) -> None:
         if self._info.heartbeat is not None:
             self._info.heartbeat.wake()
 

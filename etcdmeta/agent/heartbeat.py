@@ -10,6 +10,7 @@ Rules ("Leases and clocks" in schemas/README.md):
 - After its lease has expired, a process gets a new lease and creates the key again.
 - While the check of the database fails, the process keeps the key and says so in its value. The key must stay: it keeps
   a second process out, and it is the fence of a database that commits while it starts.
+- A problem of the node's storage is in the value, too, but the node stays live: a full disk can still be read.
 - After a process has died, its node is down after one TTL at the earliest and two TTLs at the latest. The lease lasts
   one renewal interval longer than the TTL, because a process can die just before it renews. It takes longer only if
   etcd elects a new leader meanwhile, because a new leader restarts all leases.
@@ -41,7 +42,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import NEVER_CURRENT, Liveness
+from etcdmeta.model.entities import NEVER_CURRENT, Liveness, StorageProblem
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.model.times import format_time
@@ -87,6 +88,7 @@ class Heartbeat:
         clock: Clock | None = None,
         monotonic: Callable[[], float] = time.monotonic,
         database: Callable[[], DatabaseState] = DatabaseState,
+        storage_problems: Callable[[], tuple[StorageProblem, ...]] = tuple,
     ) -> None:
         """Arguments:
 
@@ -96,6 +98,7 @@ class Heartbeat:
           (`NodeAlreadyRunning`) or the node was removed (`NodeRemoved`). The heartbeat has ended then.
         - ``clock``, ``monotonic``: replaced by tests.
         - ``database``: returns the state of the node's database, without waiting. Call `wake` when it changes.
+        - ``storage_problems``: the same for the problems of the node's storage.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -132,6 +135,7 @@ class Heartbeat:
         self._clock = clock or SystemClock()
         self._monotonic = monotonic
         self._database = database
+        self._storage_problems = storage_problems
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._stored_record: Liveness | None = None  # value of the key; None: not known
@@ -305,7 +309,7 @@ class Heartbeat:
         record = self._build_record(self._live_since, self._interruptions.interruptions())
         needs_update = self._needs_update(record)
         update_due = self._stored_at + self._ttl / 2
-        if self._stored_record is None or self._stored_record.database_problem != record.database_problem:
+        if self._stored_record is None or _differ_in_problems(self._stored_record, record):
             update_due = self._stored_at  # routing depends on it
         # In an etcd that was emptied, revisions start again: no snapshot is newer than the key that is lost.
         is_in_doubt = self._key_disappeared or self._snapshot_shows_other_holder()
@@ -384,7 +388,12 @@ class Heartbeat:
             schema_version=SCHEMA_VERSION,
             database_problem=database.problem,
             database_down_since=database.down_since,
+            storage_problems=self._storage_problems(),
         )
+
+
+def _differ_in_problems(stored: Liveness, record: Liveness) -> bool:
+    return stored.database_problem != record.database_problem or stored.storage_problems != record.storage_problems
 
 
 def check_not_removed(snapshot: Snapshot, node_id: int) -> None:

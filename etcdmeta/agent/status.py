@@ -12,6 +12,7 @@ from typing import Any
 from etcdmeta.agent.database_check import DatabaseState
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.sources import PEERS_ENDPOINT, FallbackStrategy
+from etcdmeta.agent.storage_problems import StorageProblems
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.errors import EtcdMetaError, StoreClosed
@@ -47,6 +48,7 @@ class AgentInfo:
     bytes_sent: int = 0
     """Size of all messages sent to clients, before encryption."""
     database: DatabaseState = field(default_factory=DatabaseState)
+    storage_problems: StorageProblems = field(default_factory=StorageProblems)
 
     @property
     def name(self) -> str:

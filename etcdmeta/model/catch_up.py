@@ -6,7 +6,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from etcdmeta.errors import RecordUnreadable
-from etcdmeta.model.entities import Node, Shard, ShardOwner
+from etcdmeta.model.entities import Node, Shard, ShardOwner, StorageProblemKind
 from etcdmeta.model.snapshot import Snapshot
 
 
@@ -18,6 +18,8 @@ class NoCatchUp(StrEnum):
     NO_SOURCE = "no owner has a complete copy"
     SOURCE_DAMAGED = "the only serving copy is damaged"
     NODE_DOWN = "its node is down"
+    DISK_FULL = "its disk is full"
+    STORAGE_FAILS = "its storage does not answer"
     READ_ONLY = "the cluster is read-only"
     BUSY = "its node already runs as many of these copies as it may"
     SOURCE_DOWN = "the owners with an intact copy are down"
@@ -73,6 +75,9 @@ def why_node_waits(snapshot: Snapshot, node_id: int, *, is_busy: bool) -> NoCatc
     """The part of `why_no_catch_up` that holds for all shards of a node, so that the node need not look at each."""
     if snapshot.is_live(node_id) is False:
         return NoCatchUp.NODE_DOWN
+    # A copy puts the owner back into the write set, where it would delay every write until it is marked again.
+    if problem := snapshot.storage_problem(node_id):
+        return NoCatchUp.DISK_FULL if problem.kind == StorageProblemKind.FULL else NoCatchUp.STORAGE_FAILS
     if snapshot.cluster is not None and snapshot.cluster.is_read_only_by_operator:
         return NoCatchUp.READ_ONLY
     return NoCatchUp.BUSY if is_busy else None

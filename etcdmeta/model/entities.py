@@ -467,6 +467,28 @@ FLAPPING_WINDOW = 10 * MINUTE
 """A node is flapping if it came back `FLAPPING_COUNT` times within this time (nanoseconds)."""
 
 
+class StorageProblemKind(StrEnum):
+    """What can be wrong with the storage of a node whose process works. The worst comes first."""
+
+    HANGS = "hangs"
+    """Calls of the storage do not return."""
+    FULL = "full"
+    """The disk has no room for more data. What it holds can still be read."""
+
+
+class StorageProblem(FrozenModel):
+    """``detail``: what the node has observed, for people. ``since``: when, by the node's clock."""
+
+    kind: Annotated[StorageProblemKind | str, KNOWN_FIRST]
+    detail: str = ""
+    since: int = 0
+
+    @property
+    def summary(self) -> str:
+        """A few words for screens, such as "disk full"."""
+        return "disk full" if self.kind == StorageProblemKind.FULL else f"storage {self.kind}"
+
+
 class Liveness(Record):
     """A node's liveness record. It exists under an etcd lease while the node's agent runs.
 
@@ -479,6 +501,7 @@ class Liveness(Record):
     - ``database_problem``: why the agent's check of its database fails, since ``database_down_since``. The node is
       down then. Empty if the check passes, or if there is none.
     - ``epoch``: the one that ``generation`` belongs to, 0 if unknown.
+    - ``storage_problems``: at most one of each kind, the worst first. The node stays live.
     """
 
     node_id: Id
@@ -496,6 +519,7 @@ class Liveness(Record):
     database_problem: str = ""
     database_down_since: int = 0
     epoch: Id = 0
+    storage_problems: tuple[StorageProblem, ...] = ()
 
     def recent_interruptions(self, now: int) -> int:
         """The number of interruptions within `FLAPPING_WINDOW` before ``now``."""

@@ -51,6 +51,8 @@ from etcdmeta.model.entities import (
     Shard,
     ShardGroup,
     ShardOwner,
+    StorageProblem,
+    StorageProblemKind,
     Subscription,
     User,
 )
@@ -420,6 +422,15 @@ class Snapshot:
         """Why the node's database is down although its agent runs. Empty in all other cases."""
         liveness = self.liveness(node_id)
         return "" if liveness is None else liveness.database_problem
+
+    def storage_problems(self, node_id: int) -> tuple[StorageProblem, ...]:
+        """What a node reports about its storage, the worst first. It stays live. Empty if its agent does not run."""
+        liveness = self.liveness(node_id)
+        return () if liveness is None else liveness.storage_problems
+
+    def storage_problem(self, node_id: int, kind: StorageProblemKind | None = None) -> StorageProblem | None:
+        """The node's storage problem of this kind, or its worst one. None if it reports none."""
+        return next((found for found in self.storage_problems(node_id) if kind in (None, found.kind)), None)
 
     def down_since(self, node_id: int) -> int | None:
         """Since when the node or its database is down, in nanoseconds. None if it is live, or if that is unknown."""

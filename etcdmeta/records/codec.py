@@ -33,6 +33,7 @@ from etcdmeta.model.entities import (
     RetentionPolicy,
     ShardGroup,
     ShardOwner,
+    StorageProblem,
     Subscription,
     User,
 )
@@ -210,6 +211,7 @@ _PARTS: dict[type[Message], type[FrozenModel]] = {
     pb.LeftoverBatch: LeftoverBatch,
     pb.VerifiedSpan: VerifiedSpan,
     pb.Finding: Finding,
+    pb.StorageProblem: StorageProblem,
     pb.VerificationAnswer: VerificationAnswer,
 }
 """The models of messages within records."""

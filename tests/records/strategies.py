@@ -22,6 +22,8 @@ from etcdmeta.model.entities import (
     Shard,
     ShardGroup,
     ShardOwner,
+    StorageProblem,
+    StorageProblemKind,
     Subscription,
     User,
 )
@@ -238,6 +240,10 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         lease_seconds=u32,
         clock=times,
         schema_version=st.integers(1, 2**32 - 1),
+        storage_problems=st.lists(
+            st.builds(StorageProblem, kind=st.sampled_from([*StorageProblemKind, "later"]), detail=words, since=times),
+            unique_by=lambda problem: problem.kind,
+        ).map(tuple),
     ),
     CopyProgress: st.builds(
         CopyProgress,
