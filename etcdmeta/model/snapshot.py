@@ -432,6 +432,14 @@ class Snapshot:
         """The node's storage problem of this kind, or its worst one. None if it reports none."""
         return next((found for found in self.storage_problems(node_id) if kind in (None, found.kind)), None)
 
+    def storage_hangs(self, node_id: int) -> bool:
+        """Whether the node reports that its storage hangs. Then it is the last choice for a read or a copy."""
+        return self.storage_problem(node_id, StorageProblemKind.HANGS) is not None
+
+    def all_storage_problems(self) -> dict[int, tuple[StorageProblem, ...]]:
+        """The `storage_problems` of each node that has any, ordered by node id."""
+        return {node.id: found for node in self.nodes() if (found := self.storage_problems(node.id))}
+
     def down_since(self, node_id: int) -> int | None:
         """Since when the node or its database is down, in nanoseconds. None if it is live, or if that is unknown."""
         node, liveness = self.find_node(node_id), self.liveness(node_id)
