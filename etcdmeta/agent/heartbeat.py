@@ -309,7 +309,7 @@ class Heartbeat:
         record = self._build_record(self._live_since, self._interruptions.interruptions())
         needs_update = self._needs_update(record)
         update_due = self._stored_at + self._ttl / 2
-        if self._stored_record is None or _differ_in_problems(self._stored_record, record):
+        if self._stored_record is None or not self._stored_record.has_same_problems(record):
             update_due = self._stored_at  # routing depends on it
         # In an etcd that was emptied, revisions start again: no snapshot is newer than the key that is lost.
         is_in_doubt = self._key_disappeared or self._snapshot_shows_other_holder()
@@ -390,10 +390,6 @@ class Heartbeat:
             database_down_since=database.down_since,
             storage_problems=self._storage_problems(),
         )
-
-
-def _differ_in_problems(stored: Liveness, record: Liveness) -> bool:
-    return stored.database_problem != record.database_problem or stored.storage_problems != record.storage_problems
 
 
 def check_not_removed(snapshot: Snapshot, node_id: int) -> None:

@@ -162,7 +162,7 @@ class ShardOwner(FrozenModel):
 
     ``damage``: why the node has found its copy damaged; empty if it has not, or if the copy has healed. A damaged owner
     still `serves` only while no other one can. ``damage_accepted``: an operator has accepted the loss, and the node has
-    not removed the damaged parts yet.
+    not removed the damaged parts yet. ``faulty_source``: see `blamed_source`.
     """
 
     node_id: Id
@@ -176,6 +176,7 @@ class ShardOwner(FrozenModel):
     retries: int = 0
     damage: str = ""
     damage_accepted: bool = False
+    faulty_source: int = 0
 
     @property
     def failed_copies(self) -> int:
@@ -186,6 +187,16 @@ class ShardOwner(FrozenModel):
     def keeps_failing(self) -> bool:
         """Whether so many copies have failed that the next one will probably fail, too."""
         return self.failed_copies >= MAX_FAILED_COPIES
+
+    @property
+    def blamed_source(self) -> int | None:
+        """The node that was at fault as the source of the last failed copy. None if this owner may have been."""
+        return self.faulty_source if self.faulty_source and self.failed_copies else None
+
+    @property
+    def keeps_failing_by_itself(self) -> bool:
+        """Whether the owner `keeps_failing`, and its source is not the cause. Only then does another node help."""
+        return self.keeps_failing and self.blamed_source is None
 
     @property
     def is_catching_up(self) -> bool:
@@ -520,6 +531,10 @@ class Liveness(Record):
     database_down_since: int = 0
     epoch: Id = 0
     storage_problems: tuple[StorageProblem, ...] = ()
+
+    def has_same_problems(self, other: "Liveness") -> bool:
+        """Whether both records say the same about the database and the storage."""
+        return (self.database_problem, self.storage_problems) == (other.database_problem, other.storage_problems)
 
     def recent_interruptions(self, now: int) -> int:
         """The number of interruptions within `FLAPPING_WINDOW` before ``now``."""
