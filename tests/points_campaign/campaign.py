@@ -1,6 +1,6 @@
-"""Write and read points on four reference nodes while shards move, files are damaged, and nodes, caches and etcd fail.
-Check all the time that every serving owner and every read has every acknowledged point and no wrong one, that each
-damage heals, and at the end that the cluster becomes OK by itself."""
+"""Write and read points on four reference nodes, through both routers, while shards move, files are damaged, the load
+surges, and disks, nodes, caches and etcd fail. Check all the time that every serving owner and every read has every
+acknowledged point and no wrong one, that each damage heals, and at the end that the cluster becomes OK by itself."""
 
 import argparse
 import logging
@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from etcdmeta import MetaStore, errors
@@ -21,15 +21,17 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.model.durations import DAY
 from etcdmeta.testing.proxy import Proxy
 from tests.points_campaign import node as node_program
+from tests.points_campaign.availability import Availability, format_availability
 from tests.points_campaign.cells import format_cells, make_decks
-from tests.points_campaign.checker import DATABASE, Checker, RecordingWriter, find_unsettled
+from tests.points_campaign.checker import Checker, find_unsettled
+from tests.points_campaign.clients import DATABASE, ROUTER_ACTOR, NodeClient, RouterClient
 from tests.points_campaign.faults import LANES, Faults
 from tests.points_campaign.stage import Stage
+from tests.points_campaign.writers import Overload, make_steady_writers
 
 ROUND_SECONDS = 300
 """Each round has a new cluster, because a check reads all points."""
 CHECK_SECONDS = 1.0
-WRITE_SECONDS = 1.5
 COLD_AGE = 5 * DAY
 NODE_OPTIONS = ("--ttl", "5", "--grace", "1")
 
@@ -40,6 +42,7 @@ class Round:
     def __init__(self, folder, seed, options, decks):
         self.folder, self.seed, self.options, self.decks = folder, seed, options, decks
         self.recovery_seconds = None
+        self.availability = Availability()
 
     def note(self, text):
         line = f"{time.strftime('%H:%M:%S')} {text}\n"
@@ -50,23 +53,26 @@ class Round:
     def run(self, seconds):
         with ExitStack() as resources:
             self._start(resources)
+            began = time.time()
             with ExitStack() as writing:
                 for writer in self.writers:
                     writing.enter_context(writer)
                 with self.faults.running(self.seed, self.options.only):
                     for _ in self._keep_checking(seconds):
                         time.sleep(CHECK_SECONDS)
+                if not self.checker.findings:
+                    self.checker.findings.extend(self.availability.find_idle_routers(since=began))
                 self._check_progress()
             self._wait_until_settled()  # the last writes may have marked an owner
             if not self.checker.findings:
-                self.checker.check_at_rest(self.stage.nodes)
+                self.checker.check_at_rest(self.clients)
             self._collect_figures()
 
     def _start(self, resources):
         replicas = 2 if self.seed % 3 else 3
         self.note(f"starting a cluster: seed {self.seed}, {replicas} replicas, in {self.folder}")
         etcd = resources.enter_context(Cluster(3, unsafe_no_fsync=True, extra_args=["--heartbeat-interval=200"]))
-        program = ["-P", node_program.__file__, *(["--without", self.options.without] if self.options.without else [])]
+        program = [*node_program.PROGRAM, *(["--without", self.options.without] if self.options.without else [])]
         nodes = resources.enter_context(reference_nodes(4, self.folder, program=program))
         *direct, delegate = nodes
         proxies = {node: [resources.enter_context(Proxy(member)) for member in etcd.endpoints] for node in direct}
@@ -78,19 +84,25 @@ class Round:
         self.note(", ".join(f"{node.folder.name} is node {node.id}" for node in nodes) + " (through agents)")
         self.store = resources.enter_context(MetaStore.open(etcd.endpoints, actor="campaign"))
         self.store.create_database(DATABASE, replicas=replicas, group_duration="1d", timeout=60)
-        # Each router has writers of its own, so that a stuck one does not spare the others.
-        self.writers = [
-            RecordingWriter([node.host], DATABASE, log, ages=ages, interval=WRITE_SECONDS, seed=self.seed + node.id)
-            for node in nodes
-            for name, ages in {"hot": [0], "old": [DAY, 2 * DAY]}.items()
-            for log in [self.folder / f"{name}{node.id}.points"]
-        ]
+        router_proxies = [resources.enter_context(Proxy(member)) for member in etcd.endpoints]
+        self.clients = [*map(NodeClient, nodes), _open_router(router_proxies, resources)]
+        self.writers = make_steady_writers(self.clients, self.folder, self.availability, self.seed)
+        self.overload = Overload(self.clients, self.folder, self.availability, self.seed)
         # A stopped node misses no write of these shards, so no ordinary catch-up heals their damage by the way.
         for writer in 5 * self.writers:
             writer.write(COLD_AGE)
-        self.checker = Checker(self.store, [w.log for w in self.writers], {node.id: node.shards for node in nodes})
+        logs = [writer.log for writer in self.writers + self.overload.writers]
+        self.checker = Checker(self.store, logs, {node.id: node.shards for node in nodes}, self.availability)
         self.stage = Stage(self.store, nodes, self.checker, self.note, self.options.patience)
-        self.faults = Faults(etcd, self.stage, proxies, self.decks)
+        self.faults = Faults(
+            etcd,
+            self.stage,
+            self.decks,
+            proxies=proxies,
+            router_proxies=router_proxies,
+            clients=self.clients,
+            overload=self.overload,
+        )
 
     def _keep_checking(self, seconds):
         """Yields after each check, until the time is over or something is found."""
@@ -102,7 +114,7 @@ class Round:
 
     def _check_progress(self):
         self.note("no more faults, and no operator")
-        started, sizes = time.monotonic(), {log: log.stat().st_size for log in self.checker.logs}
+        started, sizes = time.monotonic(), {writer.log: writer.log.stat().st_size for writer in self.writers}
         self._wait_until_settled(
             lambda: [f"{log.stem} gets no acknowledgement" for log, size in sizes.items() if log.stat().st_size == size]
         )
@@ -124,17 +136,25 @@ class Round:
             self.checker.findings.append(f"not OK {self.options.patience:g} s after the faults: {'; '.join(reasons)}")
 
     def _collect_figures(self):
-        history = self.store.history(limit=None, timeout=60)
+        history = self.availability.history = self.store.history(limit=None, timeout=60)
         (self.folder / "history.log").write_text("".join(f"{entry!r}\n" for entry in history))
         commands = Counter(entry.command for entry in history if not entry.void)
+        writers = self.writers + self.overload.writers
         self.figures = self.checker.figures + Counter(
-            acknowledged=sum(writer.acknowledged for writer in self.writers),
-            unacknowledged=sum(writer.unacknowledged for writer in self.writers),
+            acknowledged=sum(writer.acknowledged for writer in writers),
+            unacknowledged=sum(writer.unacknowledged for writer in writers),
             marks=commands["mark missed writes"],
             catch_ups=commands["begin catch-up"],
             copies=commands["finish copy"],
             damage_reports=commands["report damage"],
         )
+
+
+def _open_router(proxies, resources):
+    """It has a store of its own, so that its cache can lag while that of the checker does not."""
+    endpoints = [proxy.address for proxy in proxies]
+    store = resources.enter_context(MetaStore.open(endpoints, actor=ROUTER_ACTOR, sync=False))
+    return resources.enter_context(closing(RouterClient(store)))
 
 
 def print_figures(rounds, seconds):
@@ -146,6 +166,7 @@ def print_figures(rounds, seconds):
         f"points:   {total['acknowledged']:,} acknowledged, {total['missing']:,} missing on a serving owner; "
         f"{total['unacknowledged']:,} not acknowledged; {total['wrong']:,} wrong in a read or a file",
         f"reads:    {total['reads']:,} answered, {total['refused reads']:,} refused",
+        *format_availability([each.availability for each in rounds]),
         f"excused:  {total['excused reads']} incomplete reads and {total['excused copies']} incomplete files, "
         "between a fault without a trace and the next verification",
         f"damage:   {cells.total()} faults of {len(cells)} kinds",

@@ -8,35 +8,20 @@ from contextlib import suppress
 
 from etcdmeta import errors
 from etcdmeta.demo.census import count_points, read_logs, read_shard_file
-from etcdmeta.demo.writer import Writer, ask_node
 from etcdmeta.model.states import OwnerStatus
+from tests.points_campaign.availability import Availability
+from tests.points_campaign.clients import DATABASE, Outcome
+from tests.points_campaign.writers import log_of_sent
 
-DATABASE = "points"
 READ_TIMEOUT_SECONDS = 10.0
-
-
-class RecordingWriter(Writer):
-    """Also logs each point before it is sent, because a node may have one that was never acknowledged."""
-
-    def __enter__(self):
-        log_of_sent(self.log).touch()
-        return super().__enter__()
-
-    def _post(self, lines):
-        with log_of_sent(self.log).open("a") as log:
-            log.write(lines)
-        return super()._post(lines)
-
-
-def log_of_sent(log):
-    return log.with_suffix(".sent")
 
 
 class Checker:
     """A finding stays, even if a later copy fills the hole."""
 
-    def __init__(self, store, logs, folders):
+    def __init__(self, store, logs, folders, availability=None):
         self.store, self.logs, self.folders = store, logs, folders
+        self.availability = availability or Availability()
         self.findings = []
         self.figures = Counter()
         self.injuries = []
@@ -50,14 +35,14 @@ class Checker:
         except (errors.Unavailable, errors.WaitTimedOut):
             self.figures["checks without etcd"] += 1
 
-    def check_at_rest(self, nodes=()):
-        """Each of the ``nodes`` must answer a read."""
+    def check_at_rest(self, clients=()):
+        """Each of the ``clients`` must answer a read."""
         census = self._check_disks(lock_timeout=30)
         if not census.lost and (census.unread or not census.acknowledged):
             self.findings.append(f"the last count proves nothing: {census}")
-        for node in nodes:
-            if not (answer := self.check_read(node, timeout=60)).is_success:
-                self.findings.append(f"node {node.id} refuses a read at rest: {answer}")
+        for client in clients:
+            if (answer := self.check_read(client, timeout=60)).outcome is not Outcome.OK:
+                self.findings.append(f"{client.name} refuses a read at rest: {answer.text}")
 
     def _check_disks(self, lock_timeout):
         with self.files_lock:
@@ -89,17 +74,19 @@ class Checker:
                         stored[copy] = read_shard_file(path, lock_timeout)
         return stored
 
-    def check_read(self, node, dice=None, timeout=READ_TIMEOUT_SECONDS):
-        """Reads all points through a node, or with ``dice`` those of some time range. The node may refuse."""
-        began, expected, path = time.monotonic(), read_logs(self.logs), f"/read?db={DATABASE}"
+    def check_read(self, client, dice=None, timeout=READ_TIMEOUT_SECONDS):
+        """Reads all points through a client, or with ``dice`` those of some time range. The read may be refused."""
+        began, expected, span = time.monotonic(), read_logs(self.logs), None
         if dice is not None and expected:
-            start, end = sorted(dice.choices([_time_of(point) for point in expected], k=2))
+            span = start, end = sorted(dice.choices([_time_of(point) for point in expected], k=2))
             expected = {point for point in expected if start <= _time_of(point) < end}
-            path += f"&start={start}&end={end}"
-        answer = ask_node(node.host, path, timeout=timeout)
-        self.figures["reads" if answer.is_success else "refused reads"] += 1
-        if answer.is_success:
-            self.judge_read(f"{path} of node {node.id}", set(answer.text.splitlines()), expected, began)
+        asked_at = time.time()
+        answer = client.read(span, timeout)
+        self.availability.record(client, answer, asked_at, is_write=False)
+        self.figures["reads" if answer.outcome is Outcome.OK else "refused reads"] += 1
+        if answer.outcome is Outcome.OK:
+            name = f"a read of {span or 'all times'} through {client.name}"
+            self.judge_read(name, set(answer.text.splitlines()), expected, began)
         return answer
 
     def judge_read(self, name, found, expected, began):

@@ -1,15 +1,19 @@
 """What happens to the cluster. Each lane causes one event after the other, and the lanes overlap."""
 
+import itertools
 import random
+import threading
 import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 
 from etcdmeta import errors
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement.planners import plan_decommission
 from etcdmeta.placement.rebalance import plan_rebalance
+from tests.points_campaign.disks import Disk, DiskFault
 from tests.points_campaign.node_damage import NodeDamage
 from tests.points_campaign.shard_damage import ShardDamage
 from tests.points_campaign.stage import Aborted, Finding
@@ -20,6 +24,10 @@ LANES = {
     "pause": 25,
     "lag": 12,
     "etcd": 40,
+    "etcd-member": 60,
+    "overload": 70,
+    "slow-disk": 50,
+    "hanging-disk": 50,
     "truncate": 200,
     "shard-file": 3,
     "gate-file": 50,
@@ -27,32 +35,44 @@ LANES = {
 }
 """The longest rest between two events, in seconds."""
 TARGETED_REST = 4
-READ_REST = 3
+READ_REST = 8
+"""For each client. Each has a lane of its own, so that a stuck read does not hide the others."""
 
 
 class Faults:
-    """``proxies``: by node, those through which it reaches etcd. A node without any lags when its agent does."""
+    """``proxies``: by node, those through which it reaches etcd. A node without any lags when its agent does.
 
-    def __init__(self, etcd, stage, proxies, decks):
-        self.etcd, self.stage, self.proxies = etcd, stage, proxies
+    ``router_proxies``: the same for the threaded router. ``clients``: each gets a reader.
+    """
+
+    def __init__(self, etcd, stage, decks, *, proxies, router_proxies, clients, overload):
+        self.etcd, self.stage, self.proxies, self.router_proxies = etcd, stage, proxies, router_proxies
         self.store, self.nodes = stage.store, stage.nodes
+        self._overload = overload
+        self._members = threading.Lock()
+        """Whoever kills or freezes members of etcd holds it."""
         self._events = {
             "move": self._move,
             "kill": self._kill,
             "pause": self._pause,
             "lag": self._lag,
             "etcd": self._etcd,
+            "etcd-member": _in_turns(self._freeze_follower, self._freeze_leader),
+            "overload": self._burst,
+            "slow-disk": _in_turns(self._slow_all_disks, self._slow_one_disk),
+            "hanging-disk": _in_turns(self._hang_disk, self._hang_shard),
             "truncate": self._truncate,
             "shard-file": ShardDamage(stage, decks["shard-file"], keepers=list(proxies)).cause,
             "gate-file": NodeDamage(stage, decks["gate-file"]).cause,
             "agent-file": NodeDamage(stage, decks["agent-file"]).cause,
-            "read": self._read,
+            **{f"read through {client.name}": partial(self._read, client) for client in clients},
         }
 
     @contextmanager
     def running(self, seed, only):
         """After the block every fault is healed, or there is a finding. Plans are left as they are."""
-        lanes = (dict.fromkeys(only, TARGETED_REST) or LANES) | {"read": READ_REST}
+        readers = dict.fromkeys(self._events.keys() - LANES.keys(), READ_REST)
+        lanes = (dict.fromkeys(only, TARGETED_REST) or LANES) | readers
         with ThreadPoolExecutor(len(lanes)) as threads:
             try:
                 for name, rest in lanes.items():
@@ -84,12 +104,13 @@ class Faults:
         except Exception:  # noqa: BLE001 - the round must not go on without this lane
             findings.append(f"the lane {name} has failed: {traceback.format_exc()}")
 
-    def _read(self, dice):
-        self.stage.checker.check_read(dice.choice(self.nodes), dice.choice((dice, None)))
+    def _read(self, client, dice):
+        self.stage.checker.check_read(client, dice.choice((dice, None)))
 
     def _last(self, kind, victim, seconds):
         self.stage.count(kind, f"{victim} for {seconds:.1f} s")
-        self.stage.stopping.wait(seconds)
+        with self.stage.availability.fault(kind):
+            self.stage.stopping.wait(seconds)
 
     def _kill(self, dice):
         node = dice.choice(self.nodes)
@@ -98,7 +119,8 @@ class Faults:
                 node.kill()
                 self._last("kill -9", f"node {node.id}", dice.uniform(0, 5))
                 node.start(wait=False)
-        with suppress(errors.Defect):  # `find_crashes` and the check of progress report it
+        # `find_crashes` and the check of progress report a node that does not start.
+        with self.stage.availability.fault("kill -9"), suppress(errors.Defect):
             node.wait_until_ready()
 
     def _pause(self, dice):
@@ -113,16 +135,24 @@ class Faults:
         """The nodes hear nothing from etcd, but their requests arrive, and clients and other nodes reach them."""
         nodes = dice.sample(list(self.proxies), dice.choice((1, 1, 2)))
         proxies = [proxy for node in nodes for proxy in self.proxies[node]]
+        victims = f"nodes {[node.id for node in nodes]}"
+        if dice.random() < 0.4:
+            proxies += self.router_proxies
+            victims += " and the threaded router"
         with ExitStack() as links:
             for node in nodes:
                 links.enter_context(self.stage.link[node])
             for proxy in proxies:
                 proxy.hold_answers()
-            self._last("lagging cache", f"nodes {[node.id for node in nodes]}", dice.uniform(1, 7))
+            self._last("lagging cache", victims, dice.uniform(1, 7))
             for proxy in proxies:
                 proxy.heal()
 
     def _etcd(self, dice):
+        with self._members:
+            self._stop_members(dice)
+
+    def _stop_members(self, dice):
         leader, is_killed = self.etcd.leader(60), dice.random() < 0.5
         members = [(leader + n) % 3 for n in range(dice.randint(1, 3))]
         for member in members:
@@ -135,6 +165,54 @@ class Faults:
             else:
                 self.etcd.thaw(member)
         self.etcd.wait_until_serving()
+
+    def _freeze_follower(self, dice):
+        self._freeze_member("frozen follower", dice.choice((1, 2)), dice)
+
+    def _freeze_leader(self, dice):
+        self._freeze_member("frozen leader", 0, dice)
+
+    def _freeze_member(self, kind, places_after_leader, dice):
+        """The others keep their majority. Mostly it lasts longer than a request to etcd may take, and than a lease."""
+        with self._members:
+            member = (self.etcd.leader(60) + places_after_leader) % 3
+            self.etcd.freeze(member)
+            self._last(kind, f"member {member}", dice.uniform(4, 12))
+            self.etcd.thaw(member)
+            self.etcd.wait_until_serving()
+
+    def _burst(self, dice):
+        lines, seconds = dice.choice((200, 1000, 5000)), dice.uniform(4, 10)
+        load = f"{len(self._overload.writers)} more writers with batches of {lines:,} lines"
+        with self.stage.availability.fault("overload"):  # it lasts until the last batch is answered
+            self._overload.burst(lines, partial(self._last, "overload", load, seconds))
+
+    def _slow_all_disks(self, dice):
+        """The steady writers alone then make a queue that is shorter or longer than the timeout of a send."""
+        self._impair_disks("all disks slow", self.nodes, DiskFault(seconds_per_write=dice.randint(10, 40) / 100), dice)
+
+    def _slow_one_disk(self, dice):
+        """A single write takes less or more than the timeout of a send."""
+        fault = DiskFault(seconds_per_write=dice.choice((0.1, 0.3, 1, 3)))
+        self._impair_disks("one disk slow", [dice.choice(self.nodes)], fault, dice)
+
+    def _hang_disk(self, dice):
+        self._impair_disks("hanging disk", [dice.choice(self.nodes)], DiskFault(hangs=True), dice)
+
+    def _hang_shard(self, dice):
+        """The file may be a leftover, or the target of a copy."""
+        copies = [(node, int(path.stem)) for node in self.nodes for path in sorted(node.shards.glob("*.sqlite"))]
+        node, shard_id = dice.choice(copies)
+        self._impair_disks("hanging shard", [node], DiskFault(hanging_shard=shard_id), dice)
+
+    def _impair_disks(self, kind, nodes, fault, dice):
+        """Other lanes may kill and start these nodes meanwhile. It can outlast the deadline of a write."""
+        with ExitStack() as impaired:
+            for node in nodes:
+                impaired.enter_context(self.stage.disk[node])
+            for node in nodes:
+                impaired.enter_context(Disk(node.folder).suffering(fault))
+            self._last(kind, f"nodes {[node.id for node in nodes]}, {fault}", dice.uniform(3, 16))
 
     def _truncate(self, _dice):
         with self._as_operator():
@@ -167,3 +245,14 @@ class Faults:
             raise
         except errors.EtcdMetaError as error:
             self.stage.note(f"the operator's command failed: {error.message}")
+
+
+def _in_turns(*events):
+    """One event for a lane, which is each of these in turn, so that a short run has them all."""
+    turns = itertools.cycle(events)
+
+    def cause(dice):
+        event = next(turns)
+        event(dice)
+
+    return cause

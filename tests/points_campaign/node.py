@@ -1,13 +1,17 @@
-"""The reference node as the campaign runs it: ``python node.py [--without RULE] OPTIONS``.
+"""The reference node as the campaign runs it: ``python PROGRAM [--without RULE] OPTIONS``.
 
-Its copies and salvages pause, as if shards were large, so that writes and faults fall into them. ``--without`` breaks
-the protocol, to see that the campaign notices. `patch` fails if what it replaces was renamed.
+Its copies and salvages pause, as if shards were large, so that writes and faults fall into them. Its disk can be slow
+or hang. ``--without`` breaks the protocol, to see that the campaign notices. `patch` fails if what it replaces was
+renamed.
 """
 
 import asyncio
+import os
 import random
 import sys
 import time
+from functools import partial
+from pathlib import Path
 from unittest.mock import patch
 
 from etcdmeta import errors
@@ -20,6 +24,11 @@ from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Destination, gate
 from etcdmeta.replication.write import Write
 from etcdmeta.services.catching_up import CatchingUp
+from tests.points_campaign.disks import Disk, StorageOnDisk
+
+_ROOT = str(Path(__file__).parents[2])
+PROGRAM = ("-P", "-c", f"import sys; sys.path.insert(0, {_ROOT!r}); from {__name__} import run; run()")
+"""The arguments for Python. A node starts in another folder, from which it cannot import the tests."""
 
 
 def wrap(owner, name, wrapper):
@@ -44,6 +53,18 @@ def set_aside_slowly(original, files, shard_id):
     time.sleep(0.2)
     original(files, shard_id)
     time.sleep(0.3)
+
+
+def slow_down(disk):
+    def fsync(original, file):
+        """The files of the gate and of the agent are on the same disk as the shards."""
+        disk.wait_while_hanging()
+        original(file)
+
+    wrap(RowTransfer, "copy", copy_slowly)
+    wrap(shards, "salvage", salvage_slowly)
+    wrap(Storage, "set_aside", set_aside_slowly)
+    wrap(os, "fsync", fsync)
 
 
 def skip_copying_owners():
@@ -124,12 +145,12 @@ REMOVALS = {
     "share": share_nothing,
 }
 
-if __name__ == "__main__":
+
+def run():
     sys.argv.append("--no-sync")  # an agent that follows etcd's member list might find a way around its proxies
-    wrap(RowTransfer, "copy", copy_slowly)
-    wrap(shards, "salvage", salvage_slowly)
-    wrap(Storage, "set_aside", set_aside_slowly)
+    disk = Disk(Path(sys.argv[sys.argv.index("--data-dir") + 1]).absolute())
+    slow_down(disk)
     if sys.argv[1] == "--without":
         REMOVALS[sys.argv[2]]()
         del sys.argv[1:3]
-    main()
+    main(partial(StorageOnDisk, disk=disk))

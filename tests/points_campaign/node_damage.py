@@ -40,14 +40,15 @@ class NodeDamage:
                 return
             self._deck.discard()
             has_healed = self._make_check(cell.file, node, path, older)
-            if not cell.is_running:
-                end_process(node, dice)
-            stage.count_cell(cell, node, faults.inflict(cell.fault, path, dice, older))
-            if cell.is_running:
-                stage.stopping.wait(dice.uniform(0, 6))
-                end_process(node, dice)
-            self._start(node, cell.file)
-            stage.wait_until(has_healed, f"{path} has not healed")
+            with stage.availability.fault(f"damaged {cell.file}"):
+                if not cell.is_running:
+                    end_process(node, dice)
+                stage.count_cell(cell, node, faults.inflict(cell.fault, path, dice, older))
+                if cell.is_running:
+                    stage.stopping.wait(dice.uniform(0, 6))
+                    end_process(node, dice)
+                self._start(node, cell.file)
+                stage.wait_until(has_healed, f"{path} has not healed")
             stage.count("healed at a start", path)
 
     def _remember_files(self, file):

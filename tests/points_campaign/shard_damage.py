@@ -9,6 +9,7 @@ from etcdmeta.demo.census import open_shard_file, read_shard_file
 from etcdmeta.errors import Refused
 from etcdmeta.model.states import OwnerStatus
 from tests.damage import faults
+from tests.points_campaign.clients import NodeClient
 from tests.points_campaign.injuries import Injury
 from tests.points_campaign.stage import ETCD_IS_AWAY, Finding, end_process
 
@@ -38,12 +39,14 @@ class ShardDamage:
             sparing.enter_context(stage.sparing(keeper))
             if stage.stopping.wait(_CALM_SECONDS):
                 return
+            began = time.time()
             recovery = self._damage_a_copy(cell, keeper, dice)
             if recovery is not None:
                 self._deck.discard()
-                recovery.wait_until_noticed_or_verified()
-                sparing.close()
-                recovery.wait_until_healed()
+                with stage.availability.fault("damaged shard", since=began):
+                    recovery.wait_until_noticed_or_verified()
+                    sparing.close()
+                    recovery.wait_until_healed()
 
     def _remember_files(self, dice):
         for path in (path for node in self._stage.nodes for path in sorted(node.shards.glob("*.sqlite"))):
@@ -133,7 +136,7 @@ class Recovery:
         """Writes, reads and copies get some time to find the damage. After that, `shard verify` must."""
         stage = self._stage
         if self._dice.random() < 0.5:
-            stage.checker.check_read(self._victim)
+            stage.checker.check_read(NodeClient(self._victim))
         verify_at = time.monotonic() + self._dice.uniform(0, _LONGEST_WAIT_FOR_NOTICE)
 
         def is_safe():
@@ -141,7 +144,7 @@ class Recovery:
             if self._has_stepped_back or time.monotonic() < verify_at:
                 return self._has_stepped_back
             if self._dice.random() < 0.75:  # a verification would hide that the node answers from its damaged copy
-                stage.checker.check_read(self._victim)
+                stage.checker.check_read(NodeClient(self._victim))
             return self._verify()
 
         stage.wait_until(is_safe, f"the damage of {self._name} is neither noticed nor verified away")

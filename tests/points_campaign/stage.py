@@ -25,6 +25,7 @@ class Stage:
 
     def __init__(self, store, nodes, checker, note, patience):
         self.store, self.nodes, self.checker, self.note, self.patience = store, nodes, checker, note, patience
+        self.availability = checker.availability
         self.counts = Counter()
         self.cells = Counter()
         """How often each `Cell` was caused."""
@@ -34,6 +35,8 @@ class Stage:
         """Whoever stops or pauses a node holds its lock."""
         self.link = {node: threading.Lock() for node in nodes}
         """Whoever delays a node's connection to etcd holds its lock."""
+        self.disk = {node: threading.Lock() for node in nodes}
+        """Whoever slows down or stops a node's disk holds its lock. Several are taken in the order of the nodes."""
         self.storage = threading.Lock()
         """Held until damage to a shard or a gate has healed, because a second one could hit the last intact copy."""
 
@@ -54,8 +57,8 @@ class Stage:
 
     @contextmanager
     def sparing(self, node):
-        """Like `holding`, and its cache does not lag either. So no router has a reason to mark it."""
-        with self.holding(node), self.link[node]:
+        """Like `holding`, and neither its cache nor its disk is delayed. So no router has a reason to mark it."""
+        with self.holding(node), self.link[node], self.disk[node]:
             yield
 
     def wait_until(self, condition, failure, pause=_POLL_SECONDS):

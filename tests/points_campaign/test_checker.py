@@ -10,8 +10,10 @@ from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.demo import census
 from etcdmeta.node import Row
 from etcdmeta.reference.storage import Storage
-from tests.points_campaign.checker import DATABASE, Checker, find_unsettled, log_of_sent
+from tests.points_campaign.checker import Checker, find_unsettled
+from tests.points_campaign.clients import DATABASE
 from tests.points_campaign.injuries import Injury
+from tests.points_campaign.writers import log_of_sent
 
 
 @pytest.fixture

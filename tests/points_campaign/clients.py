@@ -1,0 +1,172 @@
+"""The two ways to write and read: through the `AsyncRouter` of a node, and through a `Router` in this process.
+
+Both clients take and return points as lines with one field, whose names need no escapes.
+"""
+
+import json
+import time
+from contextlib import closing, contextmanager
+from enum import StrEnum
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from typing import NamedTuple
+
+from etcdmeta import errors
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.replication import Router, remote_error
+
+DATABASE = "points"
+ROUTER_ACTOR = "threaded-router"
+"""Of the store of `RouterClient`, so that the ledger tells its marks from those of the nodes."""
+ANSWER_SECONDS = 15.0
+"""How long a write waits for a silent node. That is longer than the deadline of a router."""
+_LENGTH_BYTES = 8
+_NO_COMPLETE_ANSWER = (OSError, HTTPException)
+
+
+class Outcome(StrEnum):
+    """The values are the headings in the report."""
+
+    OK = "ok"
+    BUSY = "busy"
+    ERROR = "error"
+    NO_ANSWER = "none"
+
+
+class Answer(NamedTuple):
+    """``text``: the points of a read, or what went wrong."""
+
+    outcome: Outcome
+    text: str = ""
+
+
+class NodeClient:
+    """Uses ``/write`` and ``/read`` of a reference node."""
+
+    router = "AsyncRouter"
+
+    def __init__(self, node):
+        self.name = f"node {node.id}"
+        self._host = node.host
+
+    def write(self, lines):
+        return self._ask(f"/write?db={DATABASE}", ANSWER_SECONDS, lines.encode())
+
+    def read(self, span, timeout):
+        """``span``: the start and the end, or None for all times."""
+        query = "" if span is None else f"&start={span[0]}&end={span[1]}"
+        answer = self._ask(f"/read?db={DATABASE}{query}", timeout)
+        return answer._replace(outcome=Outcome.ERROR) if answer.outcome is Outcome.BUSY else answer
+
+    def _ask(self, path, timeout, body=None):
+        try:
+            with _request(self._host, path, timeout, body) as response:
+                text = response.read().decode(errors="replace")
+        except _NO_COMPLETE_ANSWER as error:
+            return Answer(Outcome.NO_ANSWER, repr(error))
+        if _is_success(response):
+            return Answer(Outcome.OK, text)
+        outcome = Outcome.BUSY if response.getheader("Retry-After") else Outcome.ERROR
+        return Answer(outcome, f"{response.status} {text}")
+
+
+class Point(NamedTuple):
+    time: int
+    measurement: str
+    tags: dict[str, str]
+    row: tuple[int, str, str, int, str]
+
+
+class RouterClient:
+    """Routes by itself, and talks to the owners as etcdmeta/docs/wire.md says. It uses no code of the nodes."""
+
+    router = "Router"
+    name = "the threaded router"
+
+    def __init__(self, store):
+        self._router = Router(store, _send)
+
+    def close(self):
+        self._router.close()
+
+    def write(self, lines):
+        first_version = time.time_ns()
+        points = [_parse(line, first_version + number) for number, line in enumerate(lines.splitlines())]
+        try:
+            self._router.write(DATABASE, "", points)
+        except errors.NotAcknowledged as error:
+            is_busy = any(isinstance(cause, errors.NodeBusy) for _, cause in error.failures)
+            return Answer(Outcome.BUSY if is_busy else Outcome.ERROR, error.message)
+        return Answer(Outcome.OK)
+
+    def read(self, span, timeout):
+        """``timeout`` applies to etcd, and to each shard."""
+        start, end = span or (MIN_TIME, MAX_TIME)
+        problems = {}
+        try:
+            shards = self._router.shards_between(DATABASE, "", start, end, timeout=timeout)
+            rows = [row for shard in shards for row in _read_shard(shard, start, end, timeout, problems)]
+        except (errors.Unavailable, errors.WaitTimedOut) as error:
+            return Answer(Outcome.ERROR, error.message)
+        return Answer(Outcome.OK, "".join(f"{series} {field}={value} {at}\n" for at, series, field, _, value in rows))
+
+
+ROUTERS = (NodeClient.router, RouterClient.router)
+
+
+def _parse(line, version):
+    series, assignment, at = line.split(" ")
+    measurement, *tags = series.split(",")
+    field, value = assignment.split("=")
+    return Point(int(at), measurement, dict(tag.split("=") for tag in tags), (int(at), series, field, version, value))
+
+
+def _send(to, points):
+    body = json.dumps([point.row for point in points]).encode()
+    with _request(to.host, f"/shard/write?ticket={to.ticket}", ANSWER_SECONDS, body) as response:
+        _require_success(response)
+
+
+def _read_shard(shard, start, end, timeout, problems):
+    """Raises `ShardUnavailable`. ``problems``: by node, what went wrong in this read. Those nodes are asked last."""
+    for owner in sorted(shard.owners, key=lambda owner: owner.node_id in problems):
+        path = f"/shard/read?ticket={owner.ticket}&start={start}&end={end}"
+        try:
+            with _request(owner.host, path, timeout / len(shard.owners)) as response:
+                _require_success(response)
+                return _receive_rows(response)
+        except (errors.EtcdMetaError, *_NO_COMPLETE_ANSWER) as error:
+            problems[owner.node_id] = error
+    raise errors.ShardUnavailable(f"no owner has sent shard {shard.shard.id}: {problems}")
+
+
+def _receive_rows(response):
+    rows = []
+    while length := int.from_bytes(_receive_exactly(response, _LENGTH_BYTES)):
+        rows += json.loads(_receive_exactly(response, length))
+    return rows
+
+
+def _receive_exactly(response, size):
+    data = response.read(size)
+    if len(data) < size:
+        raise HTTPException("the answer is cut off")
+    return data
+
+
+@contextmanager
+def _request(host, path, timeout, body=None):
+    """POST with a body, otherwise GET."""
+    with closing(HTTPConnection(host, timeout=timeout)) as connection:
+        connection.request("GET" if body is None else "POST", path, body)
+        with connection.getresponse() as response:
+            yield response
+
+
+def _is_success(response):
+    return response.status in (HTTPStatus.OK, HTTPStatus.NO_CONTENT)
+
+
+def _require_success(response):
+    if not _is_success(response):
+        raise remote_error(response.getheader("X-Reason", ""), response.read().decode(errors="replace"))

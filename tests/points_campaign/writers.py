@@ -1,0 +1,81 @@
+"""The writers of a round: the steady ones, and the extra ones of an overload."""
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from etcdmeta.demo.writer import Writer
+from etcdmeta.model.durations import DAY
+from tests.points_campaign.clients import Outcome
+
+WRITE_SECONDS = 1.5
+_AGES = {"hot": [0], "old": [DAY, 2 * DAY]}
+_EXTRA_WRITERS_PER_CLIENT = 8
+_POINTS_PER_EXTRA_BATCH = 4
+_MAX_BATCHES_PER_BURST = 20
+"""For each extra writer. Each check reads all points, so a fast machine must not write without limit."""
+_PAUSE_AFTER_REFUSAL_SECONDS = 1.0
+
+
+class RecordingWriter(Writer):
+    """Writes through a client. Also logs each point before it is sent, because a node may have it unacknowledged."""
+
+    def __init__(self, client, log, availability, **options):
+        super().__init__(hosts=[], database="", log=log, **options)
+        self.repetitions = 1
+        """How often a batch has each of its lines. That is work for the nodes, but not for the checker."""
+        self._client, self._availability = client, availability
+        log_of_sent(log).touch()
+
+    def _post(self, lines):
+        with log_of_sent(self.log).open("a") as log:
+            log.write(lines)
+        began = time.time()
+        answer = self._client.write(self.repetitions * lines)
+        self._availability.record(self._client, answer, began, is_write=True)
+        return "" if answer.outcome is Outcome.OK else f"{self._client.name}: {answer.text}"
+
+
+def log_of_sent(log):
+    return log.with_suffix(".sent")
+
+
+def make_steady_writers(clients, folder, availability, seed):
+    """Each client has writers of its own, so that a stuck one does not spare the others."""
+    return [
+        RecordingWriter(client, log, availability, ages=ages, interval=WRITE_SECONDS, seed=seed + number)
+        for number, client in enumerate(clients, 1)
+        for name, ages in _AGES.items()
+        for log in [folder / f"{name}{number}.points"]
+    ]
+
+
+class Overload:
+    """Extra writers for the hot shards. Each sends its next batch as soon as the last one is acknowledged."""
+
+    def __init__(self, clients, folder, availability, seed):
+        self.writers = [
+            RecordingWriter(client, log, availability, batch=_POINTS_PER_EXTRA_BATCH, seed=seed + number)
+            for number, client in enumerate(_EXTRA_WRITERS_PER_CLIENT * clients, 1)
+            for log in [folder / f"extra{number}.points"]
+        ]
+
+    def burst(self, lines_per_batch, wait):
+        """Writes until the function ``wait`` returns. Then it awaits the batches that are on their way."""
+        ending = threading.Event()
+        with ThreadPoolExecutor(len(self.writers)) as threads:
+            try:
+                running = [threads.submit(_write_burst, writer, lines_per_batch, ending) for writer in self.writers]
+                wait()
+            finally:
+                ending.set()
+        for writing in running:
+            writing.result()
+
+
+def _write_burst(writer, lines_per_batch, ending):
+    writer.repetitions = lines_per_batch // _POINTS_PER_EXTRA_BATCH
+    for _ in range(_MAX_BATCHES_PER_BURST):
+        is_acknowledged = writer.write()
+        if ending.wait(0 if is_acknowledged else _PAUSE_AFTER_REFUSAL_SECONDS):
+            return
