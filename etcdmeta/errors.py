@@ -76,6 +76,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── AgentBehind
     │   ├── ShardUnavailable
     │   │   └── ShardDamaged
+    │   ├── NodeBusy
     │   └── TooStale
     ├── AccessRefused                       the caller has no permission
     │   ├── Unauthenticated
@@ -448,6 +449,10 @@ class ShardUnavailable(Unavailable):
 
 class ShardDamaged(ShardUnavailable):
     """A node's files of a shard are missing or unreadable, or a row in them has changed."""
+
+
+class NodeBusy(Unavailable):
+    """A database node has as many writes waiting as it can store in time. Send this one again after a pause."""
 
 
 class TooStale(Unavailable):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, suppress
 from functools import partial
 from typing import NamedTuple, Self
 
@@ -31,6 +31,7 @@ from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.node.writing import PointPart, PointWriter, make_rows
 from etcdmeta.page import page_routes
 from etcdmeta.replication import AsyncRouter, Destination, Gate
+from etcdmeta.replication.backlog import Backlog
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.services.copying import DEFAULT_GRACE_SECONDS, DROP_INTERVAL_SECONDS, Copying
@@ -46,6 +47,10 @@ _DRAIN_SECONDS = 1.0
 _STORAGE_DRAIN_SECONDS = 0.5
 """How long the shutdown then waits for calls of the storage."""
 _MIN_DROP_INTERVAL_SECONDS = 0.1
+_MAX_REQUEST_BYTES = 100_000_000
+"""Of all requests that `DatabaseNode.admit_write` has admitted."""
+_MIN_SLOW_REQUESTS = 8
+"""A few clients with very large requests are served, however long each takes."""
 
 
 class _Serving(NamedTuple):
@@ -106,6 +111,7 @@ class DatabaseNode(Agent):
         self._serving: _Serving | None = None
         self._is_stopping = False
         self._has_started = asyncio.Event()
+        self._requests = Backlog(min_slow=_MIN_SLOW_REQUESTS, max_bytes=_MAX_REQUEST_BYTES)
 
     async def __aenter__(self) -> Self:
         try:
@@ -119,6 +125,15 @@ class DatabaseNode(Agent):
         await run_in_daemon_thread(self.stop)
 
     # --- Writes and reads
+
+    def admit_write(self, size: int) -> AbstractContextManager[None]:
+        """For a route: parse and write a request of ``size`` bytes inside ``with node.admit_write(size)``.
+
+        Raises `NodeBusy` if the node has more such requests than it can finish within some seconds. So it spends no
+        time on parsing what it would have to refuse later. Call this only on the node's event loop.
+        """
+        self._requests.require_room(self.node_id)
+        return self._requests.holding(size)
 
     def write(
         self,
@@ -136,7 +151,8 @@ class DatabaseNode(Agent):
         - ``timeout``: seconds for each batch of about 1 MB.
 
         Raises `PointsRefused` for an invalid point, and stores nothing then. Raises `NotAcknowledged` with the points
-        that are not safe. Raises `Unavailable` before the start, and `StoreClosed` once the node is stopping.
+        that are not safe; its cause is `NodeBusy` if too many writes are waiting. Raises `Unavailable` before the
+        start, and `StoreClosed` once the node is stopping.
         """
         serving = self._require_serving()
         serving.calls.call(serving.writer.write(database, policy, list(points), min_copies, timeout))
@@ -155,28 +171,42 @@ class DatabaseNode(Agent):
         await serving.calls.call_async(serving.writer.write(database, policy, list(points), min_copies, timeout))
 
     def read(
-        self, database: str, start: AnyTime = MIN_TIME, end: AnyTime = MAX_TIME, *, policy: str = ""
+        self,
+        database: str,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        policy: str = "",
+        consistent: bool = True,
     ) -> Generator[Row, None, None]:
         """Yields the rows with ``start <= time < end`` in the order of their keys, each key once.
 
         They include every point that was acknowledged before the iteration began. If an owner fails, another one
         continues. Only a few thousand rows of each shard are in memory.
 
+        ``consistent`` False finds the shards in the cache. That works without etcd, but the rows may be incomplete.
+
         The iteration raises `ShardUnavailable` if no owner of a shard answers, also after it has yielded rows. It
         raises `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`, and `Unavailable` without etcd.
         """
         serving = self._require_serving()
-        pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)))
+        pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)), consistent=consistent)
         with serving.calls.closing(pages):
             while page := serving.calls.call(_next_page(pages)):
                 yield from page
 
     async def read_async(
-        self, database: str, start: AnyTime = MIN_TIME, end: AnyTime = MAX_TIME, *, policy: str = ""
+        self,
+        database: str,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        policy: str = "",
+        consistent: bool = True,
     ) -> AsyncGenerator[Row, None]:
         """`read` for asyncio: ``async for row in node.read_async(…)``."""
         serving = self._require_serving()
-        pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)))
+        pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)), consistent=consistent)
         with serving.calls.closing(pages):
             while page := await serving.calls.call_async(_next_page(pages)):
                 for row in page:
@@ -258,9 +288,9 @@ class DatabaseNode(Agent):
         parts.callback(asyncio.ensure_future(shards.watch_files()).cancel)
 
         async def send(to: Destination, points: Sequence[PointPart]) -> None:
-            await peers.write(to, make_rows(points))
+            await peers.write(to, make_rows(points), partial(router.note_progress, to))
 
-        router = AsyncRouter[PointPart](AsyncMetaStore(store), send, local_node=node_id)
+        router: AsyncRouter[PointPart] = AsyncRouter(AsyncMetaStore(store), send, local_node=node_id)
         writer = PointWriter(router)
         parts.callback(writer.close)
         calls = LoopCalls()

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.rows import Row
 from etcdmeta.node.shards import LocalShards
+from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication import Admission, Gate, Ticket
 
 Pages = AsyncGenerator[list[Row], None]
@@ -31,6 +32,8 @@ class GuardedShards:
     def __init__(self, gate: Gate, shards: LocalShards) -> None:
         self._gate = gate
         self._shards = shards
+        self.writes = WriteQueue(gate.node_id, self.write)
+        """The writes of routers go through this."""
 
     async def write(self, ticket: Ticket, rows: Sequence[Row]) -> None:
         async with self._gate.admit(ticket) as shard_id:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, suppress
 from http import HTTPStatus
 
 from aiohttp import (
@@ -18,6 +18,7 @@ from aiohttp import (
     DummyCookieJar,
     TCPConnector,
 )
+from aiohttp.http import HttpProcessingError
 
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
@@ -29,9 +30,13 @@ from etcdmeta.node.rows import Row, find_misplaced, key_before
 from etcdmeta.replication import Destination, remote_error
 
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
+_WHILE_ROUTER_WAITS = ClientTimeout(sock_connect=5)
 _MAX_ERROR_BYTES = 4096
 _UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 _COMPARING_PATHS = (wire.READ_DIFFERENCES_PATH, wire.EXPORT_DIFFERENCES_PATH)
+
+
+OnProgress = Callable[[int], None]
 
 
 class CannotCompare(Exception):
@@ -61,14 +66,31 @@ class Peers:
     async def close(self) -> None:
         await self._session.close()
 
-    async def write(self, to: Destination, rows: Sequence[Row]) -> None:
-        """Returns when the rows are durable on that owner."""
+    async def write(self, to: Destination, rows: Sequence[Row], on_progress: OnProgress | None = None) -> None:
+        """Returns when the rows are durable on that owner.
+
+        ``on_progress`` gets the owner's `WriteQueue.progress` while the write waits or is refused. With it, the write
+        has no timeout: the caller must cancel it.
+        """
         if to.node_id == self._node_id:
             with _as_remote_errors():
-                await self._own.write(to.ticket, rows)
-        else:
-            async with self._request("POST", to, wire.WRITE_PATH, body=wire.encode_rows(rows)):
-                pass
+                await self._write_own(to, rows, on_progress or _ignore_progress)
+            return
+        body = wire.encode_rows(rows)
+        async with self._request("POST", to, wire.WRITE_PATH, body=body, on_progress=on_progress) as response:
+            if response.status == HTTPStatus.ACCEPTED:
+                await _await_result(to, response, on_progress or _ignore_progress)
+
+    async def _write_own(self, to: Destination, rows: Sequence[Row], on_progress: OnProgress) -> None:
+        writes = self._own.writes
+        if (refusal := writes.find_refusal()) is not None:
+            on_progress(writes.progress)
+            raise refusal
+        # The rows count for no bytes here, because the request that has brought them holds them anyway.
+        async with aclosing(writes.store(to.ticket, rows, size=0)) as reports:
+            async for progress in reports:
+                if progress is not None:
+                    on_progress(progress)
 
     def read(self, owner: Destination, start: int, end: int) -> Pages:
         if owner.node_id == self._node_id:
@@ -125,21 +147,35 @@ class Peers:
 
     @asynccontextmanager
     async def _request(
-        self, method: str, to: Destination, path: str, *, query: str = "", body: bytes | None = None
+        self,
+        method: str,
+        to: Destination,
+        path: str,
+        *,
+        query: str = "",
+        body: bytes | None = None,
+        on_progress: OnProgress | None = None,
     ) -> AsyncIterator[ClientResponse]:
         context = None if self._certificates is None else self._certificates.mutual_tls().client
         url = f"{'http' if context is None else 'https'}://{to.host}{path}?ticket={to.ticket}{query}"
         headers = {} if body is None else {"Content-Type": "application/json"}
+        good_statuses = {HTTPStatus.OK, HTTPStatus.NO_CONTENT}
+        if path == wire.WRITE_PATH:
+            headers[wire.CAN_WAIT_HEADER] = "1"
+            good_statuses.add(HTTPStatus.ACCEPTED)
+        timeout = _SILENCE if on_progress is None else _WHILE_ROUTER_WAITS
         is_comparison, has_answer = path in _COMPARING_PATHS, False
         # Older nodes refuse an unknown path in many ways, or hang up. From a newer one that is a fault, and a copy
         # without digests would lose the checksums of its rows.
         may_not_know_path = is_comparison and not self._can_share(to.node_id)
         try:
             async with self._session.request(
-                method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False
+                method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False, timeout=timeout
             ) as response:
                 has_answer = True
-                if response.status not in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
+                if on_progress is not None:
+                    _report_progress_header(response, on_progress)
+                if response.status not in good_statuses:
                     text = wire.decode_error_text(await response.content.read(_MAX_ERROR_BYTES))
                     reason = response.headers.get(wire.REASON_HEADER, "")
                     is_refusal_of_gate = response.status == HTTPStatus.SERVICE_UNAVAILABLE and bool(reason)
@@ -153,6 +189,30 @@ class Peers:
             if may_not_know_path and was_turned_away:
                 raise CannotCompare from error
             raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
+
+
+def _ignore_progress(_: int) -> None:
+    pass
+
+
+def _report_progress_header(response: ClientResponse, on_progress: OnProgress) -> None:
+    with suppress(KeyError, ValueError):
+        on_progress(int(response.headers[wire.PROGRESS_HEADER]))
+
+
+async def _await_result(owner: Destination, response: ClientResponse, on_progress: OnProgress) -> None:
+    """Returns only if the owner says that the rows are stored. Raises EOFError if the answer ends before its result."""
+    while True:
+        try:
+            report = wire.WriteReport.model_validate_json(await response.content.readline(), strict=True)
+        except (ValueError, HttpProcessingError):  # also the empty line at the end of the answer
+            raise EOFError from None
+        if report.error is not None:
+            raise remote_error(report.reason, report.error or f"{owner.host} answered {report.reason}")
+        if report.is_stored:
+            return
+        if report.progress is not None:
+            on_progress(report.progress)
 
 
 async def _receive_rows(owner: Destination, response: ClientResponse, decode: Callable[[bytes], list[Row]]) -> Pages:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import socket
@@ -16,12 +17,13 @@ from aiohttp.typedefs import Handler
 
 from etcdmeta.agent.http.server import ServerLog
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, PermissionDenied, Unavailable
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeBusy, PermissionDenied, Unavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import wire
 from etcdmeta.node.access import PortAccess
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
 from etcdmeta.node.rows import Row
+from etcdmeta.node.write_queue import LOOK_SECONDS, Reports, WriteQueue
 from etcdmeta.replication import Ticket
 
 log = logging.getLogger("etcdmeta.node")
@@ -126,12 +128,16 @@ class NodeServer:
             resource = request.match_info.route.resource
             self._access.check(request, is_for_nodes=resource is not None and resource.canonical in _NODE_PATHS)
 
-    async def _write(self, request: web.Request) -> web.Response:
+    async def _write(self, request: web.Request) -> web.StreamResponse:
         ticket = _get_ticket(request)
+        writes = (await self._wait_for_shards()).writes
+        if wire.CAN_WAIT_HEADER not in request.headers:
+            await _wait_for_room(request, writes)
+        elif (refusal := writes.find_refusal()) is not None:
+            return _encode_refusal(refusal, writes.progress)
         body = await _read_body(request)
-        shards = await self._wait_for_shards()
-        await shards.write(ticket, wire.decode_rows(body))
-        return web.Response(status=HTTPStatus.NO_CONTENT)
+        async with aclosing(writes.store(ticket, wire.decode_rows(body), len(body))) as reports:
+            return await _answer_write(request, reports)
 
     async def _read(self, request: web.Request) -> web.StreamResponse:
         shards = await self._wait_for_shards()
@@ -152,6 +158,51 @@ class NodeServer:
         shards = await self._wait_for_shards()
         async with shards.export_differences(ticket, comparison) as differences:
             return await _stream_differences(request, differences)
+
+
+async def _wait_for_room(request: web.Request, writes: WriteQueue) -> None:
+    """An older router would mark this node for `NodeBusy`. So its request waits, and its body stays unread."""
+    while writes.find_refusal() is not None:
+        _require_sender(request)
+        await asyncio.sleep(LOOK_SECONDS)
+
+
+def _encode_refusal(refusal: NodeBusy, progress: int) -> web.Response:
+    response = wire.encode_error(refusal)
+    response.headers[wire.PROGRESS_HEADER] = str(progress)
+    return response
+
+
+async def _answer_write(request: web.Request, reports: Reports) -> web.StreamResponse:
+    """The answer is an ordinary one, unless there is progress to report to a sender that can wait."""
+    async for progress in reports:
+        _require_sender(request)
+        if progress is not None and wire.CAN_WAIT_HEADER in request.headers:
+            return await _stream_reports(request, progress, reports)
+    return web.Response(status=HTTPStatus.NO_CONTENT)
+
+
+async def _stream_reports(request: web.Request, first: int, reports: Reports) -> web.StreamResponse:
+    response = web.StreamResponse(status=HTTPStatus.ACCEPTED, headers={"Content-Type": "application/x-ndjson"})
+    with suppress(ConnectionError):
+        await response.prepare(request)
+        await response.write(wire.WriteReport(progress=first).encode())
+        try:
+            async for progress in reports:
+                _require_sender(request)
+                if progress is not None:
+                    await response.write(wire.WriteReport(progress=progress).encode())
+            result = wire.WriteReport(is_stored=True)
+        except EtcdMetaError as error:
+            result = wire.WriteReport(reason=error.reason, error=str(error))
+        await response.write_eof(result.encode())
+    return response
+
+
+def _require_sender(request: web.Request) -> None:
+    """A sender that has left has acknowledged nothing, so its write need not keep others waiting."""
+    if request.transport is None or request.transport.is_closing():
+        raise Unavailable("the sender has disconnected")
 
 
 async def _read_body(request: web.Request) -> bytes:

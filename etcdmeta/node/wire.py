@@ -1,6 +1,7 @@
 """How rows and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
-Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences.
+Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences, or
+`CAN_WAIT_HEADER`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,10 @@ EXPORT_PATH = "/shard/export"
 READ_DIFFERENCES_PATH = "/shard/read-differences"
 EXPORT_DIFFERENCES_PATH = "/shard/export-differences"
 REASON_HEADER = "X-Reason"
+CAN_WAIT_HEADER = "X-Can-Wait"
+"""The sender of a write understands `NodeBusy`, and an answer that begins with reports of progress."""
+PROGRESS_HEADER = "X-Progress"
+_RETRY_AFTER_SECONDS = 1
 MAX_BODY_BYTES = 500_000_000
 
 _LENGTH_BYTES = 8
@@ -52,6 +57,18 @@ class _ComparisonBody(BaseModel):
         FailFast(),
     ]
     to_end: bool = False
+
+
+class WriteReport(BaseModel):
+    """One line of the answer to a write that has to wait. The last one has ``is_stored``, or an ``error``."""
+
+    progress: int | None = None
+    is_stored: bool = False
+    reason: str = ""
+    error: str | None = None
+
+    def encode(self) -> bytes:
+        return _encode_json(self.model_dump(exclude_defaults=True)) + b"\n"
 
 
 _STATUSES = (
@@ -152,7 +169,16 @@ def encode_error(error: errors.EtcdMetaError, status: HTTPStatus | None = None) 
         _, cause = error.failures[0]
     if status is None:
         status = next((code for kind, code in _STATUSES if isinstance(cause, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
-    return web.json_response({"error": str(error)}, status=status, headers={REASON_HEADER: error.reason})
+    headers = {REASON_HEADER: error.reason}
+    if _is_busy(error):
+        headers = {REASON_HEADER: errors.NodeBusy.reason, "Retry-After": str(_RETRY_AFTER_SECONDS)}
+    return web.json_response({"error": str(error)}, status=status, headers=headers)
+
+
+def _is_busy(error: errors.EtcdMetaError) -> bool:
+    if isinstance(error, errors.NotAcknowledged):
+        return any(isinstance(cause, errors.NodeBusy) for _, cause in error.failures)
+    return isinstance(error, errors.NodeBusy)
 
 
 def decode_error_text(body: bytes) -> str:

@@ -15,7 +15,7 @@ from etcdmeta.node.rows import DataPoint, Row
 from etcdmeta.replication import AsyncRouter
 
 BATCH_BYTES = 1_000_000
-"""Of rows on the wire. An owner must store a batch within the router's ``send_timeout``, or it counts as silent."""
+"""Of rows on the wire. A busy owner shows that it works by storing a batch at least every ``send_timeout``."""
 MAX_POINT_BYTES = 64_000_000
 """Of the texts in a point's rows. Even if JSON must escape each character, they stay below the limit of the wire."""
 _ROW_OVERHEAD_BYTES = 60

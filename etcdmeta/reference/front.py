@@ -1,36 +1,45 @@
 """The routes that the reference database offers its clients. etcdmeta/docs/reference.md describes them.
 
 POST /write?db=&rp=&precision=&min_copies=     takes line protocol
-GET  /read?db=&rp=&start=&end=                 returns line protocol
+GET  /read?db=&rp=&start=&end=&consistent=     returns line protocol
 
 A handler may raise any `EtcdMetaError`. The node answers it with a fitting status and ``{"error": "…"}``.
 """
 
+import copy
 import logging
 import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 from functools import partial
 from http import HTTPStatus
-from io import BytesIO
 
 from aiohttp import web
 
-from etcdmeta.agent.http.body import read_body
-from etcdmeta.errors import InvalidInput, NotFound
+from etcdmeta.errors import (
+    ClusterDestroyed,
+    EtcdMetaError,
+    InvalidInput,
+    NotFound,
+    ShardUnavailable,
+    Unavailable,
+    WaitTimedOut,
+)
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.server import get_time_range
 from etcdmeta.node.wire import encode_error
 from etcdmeta.reference.batches import BatchWriter
+from etcdmeta.reference.bodies import BodyReceiver
 from etcdmeta.reference.line_protocol import format_rows, parse
 
 log = logging.getLogger("etcdmeta.reference")
 
-MAX_WRITE_BYTES = 25_000_000
-"""Of a body, before and after decompression."""
 CHUNK_CHARACTERS = 1_000_000
 """Of an answer. Its status is sent only with the first chunk, so that an early error can still change it."""
+INCOMPLETE_HEADER = "X-May-Be-Incomplete"
+"""In the answer to a read that has found its shards in the cache."""
 
+_CACHE_REMEDY = "add &consistent=false to read without etcd, and accept that points may be missing"
 _METHODS = {"/write": "POST", "/read": "GET"}
 _USAGE = "use POST /write?db=NAME or GET /read?db=NAME"
 
@@ -50,6 +59,7 @@ class Front:
 
     def __init__(self, node: DatabaseNode) -> None:
         self._node = node
+        self._bodies = BodyReceiver()
         self._writer = BatchWriter(node)
 
     async def write(self, request: web.Request) -> web.Response:
@@ -57,18 +67,27 @@ class Front:
         policy = request.query.get("rp", "")
         precision = request.query.get("precision") or "ns"
         min_copies = _get_min_copies(request)
-        body = await _receive_body(request)
+        body = await self._bodies.receive(request)
         parse_body = partial(parse, body, precision, now=time.time_ns())
-        await self._writer.write(database, policy, parse_body, min_copies)
+        with self._node.admit_write(len(body)):
+            await self._writer.write(database, policy, parse_body, min_copies)
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def read(self, request: web.Request) -> web.StreamResponse:
         database = _get_database(request)
         policy = request.query.get("rp", "")
         start, end = get_time_range(request)
-        rows = self._node.read_async(database, start, end, policy=policy)
-        async with aclosing(rows), aclosing(format_rows(rows)) as texts:
-            return await _stream(request, texts)
+        consistent = _get_consistent(request)
+        headers = {} if consistent else {INCOMPLETE_HEADER: "true"}
+        rows = self._node.read_async(database, start, end, policy=policy, consistent=consistent)
+        try:
+            async with aclosing(rows), aclosing(format_rows(rows)) as texts:
+                return await _stream(request, texts, headers)
+        except (Unavailable, WaitTimedOut, ClusterDestroyed) as error:
+            needs_etcd = consistent and not isinstance(error, ShardUnavailable)
+            if needs_etcd:
+                raise _offer_cache(error) from error
+            raise
 
 
 # --- Requests
@@ -94,22 +113,27 @@ def _get_min_copies(request: web.Request) -> int:
     )
 
 
-async def _receive_body(request: web.Request) -> bytes:
-    """The whole body, decompressed. Raises the errors of `read_body`."""
-    body = BytesIO()
-    await read_body(request, body, MAX_WRITE_BYTES)
-    return body.getvalue()
+def _get_consistent(request: web.Request) -> bool:
+    text = request.query.get("consistent") or "true"
+    if text not in ("true", "false"):
+        raise InvalidInput(
+            f"invalid value for consistent: {text!r}",
+            value=text,
+            rule="it is true or false",
+            remedy="leave it out for an answer with every acknowledged point",
+        )
+    return text == "true"
 
 
 # --- Answers
 
 
-async def _stream(request: web.Request, texts: AsyncIterator[str]) -> web.StreamResponse:
+async def _stream(request: web.Request, texts: AsyncIterator[str], headers: dict[str, str]) -> web.StreamResponse:
     """After an error in a later chunk, the node resets the connection, so that no client takes a part for the whole."""
     chunk = await _collect_chunk(texts)
     if len(chunk) < CHUNK_CHARACTERS:
-        return web.Response(text=chunk)
-    response = web.StreamResponse(headers={"Content-Type": "text/plain; charset=utf-8"})
+        return web.Response(text=chunk, headers=headers)
+    response = web.StreamResponse(headers={"Content-Type": "text/plain; charset=utf-8", **headers})
     try:
         await response.prepare(request)
         while chunk and request.method != "HEAD":
@@ -132,6 +156,13 @@ async def _collect_chunk(texts: AsyncIterator[str]) -> str:
 
 
 # --- Refusals
+
+
+def _offer_cache(error: EtcdMetaError) -> EtcdMetaError:
+    """Returns a copy, because the store may raise the same object to other callers."""
+    offer = copy.copy(error)
+    offer.remedy = _CACHE_REMEDY if error.remedy is None else f"{error.remedy}; {_CACHE_REMEDY}"
+    return offer
 
 
 async def _refuse_query(_: web.Request) -> web.Response:

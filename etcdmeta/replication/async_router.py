@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Generic
 
@@ -27,7 +27,7 @@ _MAX_WAITING_THREADS = 32
 
 
 class AsyncRouter(Generic[P]):
-    """A `Router` for one event loop. ``send`` is a coroutine function, and is cancelled when its time is over.
+    """A `Router` for one event loop. ``send`` is a coroutine function, and is cancelled when it is no longer needed.
 
     It need not be closed. If a task is cancelled while it awaits `write`, none of its points are acknowledged.
     """
@@ -61,14 +61,14 @@ class AsyncRouter(Generic[P]):
     ) -> None:
         """See `Router.write`."""
         write = Write(self._store.sync, self._monitor, database, policy, points, min_copies, timeout)
-        await self._send_all(write.begin_round(), write.deadline)
-        while write.end_round():
-            try:
-                async with asyncio.timeout(write.deadline - time.monotonic()):
-                    await asyncio.wrap_future(self._threads.submit(write.update_metadata))
-            except TimeoutError:
-                break
-            await self._send_all(write.begin_round(), write.deadline)
+        running: dict[asyncio.Task[None], Send[P]] = {}
+        try:
+            await self._run_round(write, running)
+            while write.end_round() and await self._update_metadata(write):
+                await self._run_round(write, running)
+        finally:
+            write.abandon_sends()
+            _cancel_abandoned(running)
         write.finish()
 
     async def shards_between(
@@ -85,20 +85,39 @@ class AsyncRouter(Generic[P]):
         snapshot = await self._store.read_consistent(timeout) if consistent else self._store.snapshot()
         return find_shards(snapshot, database, policy, start, end, self._local_node)
 
-    async def _send_all(self, sends: Sequence[Send[P]], deadline: float) -> None:
-        running = {asyncio.create_task(self._run(send)): send for send in sends}
-        try:
-            while running and (seconds := self._monitor.seconds_to_wait(running.values(), deadline)) > 0:
-                _, waiting = await asyncio.wait(running, timeout=seconds)
-                running = {task: running[task] for task in waiting}
-        finally:
-            for task in running:
-                task.cancel()
+    def note_progress(self, to: Destination, stored: int) -> None:
+        """See `Router.note_progress`."""
+        self._monitor.on_report(to, stored)
+
+    async def _run_round(self, write: Write[P], running: dict[asyncio.Task[None], Send[P]]) -> None:
+        running |= {asyncio.create_task(self._run(send)): send for send in write.begin_round()}
+        _cancel_abandoned(running)
+        while (seconds := write.seconds_to_wait()) > 0:
+            done, _ = await asyncio.wait(running, timeout=seconds)
+            for task in done:
+                del running[task]
 
     async def _run(self, send: Send[P]) -> None:
         async with self._slots[send.to.node_id]:
-            send.started_at = time.monotonic()
-            try:
-                self._monitor.on_return(send, await self._send(send.to, send.points))
-            except Exception as error:  # noqa: BLE001 - the database's code may raise anything
-                send.error = error
+            while not send.is_abandoned:
+                with self._monitor.calling(send):
+                    self._monitor.on_return(send, await self._send(send.to, send.points))
+                if send.is_answered:
+                    return
+                await asyncio.sleep(send.pause_after_refusal())
+
+    async def _update_metadata(self, write: Write[P]) -> bool:
+        """False if the write's time ends first."""
+        try:
+            async with asyncio.timeout(write.deadline - time.monotonic()):
+                await asyncio.wrap_future(self._threads.submit(write.update_metadata))
+        except TimeoutError:
+            return False
+        return True
+
+
+def _cancel_abandoned(running: dict[asyncio.Task[None], Send[P]]) -> None:
+    for task, send in list(running.items()):
+        if send.is_abandoned:
+            del running[task]
+            task.cancel()

@@ -29,11 +29,13 @@ class Router(Generic[P]):
 
     ``send(to, points)`` brings the points and ``to.ticket`` to the node at ``to.host``, which stores them inside
     `Gate.admit`. It returns None when they are durable there, and must not change the list. Otherwise it raises what
-    the owner raised (see `remote_error`), or any exception. Its text may appear in the error of the write. Give
-    ``send`` a timeout of its own, because a thread cannot be interrupted.
+    the owner raised (see `remote_error`), or any exception. Its text may appear in the error of the write. After
+    `NodeBusy` the router calls it again. Give ``send`` a timeout of its own, because a thread cannot be interrupted. It
+    should be at least that of a write, because an owner is marked for a timeout like for any other error.
 
     - ``local_node``: the id of the node on which this process runs. Reads prefer it.
-    - ``send_timeout``: seconds after which an owner counts as silent, and is marked.
+    - ``send_timeout``: an owner is marked if it stores nothing for so many seconds after its peers have stored a write,
+      or is that late and far slower than they are. While all owners are slow, a write waits until its own timeout.
     - ``sends_per_node``: how many sends to one node run at the same time.
 
     Close the router, or use it in ``with``.
@@ -89,12 +91,18 @@ class Router(Generic[P]):
         Missing shard groups are created. An owner that does not store the points is taken out of service until it has
         caught up, as long as ``min_copies`` serving owners have stored them.
 
-        Raises `NotAcknowledged` within ``timeout`` seconds, with the points that are not safe and the causes.
+        Raises `NotAcknowledged` within ``timeout`` seconds, with the points that are not safe and the causes. If too
+        many writes are waiting for an owner, it does so at once, and the cause is `NodeBusy`.
         """
         write = Write(self._store, self._monitor, database, policy, points, min_copies, timeout)
-        self._send_all(write.begin_round(), write.deadline)
-        while write.end_round() and _update_metadata(write):
-            self._send_all(write.begin_round(), write.deadline)
+        running: dict[Future[None], Send[P]] = {}
+        try:
+            self._run_round(write, running)
+            while write.end_round() and _update_metadata(write):
+                self._run_round(write, running)
+        finally:
+            write.abandon_sends()
+            _cancel_abandoned(running)
         write.finish()
 
     def shards_between(
@@ -121,14 +129,20 @@ class Router(Generic[P]):
         snapshot = self._store.read_consistent(timeout) if consistent else self._store.snapshot()
         return find_shards(snapshot, database, policy, start, end, self._local_node)
 
-    def _send_all(self, sends: Sequence[Send[P]], deadline: float) -> None:
-        running = self._submit(sends)
-        try:
-            while running and (seconds := self._monitor.seconds_to_wait(running.values(), deadline)) > 0:
-                running = {future: running[future] for future in wait(running, seconds).not_done}
-        finally:
-            for future in running:
-                future.cancel()
+    def note_progress(self, to: Destination, stored: int) -> None:
+        """Say that the owner is storing other writes while a send waits for it. So it is not taken for silent.
+
+        A router sees only its own sends. Call this from ``send`` if the owners also serve other routers, and can report
+        their progress. ``to``: the object that ``send`` got. ``stored``: how many writes the node has stored in all.
+        """
+        self._monitor.on_report(to, stored)
+
+    def _run_round(self, write: Write[P], running: dict[Future[None], Send[P]]) -> None:
+        running |= self._submit(write.begin_round())
+        _cancel_abandoned(running)
+        while (seconds := write.seconds_to_wait()) > 0:
+            for future in wait(running, seconds).done:
+                del running[future]
 
     def _submit(self, sends: Sequence[Send[P]]) -> dict[Future[None], Send[P]]:
         with self._lock:
@@ -139,11 +153,20 @@ class Router(Generic[P]):
             return {self._threads[send.to.node_id].submit(self._run, send): send for send in sends}
 
     def _run(self, send: Send[P]) -> None:
-        send.started_at = time.monotonic()
-        try:
-            self._monitor.on_return(send, self._send(send.to, send.points))
-        except Exception as error:  # noqa: BLE001 - the database's code may raise anything
-            send.error = error
+        while not send.is_abandoned:
+            with self._monitor.calling(send):
+                self._monitor.on_return(send, self._send(send.to, send.points))
+            if send.is_answered:
+                return
+            time.sleep(send.pause_after_refusal())
+
+
+def _cancel_abandoned(running: dict[Future[None], Send[P]]) -> None:
+    for future, send in list(running.items()):
+        if send.is_abandoned:
+            del running[future]
+            if future.cancel():
+                send.points = []  # the executor keeps a cancelled call until one of its threads is free
 
 
 def _update_metadata(write: Write[P]) -> bool:

@@ -1,17 +1,31 @@
-"""The sends of a router: how long it waits for each, and which nodes have fallen silent."""
+"""The sends of a router, and which owners are at fault for those that have no answer yet.
+
+Being slow is no fault, because all owners may be. So a send's clock begins only when the other owners have stored the
+same points. From then on its owner is
+
+- *silent* if it stores nothing for the send timeout, whatever it answers;
+- *far behind* if the send takes that long, and the owner needs `FAR_BEHIND_FACTOR` times as long as its peers for the
+  writes that it stores meanwhile.
+"""
 
 from __future__ import annotations
 
 import math
+import random
+import threading
 import time
-from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Generic, TypeVar
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Generic, NamedTuple, TypeVar
 
-from etcdmeta.errors import InvalidInput
+from etcdmeta.errors import InvalidInput, NodeBusy
+from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import Point
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.backlog import Backlog, Entry
 from etcdmeta.replication.tickets import Destination
 
 P = TypeVar("P", bound=Point)
@@ -19,60 +33,221 @@ P = TypeVar("P", bound=Point)
 DEFAULT_SEND_TIMEOUT_SECONDS = 2.0
 DEFAULT_SENDS_PER_NODE = 8
 SILENCE_SECONDS = 10.0
-"""How long a node counts as silent without another try. By then, the default lease of a dead node has ended."""
+"""How long a node counts as silent without another try."""
+FAR_BEHIND_FACTOR = 10
+MAX_SENDS_PER_NODE = 10_000
+"""With so many unanswered sends to a node, new writes are refused."""
+
+
+class Progress(NamedTuple):
+    """What a router knows of the writes that one node has stored.
+
+    ``peer_seconds``: how long its peers needed for those of this router. ``reported``: how many it has reported.
+    """
+
+    at: float = -math.inf
+    peer_seconds: float = 0.0
+    reported: int = 0
 
 
 @dataclass(slots=True, eq=False)
 class Send(Generic[P]):
-    """One call of the database's ``send``. Times are those of ``time.monotonic()``."""
+    """The points of one shard on their way to one owner. Times are those of ``time.monotonic()``."""
 
     to: Destination
     points: list[P]
     queued_at: float
     started_at: float = math.inf
-    is_stored: bool = False
+    """Of the latest call of the database's ``send``."""
+    stored_at: float = math.inf
+    behind_since: float = math.inf
+    """When enough other owners had stored the points."""
     error: BaseException | None = None
+    refusals: int = 0
+    """How often the owner has answered that it is busy. That is not the final answer."""
+    is_abandoned: bool = False
+    excused_seconds: float = 0.0
+    excused_until: float = -math.inf
+    """These two take the time in which the router itself was held up off the lag, and off the owner's silence."""
+    progress_when_queued: Progress = field(default_factory=Progress)
+
+    @property
+    def is_stored(self) -> bool:
+        return self.stored_at < math.inf
+
+    @property
+    def is_answered(self) -> bool:
+        return self.is_stored or self.error is not None
+
+    def counts_for(self, to: Destination) -> bool:
+        """Whether this send of an earlier round makes one to this destination unnecessary."""
+        has_same_token = self.to.ticket._replace(revision=0) == to.ticket._replace(revision=0)
+        is_on_its_way = not self.is_answered and self.to.host == to.host
+        return has_same_token and (self.is_stored or is_on_its_way)
+
+    def pause_after_refusal(self) -> float:
+        return backoff_delay(self.refusals, random.uniform(0.5, 1), first=0.05, maximum=0.5)
+
+
+class _Silence(NamedTuple):
+    until: float
+    snapshot: Snapshot
+
+
+@dataclass(slots=True)
+class _Node:
+    backlog: Backlog
+    waiting: dict[Send[Any], Entry] = field(default_factory=dict)
+    """The sends that have no answer, and are not abandoned."""
+    calls: dict[Send[Any], Progress] = field(default_factory=dict)
+    """The running calls, each with the latest progress that has brought it closer to its turn."""
+    progress: Progress = field(default_factory=Progress)
+    last_report: int | None = None
+    silence: _Silence | None = None
 
 
 class SendMonitor:
     """What all writes of a router know about the answers of nodes. Any thread may use it."""
 
-    def __init__(self, timeout: float) -> None:
+    def __init__(self, timeout: float, monotonic: Callable[[], float] = time.monotonic) -> None:
         self.timeout = check_positive("send_timeout", timeout)
-        self._stored_at: dict[int, float] = {}
-        self._silent: dict[int, tuple[float, Snapshot]] = {}
+        self._monotonic = monotonic
+        self._lock = threading.Lock()
+        self._nodes: defaultdict[int, _Node] = defaultdict(
+            lambda: _Node(Backlog(max_writes=MAX_SENDS_PER_NODE, monotonic=monotonic))
+        )
+
+    # --- The life of a send
+
+    def require_room(self, node_ids: Iterable[int], max_wait: float) -> None:
+        """Raises `NodeBusy` if a new send to one of the nodes would wait for longer."""
+        with self._lock:
+            for node_id in node_ids:
+                self._nodes[node_id].backlog.require_room(node_id, max_wait)
+
+    def add(self, sends: Iterable[Send[P]]) -> None:
+        with self._lock:
+            for send in sends:
+                node = self._nodes[send.to.node_id]
+                node.waiting[send] = node.backlog.add()
+                send.progress_when_queued = node.progress
+
+    def abandon(self, sends: Iterable[Send[P]]) -> None:
+        with self._lock:
+            for send in sends:
+                send.is_abandoned = True
+                self._stop_waiting(send)
+
+    @contextmanager
+    def calling(self, send: Send[P]) -> Iterator[None]:
+        """Around one call of the database's ``send``. Takes its exception as the answer."""
+        with self._lock:
+            node = self._nodes[send.to.node_id]
+            send.started_at = self._monotonic()
+            node.calls[send] = node.progress
+        try:
+            yield
+        except NodeBusy:
+            send.refusals += 1
+        except Exception as error:  # noqa: BLE001 - the database's code may raise anything
+            send.error = error
+        except BaseException as error:  # a cancellation, which the database's code may also raise by itself
+            send.error = error
+            raise
+        finally:
+            with self._lock:
+                del node.calls[send]
+                if send.is_answered:
+                    self._stop_waiting(send)
+
+    def _stop_waiting(self, send: Send[P]) -> None:
+        node = self._nodes[send.to.node_id]
+        if (entry := node.waiting.pop(send, None)) is not None:
+            node.backlog.remove(entry, is_finished=send.is_stored)
 
     def on_return(self, send: Send[P], result: object) -> None:
         """Only None counts as stored. A result may be a coroutine that never ran, or an answer that nobody checked."""
         if result is not None:
             send.error = SendMisused(type(result).__name__)
             return
-        send.is_stored = True
-        self._stored_at[send.to.node_id] = time.monotonic()
-        self._silent.pop(send.to.node_id, None)
+        with self._lock:
+            node, now = self._nodes[send.to.node_id], self._monotonic()
+            send.stored_at = now
+            peer_seconds = min(send.behind_since, now) - send.queued_at
+            node.progress = node.progress._replace(at=now, peer_seconds=node.progress.peer_seconds + peer_seconds)
+            node.silence = None
+            for other in node.calls:
+                # A call that is overtaken by much later ones is lost, or its shard hangs.
+                if send.started_at < other.started_at + self.timeout:
+                    node.calls[other] = node.progress
 
-    def expiry(self, send: Send[P]) -> float:
-        """When the owner counts as silent. Time in the router's own queue counts only while the node stores nothing."""
-        return min(send.started_at, max(send.queued_at, self._stored_at.get(send.to.node_id, 0.0))) + self.timeout
+    def on_report(self, to: Destination, stored: int) -> None:
+        """See `Router.note_progress`."""
+        with self._lock:
+            node = self._nodes[to.node_id]
+            if node.last_report is not None and stored != node.last_report:
+                # The count begins again when the node restarts.
+                reported = node.progress.reported + max(0, stored - node.last_report)
+                node.progress = node.progress._replace(at=self._monotonic(), reported=reported)
+                node.silence = None
+            node.last_report = stored
+            for send in node.calls:
+                if send.to is to:
+                    node.calls[send] = node.progress
 
-    def seconds_to_wait(self, sends: Iterable[Send[P]], deadline: float) -> float:
-        """How long any of these unanswered sends may still take."""
-        return min(deadline, max(map(self.expiry, sends), default=0.0)) - time.monotonic()
+    # --- Who is at fault
 
-    def on_timeout(self, node_id: int, snapshot: Snapshot) -> None:
-        now = time.monotonic()
-        if self._stored_at.get(node_id, -math.inf) + self.timeout <= now:
-            self._silent[node_id] = now + SILENCE_SECONDS, snapshot
+    def excuse(self, sends: Iterable[Send[P]], seconds: float) -> None:
+        """The router itself was held up for the last ``seconds``. They do not count against the owners."""
+        now = self._monotonic()
+        for send in sends:
+            send.excused_seconds += max(0.0, min(seconds, now - send.behind_since))
+            send.excused_until = min(now, self._silent_since(send) + seconds)
+
+    def is_overdue(self, send: Send[P]) -> bool:
+        """Whether the send has no answer, and its owner is silent or far behind."""
+        return self.is_silent_at(send) or self._is_far_behind(send)
+
+    def is_silent_at(self, send: Send[P]) -> bool:
+        return not send.is_answered and self._monotonic() - self._silent_since(send) >= self.timeout
+
+    def _silent_since(self, send: Send[P]) -> float:
+        return max(send.behind_since, self._find_progress(send).at, send.excused_until)
+
+    def _is_far_behind(self, send: Send[P]) -> bool:
+        lag = self._monotonic() - send.behind_since - send.excused_seconds
+        if send.is_answered or lag < self.timeout:
+            return False
+        before, now = send.progress_when_queued, self._find_progress(send)
+        for_this_router = now.peer_seconds - before.peer_seconds
+        # Of the writes of other routers only the number is known, so each is taken to be like this one.
+        for_all_routers = (now.reported - before.reported) * (send.behind_since - send.queued_at)
+        return lag > FAR_BEHIND_FACTOR * max(for_this_router, for_all_routers)
+
+    def _find_progress(self, send: Send[P]) -> Progress:
+        with self._lock:
+            node = self._nodes[send.to.node_id]
+            return node.calls.get(send, node.progress)
+
+    # --- Nodes that have fallen silent
+
+    def on_silence(self, node_id: int, snapshot: Snapshot) -> None:
+        """The node was silent at one send. If it was so at all, the next writes do not wait for it."""
+        with self._lock:
+            node, now = self._nodes[node_id], self._monotonic()
+            if node.progress.at + self.timeout <= now:
+                node.silence = _Silence(now + SILENCE_SECONDS, snapshot)
 
     def is_silent(self, shard_id: int, owner: ShardOwner) -> bool:
-        """Whether the owner's node has just timed out, and has not begun to copy this shard since."""
-        silence = self._silent.get(owner.node_id)
+        """Whether the owner's node has just been silent, and has not begun to copy this shard since."""
+        with self._lock:
+            node = self._nodes[owner.node_id]
+            if node.silence is not None and node.silence.until < self._monotonic():
+                node.silence = None
+            silence = node.silence
         if silence is None:
             return False
-        if silence[0] < time.monotonic():
-            self._silent.pop(owner.node_id, None)
-            return False
-        shard = silence[1].find_shard(shard_id)
+        shard = silence.snapshot.find_shard(shard_id)
         return owner.attempt <= (0 if shard is None else shard.last_attempt)
 
 

@@ -10,6 +10,7 @@ from etcdmeta.errors import (
     ClusterRestored,
     EtcdMetaError,
     InvalidInput,
+    NodeBusy,
     NotInitialised,
     PointsRefused,
     ShardUnavailable,
@@ -22,7 +23,7 @@ MERGE_TOKEN = 0
 """In the ticket of an export for a merge after a restore. Other exports belong to copies, which count from 1."""
 
 _TICKET = re.compile(r"[0-9]{1,20}(?:\.[0-9]{1,20}){5}")
-_REFUSALS = {kind.reason: kind for kind in (StaleRoute, PointsRefused, ClusterRestored)}
+_REFUSALS = {kind.reason: kind for kind in (StaleRoute, PointsRefused, ClusterRestored, NodeBusy)}
 
 
 class Ticket(NamedTuple):

@@ -1,6 +1,7 @@
 """One write of a router, as rounds: rules 1 and 2 of "Live writes" in schemas/README.md.
 
-`Router` and `AsyncRouter` only carry out the sends of each round.
+`Router` and `AsyncRouter` only carry out the sends. A send that is still running when its round ends continues in the
+next one, unless the route has changed.
 """
 
 from __future__ import annotations
@@ -8,9 +9,8 @@ from __future__ import annotations
 import random
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from typing import Generic
 
 from etcdmeta import errors
@@ -19,34 +19,28 @@ from etcdmeta.commands.replication import Mark
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.entities import ShardOwner
-from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.routing import MissingGroup, Route
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.times import format_time
-from etcdmeta.replication.marks import commit_marks, format_reason
-from etcdmeta.replication.sends import P, Send, SendMisused, SendMonitor, check_positive
-from etcdmeta.replication.tickets import Destination, make_destination, require_trusted
+from etcdmeta.replication.groups import check_group_is_allowed, create_groups, is_beyond_retention
+from etcdmeta.replication.marks import commit_marks
+from etcdmeta.replication.parts import Part
+from etcdmeta.replication.sends import P, Send, SendMonitor, check_positive
+from etcdmeta.replication.tickets import make_destination, require_trusted
 from etcdmeta.store import MetaStore
 
 DEFAULT_WRITE_TIMEOUT_SECONDS = 10.0
+MAX_ETCD_CALLS = 100
+"""Of one write. That is enough to create or to mark some thousand shards."""
 _MAX_CALL_SECONDS = 30.0
+_MAX_WAIT_SHARE = 0.7
+"""A write is refused at once if it would spend more of its timeout behind other writes."""
+_LOOK_SECONDS = 0.1
+"""How often a write that waits looks at its sends."""
+_MIN_ROUND_SECONDS = 0.5
+"""So long a round waits for all its answers, so that one commit can have the marks of many shards."""
 
-_FINAL = (errors.InvalidInput, errors.ClusterRestored, errors.AccessRefused, errors.StoreClosed)
+_FINAL = (errors.InvalidInput, errors.ClusterRestored, errors.AccessRefused, errors.StoreClosed, errors.NodeBusy)
 """Another round would end with the same error."""
-
-
-@dataclass(slots=True, eq=False)
-class _Part(Generic[P]):
-    """Points that are not acknowledged yet and have the same route, None if it is unknown."""
-
-    points: list[P]
-    route: Route | MissingGroup | None = None
-    cause: EtcdMetaError | None = None
-    is_final: bool = False
-    sends: dict[int, Send[P]] = field(default_factory=dict)
-    """By node: those of this round, and earlier ones that stored the points under the same token."""
-    checked: set[Destination] = field(default_factory=set)
-    """Owners that called the route outdated before a consistent read. If they do so again, they are wrong."""
 
 
 class Write(Generic[P]):
@@ -63,41 +57,57 @@ class Write(Generic[P]):
         timeout: float,
     ) -> None:
         self.deadline = time.monotonic() + check_positive("timeout", timeout)
+        self._max_wait = timeout * _MAX_WAIT_SHARE
         self._min_copies = check_positive("min_copies", min_copies)
         self._store = store
         self._monitor = monitor
         self._database = database
         self._policy = policy
-        self._parts = [_Part(list(points))]
+        self._parts = [Part(list(points))]
         self._total = len(self._parts[0].points)
         self._snapshot = store.latest()
-        self._marks: defaultdict[tuple[int, str], dict[Mark, _Part[P]]] = defaultdict(dict)
+        self._sends: list[Send[P]] = []
+        """Those that are not abandoned."""
+        self._marks: defaultdict[tuple[int, str], dict[Mark, Part[P]]] = defaultdict(dict)
         self._has_read_consistent = False
+        self._has_sent = False
         self._idle_rounds = 0
+        self._etcd_calls = 0
+        self._round_began_at = self._next_look_at = time.monotonic()
 
     # --- Rule 1: write to all
 
     def begin_round(self) -> list[Send[P]]:
-        """Route the remaining points by one snapshot. Returns what must be sent."""
-        sends: list[Send[P]] = []
+        """Route the remaining points by one snapshot. Returns what must be sent, and abandons what is outdated."""
         if time.monotonic() >= self.deadline:
-            return sends
-        parts = [part for part in self._parts if part.is_final]
+            return []
         try:
-            self._snapshot = snapshot = self._store.snapshot()
-            require_trusted(snapshot)
-            for earlier in self._open_parts():
-                for route, points in self._route(earlier.points):
-                    parts.append(part := _Part(points, route, earlier.cause, checked=earlier.checked))
-                    if isinstance(route, Route):
-                        sends += self._prepare_sends(part, route, earlier)
+            parts, sends = self._route_open_parts()
+            if not self._has_sent:
+                self._monitor.require_room({send.to.node_id for send in sends}, self._max_wait)
         except EtcdMetaError as error:
             is_final = isinstance(error, _FINAL) or (isinstance(error, errors.NotFound) and self._has_read_consistent)
             for part in self._open_parts():
-                part.route, part.cause, part.is_final = None, error, is_final
+                part.route, part.cause, part.is_final, part.sends = None, error, is_final, {}
+            self.abandon_sends()
             return []
-        self._parts = parts
+        self._parts = [part for part in self._parts if part.is_final] + parts
+        self._replace_sends(sends)
+        self._has_sent |= bool(sends)
+        self._round_began_at = self._next_look_at = time.monotonic()
         return sends
+
+    def _route_open_parts(self) -> tuple[list[Part[P]], list[Send[P]]]:
+        """The parts that replace them, and their new sends."""
+        self._snapshot = self._store.snapshot()
+        require_trusted(self._snapshot)
+        parts, sends = list[Part[P]](), list[Send[P]]()
+        for earlier in self._open_parts():
+            for route, points in self._route(earlier.points):
+                parts.append(part := Part(points, route, earlier.cause, checked=earlier.checked))
+                if isinstance(route, Route):
+                    sends += self._prepare_sends(part, route, earlier)
+        return parts, sends
 
     def _route(self, points: list[P]) -> list[tuple[Route | MissingGroup, list[P]]]:
         try:
@@ -106,8 +116,8 @@ class Write(Generic[P]):
             _check_types(points)  # only now, because it costs more than routing
             raise
 
-    def _prepare_sends(self, part: _Part[P], route: Route, earlier: _Part[P]) -> Iterator[Send[P]]:
-        owners, now = route.write_set, time.monotonic()
+    def _prepare_sends(self, part: Part[P], route: Route, earlier: Part[P]) -> Iterator[Send[P]]:
+        owners = route.write_set
         if not self._are_enough(owners):
             return
         if not isinstance(earlier.route, Route):
@@ -115,17 +125,20 @@ class Write(Generic[P]):
         for owner in owners:
             to = make_destination(self._snapshot, route.group, route.shard, owner.node_id)
             send = earlier.sends.get(owner.node_id)
-            if not (send and send.is_stored and send.to.ticket._replace(revision=0) == to.ticket._replace(revision=0)):
-                send = Send(to, part.points, now)
+            if send is None or not send.counts_for(to):
+                send = Send(to, part.points, time.monotonic())
                 yield send
             part.sends[owner.node_id] = send
 
     def _without_absent(self, route: Route, owners: tuple[ShardOwner, ...]) -> tuple[ShardOwner, ...]:
-        """A first round does not wait for nodes that are known to be away, if they can be marked instead."""
+        """A first round does not wait for nodes that are known not to answer, if they can be marked instead.
+
+        A lapsed lease does not show that: the node may only have lost its connection to etcd.
+        """
         present = tuple(
             owner
             for owner in owners
-            if self._snapshot.is_live(owner.node_id) is not False and not self._monitor.is_silent(route.shard.id, owner)
+            if not self._snapshot.database_problem(owner.node_id) and not self._monitor.is_silent(route.shard.id, owner)
         )
         if len(present) == len(owners) or not self._are_enough(present):
             return owners
@@ -134,31 +147,71 @@ class Write(Generic[P]):
     def _are_enough(self, owners: Iterable[ShardOwner]) -> bool:
         return sum(owner.serves for owner in owners) >= self._min_copies
 
+    def _replace_sends(self, new: Sequence[Send[P]]) -> None:
+        needed = {send for part in self._open_parts() for send in part.sends.values()}
+        self._monitor.abandon(send for send in self._sends if send not in needed)
+        self._monitor.add(new)
+        self._sends = list(needed)
+
+    def abandon_sends(self) -> None:
+        """The write waits for none of them any more."""
+        self._monitor.abandon(self._sends)
+        self._sends = []
+
+    # --- Waiting for the answers
+
+    def seconds_to_wait(self) -> float:
+        """How long to wait for the running sends before asking again. 0 if the round is over."""
+        now = time.monotonic()
+        unanswered = [send for send in self._sends if not send.is_answered]
+        if not unanswered:
+            return 0.0
+        for part in self._open_parts():
+            part.note_who_is_behind(self._min_copies)
+        if now - self._next_look_at > _LOOK_SECONDS:
+            # This process was held up, so answers may be waiting that it has not read.
+            self._monitor.excuse(unanswered, now - self._next_look_at)
+        if all(map(self._monitor.is_overdue, unanswered)):
+            return 0.0
+        if now - self._round_began_at >= _MIN_ROUND_SECONDS and any(map(self._needs_new_round, self._open_parts())):
+            return 0.0
+        self._next_look_at = min(now + _LOOK_SECONDS, self.deadline)
+        return self._next_look_at - now
+
+    def _needs_new_round(self, part: Part[P]) -> bool:
+        """False if the part is acknowledged, or only waits for owners that are at work."""
+        if part.is_stored:
+            return False
+        return not self._only_waits(part) or part.is_outdated(self._store.latest())
+
+    def _only_waits(self, part: Part[P]) -> bool:
+        sends = part.sends.values()
+        has_failure = any(send.error is not None or self._monitor.is_overdue(send) for send in sends)
+        return not has_failure and not all(send.is_stored for send in sends)
+
     def end_round(self) -> bool:
         """Acknowledge the points that all owners have stored. Returns whether another round must follow."""
         self._marks.clear()
         self._parts = [part for part in self._parts if part.is_final or not self._settle(part)]
         return bool(self._open_parts()) and time.monotonic() < self.deadline
 
-    def _settle(self, part: _Part[P]) -> bool:
+    def _settle(self, part: Part[P]) -> bool:
         """Whether the points are acknowledged. If not, notes the cause and the marks."""
         route = part.route
         if not isinstance(route, Route):
             return False
-        stored, missing = list[ShardOwner](), list[ShardOwner]()
-        for owner in route.write_set:
-            send = part.sends.get(owner.node_id)
-            (stored if send is not None and send.is_stored else missing).append(owner)
+        stored = [owner for owner in route.write_set if part.is_stored_on(owner)]
+        missing = [owner for owner in route.write_set if owner not in stored]
         has_enough = self._are_enough(stored)
         if has_enough and not missing:
             return True
         if not part.sends:
             part.cause = self._too_few_owners(route)
             part.is_final = self._has_read_consistent and len(route.shard.owners) < self._min_copies
-        elif (refusal := _find_final_refusal(part.sends.values())) is not None:
+        elif (refusal := part.find_final_refusal()) is not None:
             part.cause, part.is_final = refusal, True
         elif part.cause is None or time.monotonic() < self.deadline:  # a round that was cut short explains nothing
-            part.cause = _not_stored(route, missing[0], part.sends.get(missing[0].node_id))
+            part.cause = part.explain_missing(route, missing)
             for owner in missing if has_enough else ():
                 if why := self._why_mark(part, owner):
                     stored_on = next(other.node_id for other in stored if other.serves)
@@ -167,61 +220,98 @@ class Write(Generic[P]):
 
     # --- Rule 2: mark, then start again
 
-    def _why_mark(self, part: _Part[P], owner: ShardOwner) -> str:
+    def _why_mark(self, part: Part[P], owner: ShardOwner) -> str:
         """Empty if the owner is not at fault. It has only the type of an error, whose text may contain secrets."""
         send = part.sends.get(owner.node_id)
         if send is None:
             return "no answer"
         if isinstance(send.error, errors.StaleRoute) and send.to not in part.checked:
             return ""
-        if self._monitor.expiry(send) <= time.monotonic():
-            self._monitor.on_timeout(owner.node_id, self._snapshot)
+        if self._monitor.is_silent_at(send):
+            self._monitor.on_silence(owner.node_id, self._snapshot)
+            return "stores nothing" if send.refusals else "no answer"
         if send.error is None:
-            return "no answer"
+            return "far behind" if self._monitor.is_overdue(send) else ""
         return "cannot store" if isinstance(send.error, errors.ShardUnavailable) else type(send.error).__name__
 
     def update_metadata(self) -> None:
         """Between two rounds: mark owners, create groups, and bring the cache up to date."""
         marked = {part for marks in self._marks.values() for part in marks.values()}
+        if self._etcd_calls >= MAX_ETCD_CALLS:
+            for part in self._open_parts():
+                if part in marked or isinstance(part.route, MissingGroup):
+                    part.cause, part.is_final = _too_many_calls(), True
+            self._pause_if_unchanged(self._snapshot)
+            return
         for (node_id, why), marks in self._marks.items():
             with self._noting_errors(marks.values()):
-                commit_marks(self._store, node_id, list(marks), f"missed writes ({why})", self._call_timeout)
-        others = []
-        for part in self._open_parts():
-            if isinstance(part.route, MissingGroup):
-                with self._noting_errors([part]):
-                    create_group(self._store, self._snapshot, part.route, self._call_timeout)
-            elif part not in marked:
-                others.append(part)
-        if others:
-            with self._noting_errors(others):
-                self._read_consistent(others)
+                commit_marks(self._store, node_id, list(marks), f"missed writes ({why})", self._begin_call)
+        doubtful = [part for part in self._open_parts() if part not in marked and self._may_be_misrouted(part)]
+        if doubtful:
+            with self._noting_errors(doubtful):
+                self._read_consistent()
+        self._create_groups()
         snapshot = self._snapshot
         with self._noting_errors(self._open_parts()):
             snapshot = self._store.latest()
         self._pause_if_unchanged(snapshot)
 
-    def _read_consistent(self, parts: Sequence[_Part[P]]) -> None:
-        self._store.read_consistent(self._call_timeout())
+    def _may_be_misrouted(self, part: Part[P]) -> bool:
+        """Whether a consistent read can tell the write something about this part that it does not know."""
+        if isinstance(part.route, MissingGroup):
+            is_refused = is_beyond_retention(self._snapshot, part.route) or self._needs_more_than_replicas()
+            return is_refused and not self._has_read_consistent
+        if any(to not in part.checked for to in part.find_stale_routes()):
+            return True
+        return not self._has_read_consistent and not self._only_waits(part)
+
+    def _read_consistent(self) -> None:
+        stale_routes = {part: part.find_stale_routes() for part in self._open_parts()}
+        self._store.read_consistent(self._begin_call())
         self._has_read_consistent = True
-        for part in parts:
-            part.checked.update(send.to for send in part.sends.values() if isinstance(send.error, errors.StaleRoute))
+        for part, routes in stale_routes.items():
+            part.checked.update(routes)
+
+    def _create_groups(self) -> None:
+        wanted: dict[Part[P], MissingGroup] = {}
+        for part in self._open_parts():
+            if isinstance(part.route, MissingGroup) and not self._may_be_misrouted(part):
+                with self._noting_errors([part]):
+                    self._check_group(part.route)
+                    wanted[part] = part.route
+        with self._noting_errors(wanted):
+            create_groups(self._store, list(wanted.values()), self._begin_call)
+
+    def _check_group(self, missing: MissingGroup) -> None:
+        """Raises `InvalidInput`. It decides by the cache that has been checked, if the write has checked it."""
+        snapshot = self._store.latest() if self._has_read_consistent else self._snapshot
+        check_group_is_allowed(snapshot, missing)
+        replicas = snapshot.policy(self._database, self._policy).replicas
+        if self._min_copies > replicas:
+            raise _too_many_copies(self._min_copies, replicas)
 
     def _pause_if_unchanged(self, snapshot: Snapshot) -> None:
-        if snapshot.generation == self._snapshot.generation and self._open_parts():
+        parts = self._open_parts()
+        if parts and not any(part.is_outdated(snapshot) for part in parts):
             self._idle_rounds += 1
             delay = backoff_delay(self._idle_rounds, random.random(), first=0.02, maximum=0.5)
             time.sleep(max(0.0, min(delay, self.deadline - time.monotonic())))
 
-    def _call_timeout(self) -> float:
-        """Half of the time that is left: if etcd hangs, another round may still find all owners."""
+    def _begin_call(self) -> float:
+        """Counts a call of etcd, and returns its timeout.
+
+        That is half of the time that is left: if etcd hangs, another round may still find all owners.
+        """
         left = self.deadline - time.monotonic()
         if left <= 0:
             raise _timed_out()
+        if self._etcd_calls >= MAX_ETCD_CALLS:
+            raise _too_many_calls()
+        self._etcd_calls += 1
         return min(left, max(left / 2, 1.0), _MAX_CALL_SECONDS)
 
     @contextmanager
-    def _noting_errors(self, parts: Iterable[_Part[P]]) -> Iterator[None]:
+    def _noting_errors(self, parts: Iterable[Part[P]]) -> Iterator[None]:
         """The write may end while the block runs. Then its cause is that etcd has not answered."""
         causes = {part: part.cause for part in parts}
         _note_error(causes, errors.Unavailable("etcd did not answer in time", remedy="check it: `etcdmeta health`"))
@@ -236,15 +326,21 @@ class Write(Generic[P]):
     # --- The result
 
     def finish(self) -> None:
-        """Raises `NotAcknowledged` if points remain."""
-        failures = [(part.points, part.cause or _timed_out()) for part in self._parts]
+        """Raises `NotAcknowledged` if points remain. The last answer may have come while the write waited for etcd."""
+        failures = [(part.points, part.cause or _timed_out()) for part in self._parts if not part.is_stored]
         if failures:
             raise errors.NotAcknowledged.from_failures(failures, self._total) from failures[0][1]
 
-    def _open_parts(self) -> list[_Part[P]]:
+    def _open_parts(self) -> list[Part[P]]:
         return [part for part in self._parts if not part.is_final]
 
+    def _needs_more_than_replicas(self) -> bool:
+        return self._min_copies > self._snapshot.policy(self._database, self._policy).replicas
+
     def _too_few_owners(self, route: Route) -> EtcdMetaError:
+        lacks_owners = self._has_read_consistent and len(route.shard.owners) < self._min_copies
+        if lacks_owners and self._needs_more_than_replicas():
+            return _too_many_copies(self._min_copies, self._snapshot.policy(self._database, self._policy).replicas)
         serving = len(route.shard.serving_owners())
         return errors.ShardUnavailable(
             f"shard {route.shard.id} has {serving} serving owner{'s' * (serving != 1)}",
@@ -254,17 +350,13 @@ class Write(Generic[P]):
         )
 
 
-def create_group(store: MetaStore, snapshot: Snapshot, missing: MissingGroup, timeout: Callable[[], float]) -> None:
-    """Create the group that points lack in the snapshot. Raises `PointsRefused`, and the errors of the store."""
-    if _is_expired(snapshot, missing) and _is_expired(store.read_consistent(timeout()), missing):
-        policy = snapshot.policy(missing.database, missing.policy).name
-        raise errors.PointsRefused(
-            f"points beyond retention policy {policy!r}, such as that of {format_time(missing.at)}",
-            value=missing.at,
-            rule="retention would delete them at once",
-            remedy="check the precision of the times, or use a policy that keeps data for longer",
-        )
-    store.create_shard_group(missing.database, missing.policy, missing.at, timeout=timeout())
+def _too_many_copies(min_copies: float, replicas: int) -> EtcdMetaError:
+    return errors.InvalidInput(
+        f"min_copies is {min_copies}, but the retention policy has {replicas} replica{'s' * (replicas != 1)}",
+        value=min_copies,
+        rule="a write cannot have more copies than its policy keeps",
+        remedy=f"use min_copies={replicas}, or give the policy more replicas",
+    )
 
 
 def _check_types(points: Sequence[P]) -> None:
@@ -281,12 +373,7 @@ def _check_types(points: Sequence[P]) -> None:
             )
 
 
-def _is_expired(snapshot: Snapshot, missing: MissingGroup) -> bool:
-    policy = snapshot.policy(missing.database, missing.policy)
-    return is_expired(group_window(missing.at, policy.group_duration)[1], policy.duration, time.time_ns())
-
-
-def _note_error(causes: Mapping[_Part[P], EtcdMetaError | None], error: EtcdMetaError) -> None:
+def _note_error(causes: Mapping[Part[P], EtcdMetaError | None], error: EtcdMetaError) -> None:
     """Adds an error of the store to the cause that each part had before."""
     for part, cause in causes.items():
         part.is_final |= isinstance(error, _FINAL)
@@ -297,27 +384,12 @@ def _note_error(causes: Mapping[_Part[P], EtcdMetaError | None], error: EtcdMeta
             part.cause = error
 
 
-def _find_final_refusal(sends: Iterable[Send[P]]) -> EtcdMetaError | None:
-    """An answer for which no owner is marked, and which another round would not change."""
-    for send in sends:
-        if isinstance(send.error, errors.PointsRefused | errors.ClusterRestored):
-            return send.error
-        if isinstance(send.error, SendMisused):
-            return errors.ConfigurationInvalid(
-                f"the router's send returned a value of the type {send.error}",
-                value=str(send.error),
-                rule="it returns None when the points are stored, and raises an exception otherwise",
-                remedy="check the owner's answer inside send; for `async def`, use AsyncRouter",
-            )
-    return None
-
-
-def _not_stored(route: Route, owner: ShardOwner, send: Send[P] | None) -> EtcdMetaError:
-    why = "no answer" if send is None or send.error is None else format_reason(send.error)
-    return errors.ShardUnavailable(
-        f"node {owner.node_id} did not store the points of shard {route.shard.id} ({why})",
-        value=route.shard.id,
-        remedy=f"write them again; `etcdmeta shard explain {route.shard.id}` shows the owners",
+def _too_many_calls() -> EtcdMetaError:
+    return errors.Unavailable(
+        f"the write has asked etcd {MAX_ETCD_CALLS} times, for new shard groups or to mark owners",
+        value=MAX_ETCD_CALLS,
+        rule="one write must not keep etcd busy",
+        remedy="check the precision of the times; if they are right, write the remaining points again",
     )
 
 

@@ -53,10 +53,13 @@ def test_silent_owner_is_marked_and_not_awaited_again(db, monkeypatch):
     db.check()
 
 
-def test_owner_that_is_down_is_marked_and_not_read(db):
+def test_owner_without_a_lease_is_read_last_and_marked_only_if_it_fails(db):
     db.create(nodes=2, replicas=2)
     db.store.execute(JoinNode(host="db-2:8088", identity_hash=bytes(32), cluster_id=1, epoch=1))
-    assert [o.node_id for o in db.router.shards_between("metrics", "", NOW, NOW + 1)[0].owners] == [1]
+    assert [o.node_id for o in db.router.shards_between("metrics", "", NOW, NOW + 1)[0].owners] == [1, 2]
+    db.write()
+    assert db.statuses() == ALL_ACTIVE
+    db.nodes[2].crash()
     db.write()
     assert db.statuses() == {1: "active", 2: "catching up"}
 

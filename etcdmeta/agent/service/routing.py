@@ -15,9 +15,9 @@ from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate_start import read_current
+from etcdmeta.replication.groups import create_group
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import require_trusted
-from etcdmeta.replication.write import create_group
 from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.rpc.shard_map import encode_update, map_version
 from etcdmeta.store import MetaStore

@@ -1,0 +1,58 @@
+"""Creates the shard groups that points lack, in few transactions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+from etcdmeta.commands.group import CreateShardGroup
+from etcdmeta.errors import CommandTooLarge, PointsRefused
+from etcdmeta.model.retention import group_window, is_expired
+from etcdmeta.model.routing import MissingGroup
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.times import format_time
+from etcdmeta.store import MetaStore
+
+GROUPS_PER_COMMIT = 32
+
+
+def create_group(store: MetaStore, snapshot: Snapshot, missing: MissingGroup, timeout: Callable[[], float]) -> None:
+    """Create the group that points lack in a consistent snapshot.
+
+    Raises the errors of `check_group_is_allowed` and of the store.
+    """
+    check_group_is_allowed(snapshot, missing)
+    create_groups(store, [missing], timeout)
+
+
+def create_groups(store: MetaStore, missing: Sequence[MissingGroup], timeout: Callable[[], float]) -> None:
+    """``timeout`` is asked before each commit. Raises the errors of the store."""
+    commands = [CreateShardGroup(database=each.database, policy=each.policy, at=each.at) for each in missing]
+    start, size = 0, min(GROUPS_PER_COMMIT, len(commands))
+    while start < len(commands):
+        try:
+            store.execute_all(commands[start : start + size], timeout=timeout())
+        except CommandTooLarge:
+            if size == 1:
+                raise
+            size //= 2
+        else:
+            start += size
+
+
+def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup) -> None:
+    """Raises `InvalidTime` and `PointsRefused`."""
+    if is_beyond_retention(snapshot, missing):
+        policy = snapshot.policy(missing.database, missing.policy).name
+        raise PointsRefused(
+            f"points beyond retention policy {policy!r}, such as that of {format_time(missing.at)}",
+            value=missing.at,
+            rule="retention would delete them at once",
+            remedy="check the precision of the times, or use a policy that keeps data for longer",
+        )
+
+
+def is_beyond_retention(snapshot: Snapshot, missing: MissingGroup) -> bool:
+    policy = snapshot.policy(missing.database, missing.policy)
+    _, end = group_window(missing.at, policy.group_duration)
+    return is_expired(end, policy.duration, time.time_ns())

@@ -1,0 +1,105 @@
+"""`Part`: the points of a write that go to one shard, and the answers of its owners."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Generic
+
+from etcdmeta import errors
+from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.routing import MissingGroup, Route
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.marks import format_reason
+from etcdmeta.replication.sends import P, Send, SendMisused
+from etcdmeta.replication.tickets import Destination
+
+
+@dataclass(slots=True, eq=False)
+class Part(Generic[P]):
+    """Points that are not acknowledged yet and have the same route, None if it is unknown."""
+
+    points: list[P]
+    route: Route | MissingGroup | None = None
+    cause: EtcdMetaError | None = None
+    is_final: bool = False
+    sends: dict[int, Send[P]] = field(default_factory=dict)
+    """By node: those of this round, and earlier ones under the same token. Empty if too few owners serve."""
+    checked: set[Destination] = field(default_factory=set)
+    """Owners that called the route outdated before a consistent read. If they do so again, they are wrong."""
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether all owners have stored the points."""
+        if not isinstance(self.route, Route) or not self.sends:
+            return False
+        return all(map(self.is_stored_on, self.route.write_set))
+
+    def is_stored_on(self, owner: ShardOwner) -> bool:
+        send = self.sends.get(owner.node_id)
+        return send is not None and send.is_stored
+
+    def note_who_is_behind(self, min_copies: float) -> None:
+        """Begins the clock of each send that enough serving owners are ahead of."""
+        if not isinstance(self.route, Route):
+            return
+        serving = (self.sends.get(owner.node_id) for owner in self.route.write_set if owner.serves)
+        times = sorted(send.stored_at for send in serving if send is not None)
+        needed = math.ceil(min_copies)
+        enough_at = times[needed - 1] if needed <= len(times) else math.inf
+        for send in self.sends.values():
+            send.behind_since = max(enough_at, send.queued_at)
+
+    def is_outdated(self, snapshot: Snapshot) -> bool:
+        """Whether the snapshot would route the points in another way."""
+        if isinstance(self.route, Route):
+            return snapshot.find_shard(self.route.shard.id) != self.route.shard
+        if isinstance(self.route, MissingGroup):
+            try:
+                policy = snapshot.policy(self.route.database, self.route.policy)
+            except EtcdMetaError:
+                return False
+            return policy.group_id_at(self.route.at) is not None
+        return False
+
+    def find_stale_routes(self) -> list[Destination]:
+        return [send.to for send in self.sends.values() if isinstance(send.error, errors.StaleRoute)]
+
+    def find_final_refusal(self) -> EtcdMetaError | None:
+        """An answer for which no owner is marked, and which another round would not change."""
+        for send in self.sends.values():
+            if isinstance(send.error, errors.PointsRefused | errors.ClusterRestored):
+                return send.error
+            if isinstance(send.error, SendMisused):
+                return errors.ConfigurationInvalid(
+                    f"the router's send returned a value of the type {send.error}",
+                    value=str(send.error),
+                    rule="it returns None when the points are stored, and raises an exception otherwise",
+                    remedy="check the owner's answer inside send; for `async def`, use AsyncRouter",
+                )
+        return None
+
+    def explain_missing(self, route: Route, missing: Sequence[ShardOwner]) -> EtcdMetaError:
+        """Why the points are not acknowledged. An owner that has failed explains more than one that is slow."""
+        sends = [self.sends[owner.node_id] for owner in missing if owner.node_id in self.sends]
+        for send in sends:
+            if send.error is not None:
+                return _not_stored(route, send.to.node_id, format_reason(send.error))
+        for send in sends:
+            if send.refusals:
+                return errors.NodeBusy(
+                    f"node {send.to.node_id} is too busy to store the points of shard {route.shard.id}",
+                    value=send.to.node_id,
+                    remedy="write them again in a second; if this lasts, see `etcdmeta help stress`",
+                )
+        return _not_stored(route, missing[0].node_id, "no answer")
+
+
+def _not_stored(route: Route, node_id: int, why: str) -> EtcdMetaError:
+    return errors.ShardUnavailable(
+        f"node {node_id} did not store the points of shard {route.shard.id} ({why})",
+        value=route.shard.id,
+        remedy=f"write them again; `etcdmeta shard explain {route.shard.id}` shows the owners",
+    )
