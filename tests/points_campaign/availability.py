@@ -74,6 +74,8 @@ class Availability:
     def add_to(self, tallies):
         """``tallies``: by router and row. A request or a mark counts for each kind of fault that it has met."""
         for request in self.requests:
+            if request.outcome is Outcome.NODE_DOWN:
+                continue
             for row in self._find_rows(request.began, request.ended):
                 tally = tallies[request.router, row]
                 (tally.writes if request.is_write else tally.reads).append(request)

@@ -31,6 +31,8 @@ class Outcome(StrEnum):
     BUSY = "busy"
     ERROR = "error"
     NO_ANSWER = "none"
+    NODE_DOWN = "down"
+    """The request has reached no router, so the report leaves it out."""
 
 
 class Answer(NamedTuple):
@@ -62,6 +64,8 @@ class NodeClient:
         try:
             with _request(self._host, path, timeout, body) as response:
                 text = response.read().decode(errors="replace")
+        except ConnectionRefusedError as error:
+            return Answer(Outcome.NODE_DOWN, repr(error))
         except _NO_COMPLETE_ANSWER as error:
             return Answer(Outcome.NO_ANSWER, repr(error))
         if _is_success(response):

@@ -22,6 +22,7 @@ def test_a_request_counts_for_each_fault_that_it_meets():
         write("AsyncRouter", Outcome.BUSY, 9, 16),
         write("AsyncRouter", Outcome.ERROR, 19, 19.5),
         write("AsyncRouter", Outcome.NO_ANSWER, 31, 46),  # in the aftermath
+        write("AsyncRouter", Outcome.NODE_DOWN, 3, 40),
         Request("Router", False, Outcome.ERROR, 11, 14),
     ]
     second.requests = [write("AsyncRouter", Outcome.OK, 100, 100.5)]
@@ -67,9 +68,9 @@ def test_a_mark_counts_for_the_router_that_made_it(meta_store, monkeypatch):
     [shard] = meta_store.create_shard_group(DATABASE, "autogen", 10**18).shards
     commit_marks(meta_store, 1, [Mark(shard.id, shard.owner(1).attempt, 2)], "its files are lost", lambda: None)
     availability = Availability()
-    with availability.fault("kill -9"), closing(RouterClient(meta_store)) as client:
+    with closing(RouterClient(meta_store)) as client:
         assert client.write("m,host=a n=1i 10\n").outcome is Outcome.OK
     history = meta_store.history()
     availability.history = history + 2 * [replace(entry, actor=ROUTER_ACTOR) for entry in history]
-    marks = [line.split()[-1] for line in format_availability([availability]) if line.startswith("kill -9")]
+    marks = [line.split()[-1] for line in format_availability([availability]) if line.startswith("total")]
     assert marks == ["1", "2"]
