@@ -1,45 +1,121 @@
-"""`BatchWriter`: passes the points of one request to the node, in little memory.
+"""`BatchWriter`: passes the points of requests to the node, in little memory and few threads.
 
-As Python objects, points need up to a hundred times the memory of their lines. So a large body is parsed twice, one
-batch at a time: first to check it, because a malformed line must store nothing, and then to write it.
+As Python objects, points need up to a hundred times the memory of their lines. So a body waits unparsed until there is
+room for its points. A large one is parsed twice, one batch at a time: first to check it, because a malformed line must
+store nothing, and then to write it.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from itertools import islice
+from typing import NamedTuple
 
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import InvalidTime, NotAcknowledged, NotFound, PointsRefused
 from etcdmeta.node import DatabaseNode, DataPoint
 
-BATCH_BYTES = 1_000_000
-"""Of rows, as `_estimate_row` counts them."""
+BATCH_BYTES = 5_000_000
+"""Of rows, as `_estimate_row` counts them. The usual request of 5,000 lines fits, also with ten fields in each."""
+BATCH_POINTS = 12_000
+"""A point needs much more memory than a further field."""
 MAX_ROWS_BYTES = 250_000_000
 """Of one request. Each row repeats its series, so a small body could otherwise fill a disk."""
 _MAX_POINT_BYTES = 4_000_000
 """Of the rows of one point. The longest series fits several times."""
+_MAX_PARSED_BYTES = 5_000_000
+"""A queue parses no further batch while the rows that it has parsed, and that are still in use, have this size."""
+_SMALL_BODY_BYTES = 20_000
 _ROW_OVERHEAD_BYTES = 60
 
-Batch = list[DataPoint]
+
+class _Batch(NamedTuple):
+    """Only the last one can be empty. ``size``: of its rows."""
+
+    points: list[DataPoint]
+    size: int
+    is_last: bool
+
+
+class _ParserQueue:
+    """Parses one batch at a time, in the order of the calls. Belongs to one event loop.
+
+    It parses in a thread, because the event loop must keep answering other nodes. More threads would not be faster:
+    they would only take turns with the interpreter lock, and leave less of it for the event loop and the storage.
+    """
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="etcdmeta-parser")
+        self._turn = asyncio.Lock()
+        self._parsed_bytes = 0
+        self._batch_was_released = asyncio.Event()
+
+    @asynccontextmanager
+    async def next_batch(self, batches: Iterator[_Batch]) -> AsyncIterator[_Batch]:
+        """Waits for room first. The batch is emptied after the block."""
+        async with self._turn:
+            while self._parsed_bytes >= _MAX_PARSED_BYTES:
+                self._batch_was_released.clear()
+                await self._batch_was_released.wait()
+            batch = await asyncio.wrap_future(self._thread.submit(next, batches))
+            self._parsed_bytes += batch.size
+        try:
+            yield batch
+        finally:
+            batch.points.clear()  # the caller and the iterator still refer to it while they wait for their next turn
+            self._parsed_bytes -= batch.size
+            self._batch_was_released.set()
+
+
+@dataclass
+class _Request:
+    """Where the points of a request go, and what has become of them."""
+
+    database: str
+    policy: str
+    min_copies: int
+    total: int = 0
+    acknowledged: int = 0
+    failure: NotAcknowledged | None = None
+
+    @property
+    def must_be_repeated(self) -> bool:
+        return self.failure is not None and self.failure.is_retryable
 
 
 class BatchWriter:
-    """Writes through one node."""
+    """Writes through one node. Belongs to one event loop."""
 
     def __init__(self, node: DatabaseNode) -> None:
         self._node = node
+        # There are two queues, so that a few points never wait behind megabytes.
+        self._small_bodies = _ParserQueue()
+        self._large_bodies = _ParserQueue()
 
     async def write(
-        self, database: str, policy: str, parse_body: Callable[[], Iterator[DataPoint]], min_copies: int
+        self,
+        database: str,
+        policy: str,
+        parse_body: Callable[[], Iterator[DataPoint]],
+        min_copies: int,
+        body_bytes: int = MAX_ROWS_BYTES,
     ) -> None:
         """``parse_body`` returns the same points at each call. Raises its errors, and those of `DatabaseNode.write`."""
         await self._check_policy_exists(database, policy)
+        queue = self._small_bodies if body_bytes <= _SMALL_BODY_BYTES else self._large_bodies
+        request = _Request(database, policy, min_copies)
         batches = _split(parse_body())
-        first = await _next_batch(batches)
-        total = len(first) + await _count_points(batches)
-        is_small = total == len(first)
-        batches = iter([first]) if is_small else _split(parse_body())
-        await self._write_batches(database, policy, batches, total, min_copies)
+        async with queue.next_batch(batches) as first:
+            request.total = len(first.points)
+            if first.is_last:
+                await self._write_batch(request, first)
+        if not first.is_last:
+            request.total += await _count_points(queue, batches)
+            await self._write_batches(request, queue, _split(parse_body()))
+        if request.failure is not None:
+            raise _for_whole_request(request.failure, request.total - request.acknowledged, request.total)
 
     async def _check_policy_exists(self, database: str, policy: str) -> None:
         """Raises `NotFound`. Clients discard their points then, so the cache alone must not decide."""
@@ -50,56 +126,54 @@ class BatchWriter:
             snapshot = await run_in_daemon_thread(store.read_consistent)
             snapshot.policy(database, policy)
 
-    async def _write_batches(
-        self, database: str, policy: str, batches: Iterator[Batch], total: int, min_copies: int
-    ) -> None:
+    async def _write_batches(self, request: _Request, queue: _ParserQueue, batches: Iterator[_Batch]) -> None:
         """Points that are refused, for example because they have expired, do not keep the others from being stored."""
-        acknowledged = 0
-        failure = None
-        while batch := await _next_batch(batches):
-            try:
-                await self._node.write_async(database, batch, policy=policy, min_copies=min_copies)
-                acknowledged += len(batch)
-            except NotAcknowledged as error:
-                acknowledged += len(batch) - len(error.points)
-                failure = error
-                if error.is_retryable:  # the client repeats the whole request
-                    break
-        if failure is not None:
-            raise _for_whole_request(failure, total - acknowledged, total)
+        while not request.must_be_repeated:
+            async with queue.next_batch(batches) as batch:
+                await self._write_batch(request, batch)
+            if batch.is_last:
+                return
+
+    async def _write_batch(self, request: _Request, batch: _Batch) -> None:
+        points = batch.points
+        if not points:
+            return
+        try:
+            await self._node.write_async(request.database, points, policy=request.policy, min_copies=request.min_copies)
+            request.acknowledged += len(points)
+        except NotAcknowledged as error:
+            request.acknowledged += len(points) - len(error.points)
+            request.failure = error
 
 
-async def _count_points(batches: Iterator[Batch]) -> int:
+async def _count_points(queue: _ParserQueue, batches: Iterator[_Batch]) -> int:
     """Parses all remaining batches, and keeps none."""
     count = 0
-    while batch := await _next_batch(batches):
-        count += len(batch)
-    return count
+    while True:
+        async with queue.next_batch(batches) as batch:
+            count += len(batch.points)
+        if batch.is_last:
+            return count
 
 
-async def _next_batch(batches: Iterator[Batch]) -> Batch:
-    """Empty at the end. It parses in a thread, because the event loop must keep answering other nodes."""
-    return await asyncio.to_thread(lambda: next(batches, []))
-
-
-def _split(points: Iterable[DataPoint]) -> Iterator[Batch]:
+def _split(points: Iterable[DataPoint]) -> Iterator[_Batch]:
     """Raises `PointsRefused` if the points have too many rows."""
-    batch: Batch = []
-    size, batch_end = 0, BATCH_BYTES
+    batch: list[DataPoint] = []
+    batch_size, total_size = 0, 0
     for point, point_size in _limit_point_size(points):
         batch.append(point)
-        size += point_size
-        if size > MAX_ROWS_BYTES:
+        batch_size += point_size
+        total_size += point_size
+        if total_size > MAX_ROWS_BYTES:
             raise PointsRefused(
                 "the write has too many fields for the length of its series",
                 rule=f"each field is stored with its series, and one write stores at most {MAX_ROWS_BYTES:,} bytes",
                 remedy="split it, or use shorter tags",
             )
-        if size >= batch_end:
-            yield batch
-            batch, batch_end = [], size + BATCH_BYTES
-    if batch:
-        yield batch
+        if batch_size >= BATCH_BYTES or len(batch) >= BATCH_POINTS:
+            yield _Batch(batch, batch_size, is_last=False)
+            batch, batch_size = [], 0
+    yield _Batch(batch, batch_size, is_last=True)
 
 
 def _limit_point_size(points: Iterable[DataPoint]) -> Iterator[tuple[DataPoint, int]]:

@@ -14,7 +14,6 @@ from etcdmeta.reference.damage import check_neighbours, explain_damage
 from etcdmeta.reference.digests import make_digests
 from etcdmeta.reference.schema import (
     CREATE,
-    TIME_CHECK,
     check_name,
     find_checksum_columns,
     is_of_another_shard,
@@ -22,22 +21,9 @@ from etcdmeta.reference.schema import (
     write_name,
 )
 from etcdmeta.reference.sqlite_pages import read_rows
+from etcdmeta.reference.statements import merge_rows, select_rows
 from etcdmeta.store.cache_file import sync_folder
 
-# Rows arrive twice and in any order. The greatest version wins, so all owners end with the same value.
-_MERGE = f"""
-    INSERT INTO points VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?1 % {TIME_CHECK})
-    ON CONFLICT (time, series, field) DO UPDATE
-    SET received = excluded.received, value = excluded.value,
-        checksum = excluded.checksum, time_check = excluded.time_check
-    WHERE (excluded.received, excluded.value) > (received, value)
-"""
-_SCAN = """
-    SELECT time, series, field, received, value, {checksum} FROM points
-    WHERE (time, series, field) > (?, ?, ?) AND time < ?
-    ORDER BY time, series, field
-    LIMIT ?
-"""
 _LOCK_TIMEOUT_SECONDS = 30
 """Other programs may read the files while the node runs."""
 
@@ -52,27 +38,29 @@ class Storage(ShardStorage):
         # The file gets its name when it has its table. So an empty file is always damaged, and never merely new.
         new = path.with_suffix(".sqlite.new")
         new.unlink(missing_ok=True)
-        with closing(sqlite3.connect(new)) as connection:
-            connection.execute("PRAGMA journal_mode = OFF")
-            connection.execute("BEGIN")
-            connection.execute(CREATE)
-            write_name(connection, shard_id)
-            connection.commit()
-        _journal(path).unlink(missing_ok=True)  # SQLite would apply that of a deleted file to this one
-        new.replace(path)
+        try:
+            with closing(sqlite3.connect(new)) as connection:
+                connection.execute("PRAGMA journal_mode = OFF")
+                connection.execute("BEGIN")
+                connection.execute(CREATE)
+                write_name(connection, shard_id)
+                connection.commit()
+            _journal(path).unlink(missing_ok=True)  # SQLite would apply that of a deleted file to this one
+            new.replace(path)
+        finally:
+            new.unlink(missing_ok=True)  # after an error, nothing else would find and delete it
         sync_folder(self.folder)
 
     def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
         with self._transaction(shard_id) as connection:
             migrate(connection, shard_id)
-            connection.executemany(_MERGE, rows)
+            merge_rows(connection, rows)
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
         with self._transaction(shard_id) as connection:
             connection.execute("BEGIN")  # one lock for all queries
             columns = find_checksum_columns(connection)
-            query = _SCAN.format(checksum=columns.checksum)
-            rows = [Row(*values) for values in connection.execute(query, (*after, end, limit))]
+            rows = select_rows(connection, columns, after, end, limit)
             check_neighbours(connection, columns, after, rows, is_last_page=len(rows) < limit)
             return rows
 
