@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from etcdmeta.errors import EtcdMetaError, ShardUnavailable, StaleRoute, Unavailable
+from etcdmeta.errors import Unavailable, WaitTimedOut
 from etcdmeta.node.owner import Pages
 from etcdmeta.node.peers import Peers
-from etcdmeta.node.rows import Row, key_before
+from etcdmeta.node.rows import Row
+from etcdmeta.node.shard_reader import ShardReader
+from etcdmeta.node.slow_owners import SlowOwners
 from etcdmeta.node.writing import PointPart
 from etcdmeta.replication import AsyncRouter, Destination, ShardRead
 
@@ -34,54 +37,31 @@ class RowReader:
     def __init__(self, router: AsyncRouter[PointPart], peers: Peers) -> None:
         self._router = router
         self._peers = peers
+        self._slow_owners = SlowOwners()
 
-    async def read(self, wanted: TimeRange) -> Pages:
+    async def read(self, wanted: TimeRange, *, consistent: bool = True) -> Pages:
         """See `DatabaseNode.read`."""
-        for shards in _by_overlapping_groups(await self._router.shards_between(*wanted)):
+        for shards in _by_overlapping_groups(await self._router.shards_between(*wanted, consistent=consistent)):
             async with AsyncExitStack() as open_streams:
-                streams = [self._read_shard(shard, wanted) for shard in shards]
+                streams = [self._read_shard(shard, wanted, consistent=consistent) for shard in shards]
                 for stream in streams:
                     open_streams.push_async_callback(stream.aclose)
                 async for page in merge_streams(streams):
                     yield page
 
-    async def _read_shard(self, shard: ShardRead, wanted: TimeRange) -> Pages:
-        """If an owner fails, the next one continues after the last row."""
-        after, owners = key_before(wanted.start), list(shard.owners)
-        failures: dict[Destination, EtcdMetaError] = {}
-        while owners:
-            owner = owners.pop(0)
-            try:
-                async with aclosing(self._peers.read(owner, after.time, wanted.end)) as pages:
-                    async for page in pages:
-                        if rows := page[bisect_right(page, after, key=_KEY) :]:
-                            after = rows[-1].key
-                            yield rows
-                return
-            except EtcdMetaError as error:
-                failures[owner] = error
-            if not owners:
-                owners = await self._find_new_owners(shard, wanted, failures)
-        problems = {owner.node_id: f"node {owner.node_id}: {error.message}" for owner, error in failures.items()}
-        raise ShardUnavailable(
-            f"cannot read shard {shard.shard.id}: {'; '.join(problems.values())}",
-            value=shard.shard.id,
-            remedy=f"read again; `etcdmeta shard explain {shard.shard.id}` shows the owners",
-        )
+    def _read_shard(self, shard: ShardRead, wanted: TimeRange, *, consistent: bool) -> Pages:
+        read_from = partial(self._peers.read, end=wanted.end)
+        find_owners = partial(self._find_owners, shard, wanted, consistent=consistent)
+        return ShardReader(shard, wanted.start, read_from, find_owners, self._slow_owners).read()
 
-    async def _find_new_owners(
-        self, shard: ShardRead, wanted: TimeRange, failures: Mapping[Destination, EtcdMetaError]
-    ) -> list[Destination]:
-        """The shard may have moved since the read began, and its former owners may have stopped."""
+    async def _find_owners(self, shard: ShardRead, wanted: TimeRange, *, consistent: bool) -> list[Destination]:
         # The router refuses a range in which any shard lacks an owner, and earlier groups no longer matter.
         of_group = wanted._replace(start=max(wanted.start, shard.group.start), end=min(wanted.end, shard.group.end))
         try:
-            current = await self._router.shards_between(*of_group)
-        except Unavailable:
+            current = await self._router.shards_between(*of_group, consistent=consistent)
+        except (Unavailable, WaitTimedOut):
             return []  # the failures of the owners explain more
-        broken = {owner.node_id for owner, error in failures.items() if not isinstance(error, StaleRoute)}
-        owners = [owner for found in current if found.shard.id == shard.shard.id for owner in found.owners]
-        return [owner for owner in owners if owner not in failures and owner.node_id not in broken]
+        return [owner for found in current if found.shard.id == shard.shard.id for owner in found.owners]
 
 
 def _by_overlapping_groups(shards: Sequence[ShardRead]) -> Iterator[list[ShardRead]]:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidTime, ShardUnavailable
-from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner, StorageProblemKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import AnyTime, format_time, to_time
 from etcdmeta.records import keys
@@ -15,7 +15,10 @@ from etcdmeta.replication.tickets import Destination, make_destination, require_
 
 
 class ShardRead(NamedTuple):
-    """A shard to read. Each of the ``owners`` has all its points: ask them in this order until one answers."""
+    """A shard to read. Each of the ``owners`` has all its points: ask them in this order until one answers.
+
+    Those that are down, or whose storage hangs, come last. Damaged ones follow only if no intact owner is live.
+    """
 
     group: ShardGroup
     shard: Shard
@@ -42,13 +45,38 @@ def find_shards(
 
 
 def _find_owners(snapshot: Snapshot, group: ShardGroup, shard: Shard, local_node: int | None) -> ShardRead:
-    nodes = [owner.node_id for owner in shard.intact_owners(snapshot) or shard.serving_owners(snapshot)]
-    if not nodes:
+    # The gate of a damaged owner refuses reads while an intact one is live.
+    owners = shard.intact_owners() if shard.intact_owners(snapshot) else shard.serving_owners()
+    if not owners:
         raise ShardUnavailable(
             f"no node serves shard {shard.id}",
             value=shard.id,
             rule="a read without this shard would be incomplete",
             remedy=f"`etcdmeta shard explain {shard.id}` shows what it needs",
         )
-    nodes.sort(key=lambda node_id: (node_id != local_node, random.random()))
-    return ShardRead(group, shard, tuple(make_destination(snapshot, group, shard, node_id) for node_id in nodes))
+    ranked = sorted(owners, key=lambda owner: _rank(snapshot, owner, local_node))
+    return ShardRead(group, shard, tuple(make_destination(snapshot, group, shard, owner.node_id) for owner in ranked))
+
+
+class _Rank(NamedTuple):
+    """Owners are asked in the order of their ranks, in which False comes first."""
+
+    is_damaged: bool
+    hangs: bool
+    is_down: bool
+    is_remote: bool
+    lot: float
+
+
+def _rank(snapshot: Snapshot, owner: ShardOwner, local_node: int | None) -> _Rank:
+    """An owner that is down may only have lost its lease, and still answer. For the local one, that is certain."""
+    node_id = owner.node_id
+    is_remote = node_id != local_node
+    is_down = snapshot.is_live(node_id) is False if is_remote else bool(snapshot.database_problem(node_id))
+    return _Rank(
+        is_damaged=bool(owner.damage),
+        hangs=snapshot.storage_problem(node_id, StorageProblemKind.HANGS) is not None,
+        is_down=is_down,
+        is_remote=is_remote,
+        lot=random.random(),
+    )
