@@ -35,7 +35,7 @@ class FollowerConfig:
     """A probe is sent after the watch has been silent for this time."""
     probe_timeout: float = 2.0
     probe_retry_delay: float = 0.5
-    """From a failed probe to the next one."""
+    """From a failed probe to the next one, and between probes while a caller waits for a late watch."""
     max_probe_failures: int = 3
     """After this number of failed probes in a row the follower switches to another member."""
     stall_timeout: float = 5.0

@@ -12,6 +12,7 @@ clock.
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum
 from typing import NamedTuple
@@ -284,6 +285,7 @@ class WatchMonitor:
         self._stalled = False
         self._next_probe = now
         self._probe_sent_at: float | None = None
+        self._probe_ended_at = -math.inf
         self._failures = 0
         self._probed_revision: int | None = None
         """Revision of the newest commit that a probe has seen. Commits are compared by their mod revisions."""
@@ -308,7 +310,7 @@ class WatchMonitor:
 
     def on_probe_answered(self, now: float, last_commit: int, published: int) -> None:
         """``last_commit``, ``published``: mod revisions of the last commit in etcd, and in our snapshot; 0 for none."""
-        self._probe_sent_at = None
+        self._probe_sent_at, self._probe_ended_at = None, now
         self._failures = 0
         self._next_probe = now + self._config.probe_after_silence
         if self._probed_revision is None or published >= self._probed_revision:
@@ -318,7 +320,7 @@ class WatchMonitor:
 
     def on_probe_failed(self, now: float) -> bool:
         """Returns True if the follower should switch to another member."""
-        self._probe_sent_at = None
+        self._probe_sent_at, self._probe_ended_at = None, now
         self._failures += 1
         self._next_probe = now + self._config.probe_retry_delay
         return self._failures >= self._config.max_probe_failures
@@ -335,6 +337,10 @@ class WatchMonitor:
 
     def is_probe_due(self, now: float) -> bool:
         return self._probe_sent_at is None and now >= self._next_probe
+
+    def may_probe_early(self, now: float) -> bool:
+        """Whether a caller that waits for the watch may cause a probe. Many callers must not cause many probes."""
+        return self._probe_sent_at is None and now >= self._probe_ended_at + self._config.probe_retry_delay
 
     def is_probe_overdue(self, now: float) -> bool:
         """Whether a probe has no answer, although the driver should have ended it at its deadline."""

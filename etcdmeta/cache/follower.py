@@ -142,6 +142,7 @@ class Follower:
             messages.Tick: self._on_tick,
             messages.Close: self._on_close,
             messages.InconsistencyFound: self._on_inconsistency_found,
+            messages.WatchLate: self._on_watch_late,
             messages.CommitAcknowledged: self._on_commit_acknowledged,
             messages.EndpointsChanged: self._on_endpoints_changed,
             messages.ListPage: self._on_list_page,
@@ -587,6 +588,10 @@ class Follower:
             self._relist("distrust", item.reason)
 
     # --- probes and timeouts
+
+    def _on_watch_late(self, _: messages.WatchLate) -> None:
+        if self.phase in PUBLISHING_PHASES and self._monitor.may_probe_early(self._now):
+            self._send_probe()
 
     def _send_probe(self) -> None:
         self._monitor.on_probe_sent(self._now)

@@ -134,6 +134,11 @@ class InconsistencyFound:
 
 
 @dataclass(slots=True)
+class WatchLate:
+    """Somebody waits for a change that etcd is known to have. The follower then checks its member without delay."""
+
+
+@dataclass(slots=True)
 class CommitAcknowledged:
     """etcd has acknowledged a commit of this process. Until it is published, verifications check that etcd has it.
 
@@ -234,6 +239,7 @@ Input = (
     | Tick
     | Close
     | InconsistencyFound
+    | WatchLate
     | CommitAcknowledged
     | EndpointsChanged
     | ListPage

@@ -270,6 +270,22 @@ class Transport(ABC):
             channel.channel.close()
             self._last_errors.pop(name, None)
 
+    def give_up(self, endpoint: str, *, instead: str) -> None:
+        """Ends all calls and watches at a server as if they had timed out, and prefers another server."""
+        self.picker.mark_failed(endpoint, time.monotonic())
+        self.record_answer(instead)
+        with self._lock:
+            channel = self._channels.pop(endpoint, None)
+        if channel is not None:
+            channel.channel.close()
+        for stream in tuple(self.streams):
+            if stream.endpoint == endpoint:
+                stream.abort()
+
+    def watched_endpoints(self) -> set[str]:
+        """The servers at which a watch is open."""
+        return {stream.endpoint for stream in tuple(self.streams)}
+
     def check_usable(self) -> None:
         """Raises `ForkedProcess` in a forked process, and `StoreClosed` after `close`."""
         if os.getpid() != self._pid:
@@ -384,6 +400,10 @@ class GrpcWatchStream(ABC):
     def cancel(self) -> None:
         """Ends the iteration, without an error. May be called from any thread, and repeatedly."""
         self._cancelled = True
+        self.abort()
+
+    def abort(self) -> None:
+        """Ends the gRPC call. Unless the watch was cancelled, the iteration raises `Unavailable`."""
         with self._lock:
             call = self._call
         if call is not None:

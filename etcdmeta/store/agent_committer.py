@@ -223,7 +223,7 @@ class AgentCommitter:
         else:
             # Without a commit, the revision is that of the agent's snapshot. Perhaps it changed none of our records, so
             # that our cache never gets to it. The same generation will do.
-            is_visible = self._cache.wait_until(lambda: self._has_reached(last), deadline)
+            is_visible = self._cache.wait_for_known_change(lambda: self._has_reached(last), deadline)
         if not is_visible:
             raise not_visible(command_names, last.operation_id, last.revision)
 

@@ -70,9 +70,9 @@ def _close_abandoned(opened: Future[MetaStore]) -> None:
 class AsyncMetaStore:
     """The metadata of one cluster, for asyncio: ``async with AsyncMetaStore.open(…) as store``.
 
-    Up to 32 calls run at a time; the ``timeout`` of another one begins when it gets its turn. If a task is cancelled
-    while it awaits a command, only the waiting ends: the command may still be committed. To be able to ask, pass an
-    ``operation_id`` to `execute`.
+    Up to 32 calls run at a time; the ``timeout`` of another one begins when it gets its turn. Consistent reads do not
+    count. If a task is cancelled while it awaits a command, only the waiting ends: the command may still be committed.
+    To be able to ask, pass an ``operation_id`` to `execute`.
     """
 
     def __init__(self, store: MetaStore) -> None:
@@ -80,6 +80,8 @@ class AsyncMetaStore:
         self.sync = store
         """The same store with blocking methods, for example for `etcdmeta.services.copying.Copying`."""
         self._threads = ThreadPoolExecutor(MAX_BATCH_REQUESTS, thread_name_prefix="etcdmeta-async")
+        self._read_threads = ThreadPoolExecutor(MAX_BATCH_REQUESTS, thread_name_prefix="etcdmeta-async-read")
+        """Apart from the others, so that a crowd of readers does not hold up commands."""
 
     open = staticmethod(_opening(MetaStore.open))
 
@@ -89,6 +91,7 @@ class AsyncMetaStore:
         def close_and_join() -> None:
             self.sync.close()
             self._threads.shutdown()
+            self._read_threads.shutdown()
 
         await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, close_and_join))
 
@@ -106,12 +109,16 @@ class AsyncMetaStore:
                     return self.sync.wait_for(predicate, timeout=0)
         return value
 
+    async def read_consistent(self, timeout: float | None = None) -> Snapshot:
+        """Like `MetaStore.read_consistent`. Any number of tasks and threads share one read from etcd."""
+        finish = self.sync.internal.begin_consistent_read(timeout)
+        return await asyncio.wrap_future(self._read_threads.submit(finish))
+
     snapshot = _immediate(MetaStore.snapshot)
     latest = _immediate(MetaStore.latest)
     freshness = _immediate(MetaStore.freshness)
     counters = _immediate(MetaStore.counters)
 
-    read_consistent = _awaited(MetaStore.read_consistent)
     wait_live = _awaited(MetaStore.wait_live)
     execute = _awaited(MetaStore.execute)
     execute_all = _awaited(MetaStore.execute_all)

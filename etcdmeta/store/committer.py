@@ -28,7 +28,7 @@ from etcdmeta.store.commit_requests import CommitRequest, prepare_request
 from etcdmeta.store.commit_thread import LEDGER_RETENTION_NS, CommitThread, check_ledger_not_lost
 from etcdmeta.store.ids import read_next_ids
 from etcdmeta.store.ledger import PruneResult, delete_entries, find_prunable
-from etcdmeta.store.listeners import seconds_until
+from etcdmeta.store.listeners import acquire_reporting_delay, seconds_until
 from etcdmeta.store.local_cache import LocalCache, is_other_history
 from etcdmeta.store.operations import Clock, Operation, Outcome, new_operation_id
 from etcdmeta.store.outcome_resolver import deadline_passed, resolution_deadline, unknown_outcome
@@ -84,7 +84,7 @@ class EtcdCommitter:
         request = CommitRequest(tuple(operations), deadline)
         self._thread.submit(request)
         try:
-            request.answered.acquire(timeout=seconds_until(deadline))
+            acquire_reporting_delay(request.answered, deadline, lambda: self._report_if_committed(request))
             is_withdrawn = request.result is None and request.decision.acquire(blocking=False)
             if request.result is None and not is_withdrawn:
                 request.answered.acquire(timeout=seconds_until(resolution_deadline(request)))
@@ -103,6 +103,11 @@ class EtcdCommitter:
         if not self._cache.waiters.wait(result[0].revision, deadline):
             raise not_visible(request.command_names, result[0].operation_id, result[0].revision)
         return result
+
+    def _report_if_committed(self, request: CommitRequest) -> None:
+        """A request that has its outcomes waits only for the watch."""
+        if isinstance(request.result, tuple):
+            self._cache.report_late_watch()
 
     def _check_not_lost(self, request: CommitRequest, outcomes: Sequence[Outcome]) -> None:
         """Raise `OutcomeUnknown` if etcd was restored while the caller waited, unless it still has the commit."""

@@ -13,7 +13,7 @@ from etcdmeta.commands.base import Command
 from etcdmeta.commands.cluster import AcceptRestore
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore, is_restore_incomplete
 from etcdmeta.consensus.base import Strategy
-from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.errors import EtcdMetaError, InvalidInput, WaitTimedOut
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
@@ -52,6 +52,24 @@ class StoreInternals:
     def read_with_liveness(self, timeout: float | None = None) -> Snapshot:
         """Like `MetaStore.read_consistent`, but it also shows each node that has started or stopped before the call."""
         return self._cache.read_with_liveness(self.deadline(timeout))
+
+    def begin_consistent_read(self, timeout: float | None = None) -> Callable[[], Snapshot]:
+        """`MetaStore.read_consistent` for an event loop: returns the blocking part, which a thread must call."""
+        return self._cache.begin_consistent_read(self.deadline(timeout))
+
+    def wait_for_newer(self, snapshot: Snapshot, timeout: float | None = None) -> None:
+        """Wait for the successor of a snapshot that is known to be outdated. Raises `WaitTimedOut`, `StoreClosed`.
+
+        Unlike `MetaStore.wait_for`, this soon leaves a member of etcd that is frozen.
+        """
+        self._cache.check_open()
+        if not self._cache.wait_for_known_successor(snapshot, self.deadline(timeout)):
+            self._cache.check_open()
+            raise WaitTimedOut("the local cache did not catch up in time", remedy="look at `etcdmeta health`")
+
+    def report_late_watch(self) -> None:
+        """See `LocalCache.report_late_watch`."""
+        self._cache.report_late_watch()
 
     def submit(self, operations: Sequence[Operation], *, timeout: float | None = None) -> tuple[Outcome, ...]:
         """Commit operations in one transaction. An agent uses this for its callers' operations.

@@ -23,6 +23,8 @@ from etcdmeta.records.transaction import RawEvent
 
 MAX_QUEUED_CHANGES = 10_000
 """For each listener."""
+WATCH_LATE_SECONDS = 0.1
+"""A watch is late if it has not delivered a change this long after a caller has learnt of it in another way."""
 
 
 class Publication(NamedTuple):
@@ -206,9 +208,12 @@ class RevisionWaiters:
     Every waiting thread has a lock of its own, in a heap ordered by revision, so a publication wakes only the threads
     whose revision has come. Waking all of them through one condition variable cost a third of the throughput with 16
     threads, because each one then competes for the GIL.
+
+    ``on_late``: called by the threads in `wait`, every `WATCH_LATE_SECONDS`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_late: Callable[[], None] = lambda: None) -> None:
+        self._on_late = on_late
         self._mutex = threading.Lock()
         self._heap: list[tuple[int, int, threading.Lock]] = []
         """Revision, a number that makes the entries comparable, and the lock to release."""
@@ -232,7 +237,7 @@ class RevisionWaiters:
         lock = threading.Lock()
         lock.acquire()
         self.release_at(revision, lock)
-        lock.acquire(timeout=seconds_until(deadline))
+        acquire_reporting_delay(lock, deadline, self._on_late)
         # After a timeout the lock stays in the heap until its revision is published, and is then released for nothing.
         return self._published_revision >= revision
 
@@ -276,6 +281,12 @@ class RevisionWaiters:
         for lock in self._outdated:
             lock.release()
         self._outdated.clear()
+
+
+def acquire_reporting_delay(lock: threading.Lock, deadline: float, on_late: Callable[[], None]) -> None:
+    """Wait for a lock until the deadline, and call ``on_late`` every `WATCH_LATE_SECONDS` meanwhile."""
+    while not lock.acquire(timeout=min(seconds_until(deadline), WATCH_LATE_SECONDS)) and time.monotonic() < deadline:
+        on_late()
 
 
 def seconds_until(deadline: float) -> float:

@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from etcdmeta.cache import messages
@@ -30,7 +31,7 @@ from etcdmeta.cache.continuity import cluster_destroyed, find_probe_anomaly, gen
 from etcdmeta.cache.follower import Follower
 from etcdmeta.cache.restores import RestoreEvidence
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.consensus.base import Compacted, FutureRevision, Strategy, WatchStream
+from etcdmeta.consensus.base import WAITS_FOR_CONNECTION, Compacted, FutureRevision, Strategy, WatchStream
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.errors import (
     ClusterDestroyed,
@@ -49,9 +50,18 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import GenerationRecord
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace, RecordKind
+from etcdmeta.records.transaction import ReadResult
 from etcdmeta.store.cache_file import CachedSnapshot, load_snapshot
 from etcdmeta.store.cache_saver import CacheSaver
-from etcdmeta.store.listeners import ChangeListeners, ChangeStream, RevisionWaiters, Signal, seconds_until
+from etcdmeta.store.listeners import (
+    WATCH_LATE_SECONDS,
+    ChangeListeners,
+    ChangeStream,
+    RevisionWaiters,
+    Signal,
+    seconds_until,
+)
+from etcdmeta.store.shared_read import SharedRead
 
 log = logging.getLogger("etcdmeta.follower")
 
@@ -123,8 +133,10 @@ class LocalCache:
         self._read_threads = ThreadPoolExecutor(2, thread_name_prefix="etcdmeta-read")
         self._timer_changed = threading.Condition()
         self._wake_at = float("inf")
+        self._is_watch_late = False
         self._timer = threading.Thread(target=self._run_timer, name="etcdmeta-clock", daemon=True)
-        self.waiters = RevisionWaiters()
+        self._generation_reads = SharedRead(self._read_generation)
+        self.waiters = RevisionWaiters(self.report_late_watch)
         self.listeners = ChangeListeners(keyspace.prefix)
         if self._snapshot is not None:
             self.waiters.notify(self._snapshot.revision)
@@ -195,11 +207,18 @@ class LocalCache:
         belong to the same history, etcd was restored from a backup. Raises `WaitTimedOut`, `ClusterRestored`,
         `ClusterDestroyed`, `Unavailable`, and the other errors of the strategy.
         """
-        before = self.snapshot()
-        if time.monotonic() >= deadline and isinstance(outage := self._follower.problem, Unavailable):
-            raise outage  # the strategy could only report that it had no time
-        key = self._keyspace.absolute(keys.GENERATION)
-        current = generation_record_of(self._strategy.read(key, deadline=deadline).kvs)
+        return self.begin_consistent_read(deadline)()
+
+    def begin_consistent_read(self, deadline: float) -> Callable[[], Snapshot]:
+        """`read_consistent` in two steps. This one does not block, and returns the other, which any thread may call.
+
+        Reads that wait at the same time share a request to etcd, even those that still wait for a thread.
+        """
+        before = self.snapshot()  # first, so that no answer that the read may use is older than this snapshot
+        return partial(self._finish_consistent_read, before, self._generation_reads.begin(), deadline)
+
+    def _finish_consistent_read(self, before: Snapshot, first_usable: int, deadline: float) -> Snapshot:
+        current = generation_record_of(self._share_generation_read(first_usable, deadline).kvs)
         if current is None:
             if before.generation_record is not None:
                 raise cluster_destroyed()
@@ -222,6 +241,28 @@ class LocalCache:
         self._check_same_history(current, snapshot.generation_record)
         return snapshot
 
+    def _share_generation_read(self, first_usable: int, deadline: float) -> ReadResult:
+        if not WAITS_FOR_CONNECTION.get():  # the request of another thread would wait for one
+            return self._read_generation(deadline)
+        result = self._generation_reads.finish(first_usable, deadline)
+        if result is None:
+            raise self._find_outage() or Unavailable(
+                "etcd did not answer in time",
+                value=", ".join(self._strategy.endpoints),
+                rule="a consistent read needs an answer from a majority of etcd's members",
+                remedy="try again, or look at `etcdmeta health`",
+            )
+        return result
+
+    def _read_generation(self, deadline: float) -> ReadResult:
+        if time.monotonic() >= deadline and (outage := self._find_outage()):
+            raise outage  # the strategy could only report that it had no time
+        return self._strategy.read(self._keyspace.absolute(keys.GENERATION), deadline=deadline)
+
+    def _find_outage(self) -> Unavailable | None:
+        problem = self._follower.problem
+        return problem if isinstance(problem, Unavailable) else None
+
     def read_with_liveness(self, deadline: float) -> Snapshot:
         """Like `read_consistent`, and with every change of liveness before this call. Takes two reads from etcd.
 
@@ -233,7 +274,7 @@ class LocalCache:
         kvs, revision = [kv for page in pages for kv in page.kvs], pages[0].header.revision
         prefix_length = len(self._keyspace.prefix)
         while snapshot.revision < revision and find_divergence(snapshot, RecordKind.LIVENESS, kvs, prefix_length):
-            if not self.wait_for_newer(snapshot, deadline):
+            if not self.wait_for_known_successor(snapshot, deadline):
                 self.check_open()
                 raise WaitTimedOut(
                     "the local cache did not learn in time which nodes are live",
@@ -259,6 +300,18 @@ class LocalCache:
     def wait_for_newer(self, snapshot: Snapshot, deadline: float) -> bool:
         """Wait until another snapshot than this one is published. False if the deadline passes or the cache closes."""
         return self.wait_until(lambda: self._snapshot is not snapshot, deadline)
+
+    def wait_for_known_successor(self, snapshot: Snapshot, deadline: float) -> bool:
+        """Like `wait_for_newer`, for a caller who knows that etcd has something newer."""
+        return self.wait_for_known_change(lambda: self._snapshot is not snapshot, deadline)
+
+    def wait_for_known_change(self, condition: Callable[[], bool], deadline: float) -> bool:
+        """Like `wait_until`, for a condition that etcd's data is known to meet. Reports it if the watch is late."""
+        while not self.wait_until(condition, min(deadline, time.monotonic() + WATCH_LATE_SECONDS)):
+            if self._closed or time.monotonic() >= deadline:
+                return False
+            self.report_late_watch()
+        return True
 
     def wait_until(self, condition: Callable[[], bool], deadline: float) -> bool:
         """Wait until ``condition()`` is true. It is checked at every new snapshot and every change of state.
@@ -344,6 +397,17 @@ class LocalCache:
         """Read all records again, because the cache seems to differ from etcd."""
         self._handle(messages.InconsistencyFound(reason))
 
+    @uninterrupted
+    def report_late_watch(self) -> None:
+        """Let the follower check its member now, because etcd has a change that the watch has not delivered.
+
+        A frozen member looks like an idle cluster, so the follower alone would check it only after seconds. Does not
+        wait for the follower.
+        """
+        with self._timer_changed:
+            self._is_watch_late = True
+            self._timer_changed.notify()
+
     def expect(self, commit: messages.CommitAcknowledged) -> None:
         """Treat it as a restore if etcd loses this commit before the watch delivers it. Does not wait for a lock."""
         self._acknowledged.append(commit)
@@ -412,14 +476,17 @@ class LocalCache:
     # --- The threads.
 
     def _run_timer(self) -> None:
-        """Send the follower a tick whenever it has asked for one."""
+        """Send the follower a tick whenever it has asked for one, and tell it of a late watch."""
         while True:
             with self._timer_changed:
-                while not self._closed and time.monotonic() < self._wake_at:
+                while not (self._closed or self._is_watch_late) and time.monotonic() < self._wake_at:
                     self._timer_changed.wait(seconds_until(self._wake_at))
                 if self._closed:
                     return
                 self._wake_at = float("inf")
+                is_watch_late, self._is_watch_late = self._is_watch_late, False
+            if is_watch_late:
+                self._handle(messages.WatchLate())
             if self._strategy.endpoints != self._endpoints:  # soon enough: a tick precedes every reconnect
                 self._endpoints = self._strategy.endpoints
                 self._handle(messages.EndpointsChanged(self._endpoints))

@@ -235,6 +235,7 @@ class MetaStore(CommandMethods):
         """A snapshot with everything that was committed before this call. Takes one read from etcd.
 
         This does not hold for ephemeral keys (liveness of nodes, and progress of copies), which may be a little older.
+        Calls that wait at the same time share one read.
         Raises `WaitTimedOut`, `Unavailable`.
         """
         return self._cache.read_consistent(self.internal.deadline(timeout))

@@ -101,6 +101,9 @@ class ManualCache:
     def expect(self, commit: object) -> None:
         """No commit is lost."""
 
+    def report_late_watch(self) -> None:
+        """There is no watch."""
+
     def relist(self, reason: str) -> None:
         raise AssertionError(f"a compare failed without a reason: {reason}")
 

@@ -444,6 +444,7 @@ class FreshnessCheck:
                 return Coverage(
                     latest, min(position.revision, latest.snapshot.revision) if is_same_epoch() and exists else None
                 )
+            self._store.internal.report_late_watch()
             if not await self._watch_cache.wait_for_change(deadline):
                 others = ", ".join(self._info.other_agents())
                 raise AgentBehind(

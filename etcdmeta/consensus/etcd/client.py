@@ -295,6 +295,7 @@ class EtcdStrategy(Strategy):
     def close(self) -> None:
         """Ends all calls and watches, and their threads. May be called repeatedly."""
         self._transport.close()
+        self._transport.watchdog.join()
         if self._sync is not None:
             self._sync.join()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
@@ -15,8 +16,9 @@ import grpc
 from etcdmeta.consensus.channels import ClientTls, Endpoint, code_and_message, drop_traceback
 from etcdmeta.consensus.etcd import errors
 from etcdmeta.consensus.etcd.messages import rpc
+from etcdmeta.consensus.etcd.watchdog import MemberWatchdog
 from etcdmeta.consensus.interrupts import uninterrupted
-from etcdmeta.consensus.transport import Metadata, Transport
+from etcdmeta.consensus.transport import Metadata, ServerChannel, Transport
 from etcdmeta.errors import PermissionDenied, Unavailable
 
 if TYPE_CHECKING:
@@ -61,6 +63,8 @@ class EtcdTransport(Transport):
         """For each member, the token that must be renewed before it is sent there again."""
         self._sign_in_locks: dict[str, threading.Lock] = {}
         """One for each member, so that a frozen one does not keep other threads from signing in."""
+        self._give_ups: Counter[str] = Counter()
+        self.watchdog = MemberWatchdog(self)
 
     def make_stub(self, channel: Any) -> Any:
         lease = rpc.LeaseStub(channel)
@@ -89,6 +93,17 @@ class EtcdTransport(Transport):
     def to_exception(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool) -> Exception:
         return errors.call_error(error, endpoint, repeatable=repeatable)
 
+    def call(self, endpoint: str, method: str, request: Any, deadline: float, *, repeatable: bool = True) -> Any:
+        if method == "status":  # no other member could answer instead
+            return super().call(endpoint, method, request, deadline, repeatable=repeatable)
+        self.check_usable()
+        with self.watchdog.observing(endpoint):
+            return super().call(endpoint, method, request, deadline, repeatable=repeatable)
+
+    def start_probe(self, channel: ServerChannel) -> Any:
+        """Starts a linearizable read that waits for a connection, and returns gRPC's future. It has no deadline."""
+        return channel.stub.range.future(_PROBE_REQUEST, metadata=(_HAS_LEADER,), wait_for_ready=True)
+
     def start_call(self, endpoint: str, method: str, request: Any, deadline: float) -> Any:
         """Repeats a request if etcd refused the token.
 
@@ -110,6 +125,10 @@ class EtcdTransport(Transport):
             token = self.sign_in(endpoint, deadline, refused=token)
         return super().start_call(endpoint, method, request, deadline)
 
+    def give_up(self, endpoint: str, *, instead: str) -> None:
+        self._give_ups[endpoint] += 1
+        super().give_up(endpoint, instead=instead)
+
     def doubt_token(self) -> None:
         """Renews the token before the next call to any member."""
         if token := self._token:
@@ -123,10 +142,13 @@ class EtcdTransport(Transport):
         if self._token is not None and self._token not in (refused, self._doubted.get(endpoint)):
             return self._token
         lock = self._sign_in_locks.setdefault(endpoint, threading.Lock())
+        give_ups = self._give_ups[endpoint]
         timeout = max(0.0, min(deadline - time.monotonic(), threading.TIMEOUT_MAX))
         if not lock.acquire(timeout=timeout):
             raise Unavailable("another thread is signing in to etcd, and did not finish in time")
         try:
+            if self._give_ups[endpoint] != give_ups:  # otherwise each waiting thread would try this member in turn
+                raise Unavailable(f"{endpoint} did not answer in time", value=endpoint)
             if self._token in (None, refused, self._doubted.get(endpoint)):
                 request = rpc.AuthenticateRequest(name=self._user, password=self._password)
                 try:

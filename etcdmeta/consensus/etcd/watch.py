@@ -20,7 +20,7 @@ from etcdmeta.consensus.transport import GrpcWatchStream
 from etcdmeta.errors import PermissionDenied, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Generator, Iterator
 
     from etcdmeta.consensus.etcd.transport import EtcdTransport
     from etcdmeta.records.transaction import RawWatchResponse
@@ -42,6 +42,14 @@ class EtcdWatchStream(GrpcWatchStream):
         self._request = rpc.WatchRequest(create_request=request)
 
     def _responses(self) -> Iterator[RawWatchResponse]:
+        with closing(self._responses_with_token()) as responses:
+            with self._etcd.watchdog.observing(self.endpoint):  # after the first response, silence is normal
+                first = next(responses, None)
+            if first is not None:
+                yield first
+                yield from responses
+
+    def _responses_with_token(self) -> Generator[RawWatchResponse, None, None]:
         token = self._etcd.sign_in(self.endpoint, time.monotonic() + SIGN_IN_TIMEOUT)
         began = False
         for _ in range(TOKEN_RENEWALS):
