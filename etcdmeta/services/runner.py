@@ -15,6 +15,8 @@ from dataclasses import dataclass, replace
 
 from etcdmeta.errors import EtcdMetaError, Fenced, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.returning import RETURN_TIME, find_returning_nodes
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 from etcdmeta.services.election import LeaderLock
 from etcdmeta.store import MetaStore, SystemClock
@@ -24,6 +26,7 @@ log = logging.getLogger(__name__)
 
 MAX_RETRY_DELAY_SECONDS = 10.0
 STOP_TIMEOUT_SECONDS = 3.0
+_RETURN_CHECK_SECONDS = 0.2
 
 
 @dataclass
@@ -163,6 +166,7 @@ class ServiceRunner:
                 log.info("this process runs the service %s now", service.name)
                 status.leads = True
             self._store.read_consistent()
+            self._wait_for_returning_nodes()
             context = PassContext(
                 self._store, service.name, worker.lock.fence, self._stopping, self._clock, self._node_id
             )
@@ -185,6 +189,19 @@ class ServiceRunner:
             status.did, status.did_at = did, status.pass_ended
             log.info("service %s: %s", service.name, did)
         return service.interval
+
+    def _wait_for_returning_nodes(self) -> None:
+        """After an outage, a pass would take the nodes that get their leases back a moment later for dead."""
+        end = time.monotonic() + RETURN_TIME / SECOND
+        while self._are_nodes_returning() and time.monotonic() < end:
+            if self._stopping.wait(_RETURN_CHECK_SECONDS):
+                return
+
+    def _are_nodes_returning(self) -> bool:
+        snapshot = self._store.latest()
+        returning = find_returning_nodes(snapshot, self._clock.now())
+        # While no node is live, only one that this process runs shows that they have not all been stopped.
+        return bool(returning) if snapshot.tables.liveness else self._node_id in returning
 
     def _record_failure(self, worker: _Worker, error: EtcdMetaError) -> float:
         """Returns the seconds until the next try."""
