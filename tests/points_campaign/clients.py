@@ -88,7 +88,7 @@ class RouterClient:
     name = "the threaded router"
 
     def __init__(self, store):
-        self._router = Router(store, _send)
+        self._router = Router(store, self._send)
 
     def close(self):
         self._router.close()
@@ -114,6 +114,28 @@ class RouterClient:
             return Answer(Outcome.ERROR, error.message)
         return Answer(Outcome.OK, "".join(f"{series} {field}={value} {at}\n" for at, series, field, _, value in rows))
 
+    def _send(self, to, points):
+        body = json.dumps([point.row for point in points]).encode()
+        path = f"/shard/write?ticket={to.ticket}"
+        with _request(to.host, path, ANSWER_SECONDS, body, headers={"X-Can-Wait": "1"}) as response:
+            if progress := response.getheader("X-Progress"):
+                self._router.note_progress(to, int(progress))
+            if response.status == HTTPStatus.ACCEPTED:
+                self._follow_reports(to, response)
+            else:
+                _require_success(response)
+
+    def _follow_reports(self, to, response):
+        """Returns only if the owner says that it has stored the rows."""
+        for report in map(json.loads, response):
+            if "error" in report:
+                raise remote_error(report.get("reason", ""), report["error"])
+            if report.get("is_stored"):
+                return
+            if "progress" in report:
+                self._router.note_progress(to, report["progress"])
+        raise HTTPException("the answer is cut off")
+
 
 ROUTERS = (NodeClient.router, RouterClient.router)
 
@@ -123,12 +145,6 @@ def _parse(line, version):
     measurement, *tags = series.split(",")
     field, value = assignment.split("=")
     return Point(int(at), measurement, dict(tag.split("=") for tag in tags), (int(at), series, field, version, value))
-
-
-def _send(to, points):
-    body = json.dumps([point.row for point in points]).encode()
-    with _request(to.host, f"/shard/write?ticket={to.ticket}", ANSWER_SECONDS, body) as response:
-        _require_success(response)
 
 
 def _read_shard(shard, start, end, timeout, problems):
@@ -159,10 +175,10 @@ def _receive_exactly(response, size):
 
 
 @contextmanager
-def _request(host, path, timeout, body=None):
+def _request(host, path, timeout, body=None, headers=None):
     """POST with a body, otherwise GET."""
     with closing(HTTPConnection(host, timeout=timeout)) as connection:
-        connection.request("GET" if body is None else "POST", path, body)
+        connection.request("GET" if body is None else "POST", path, body, headers or {})
         with connection.getresponse() as response:
             yield response
 

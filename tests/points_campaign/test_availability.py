@@ -5,7 +5,6 @@ from dataclasses import replace
 
 from etcdmeta.commands.replication import Mark
 from etcdmeta.replication.marks import commit_marks
-from tests.points_campaign import clients
 from tests.points_campaign.availability import Availability, Fault, Request, format_availability
 from tests.points_campaign.clients import DATABASE, ROUTER_ACTOR, Outcome, RouterClient
 
@@ -57,11 +56,11 @@ def test_each_router_must_acknowledge_a_write_during_the_faults():
 def test_a_mark_counts_for_the_router_that_made_it(meta_store, monkeypatch):
     """The marks are real, so that a change of their summary cannot turn the column into zeros."""
 
-    def send(to, _points):
+    def send(_client, to, _points):
         if to.node_id == 2:
             raise ConnectionRefusedError
 
-    monkeypatch.setattr(clients, "_send", send)
+    monkeypatch.setattr(RouterClient, "_send", send)
     for host in ("a:1", "b:1"):
         meta_store.add_node(host)
     meta_store.create_database(DATABASE, replicas=2)
