@@ -31,7 +31,7 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, N
 from etcdmeta.quoting import quote_path
 from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file, read_json
 from etcdmeta.replication.gate_file import Floor, GateFile
-from etcdmeta.store.cache_file import replace_file
+from etcdmeta.store.cache_file import is_out_of_space, replace_file
 from etcdmeta.store.file_modes import access_of_strangers, is_own_group
 
 log = logging.getLogger("etcdmeta.agent")
@@ -157,12 +157,21 @@ def _acquire_lock(path: Path) -> int:
                 rule="only one agent at a time may use a data directory",
                 remedy="stop the other agent, or give this one its own --data-dir",
             ) from None
-        os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
+        _write_pid(descriptor)
     except BaseException:
         os.close(descriptor)
         raise
     return descriptor
+
+
+def _write_pid(descriptor: int) -> None:
+    """Only the message for a second agent needs the pid, so a full disk does not prevent the start."""
+    try:
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
+    except OSError as error:
+        if not is_out_of_space(error):
+            raise
 
 
 # --- The identity of a node: the file ``node.json``.

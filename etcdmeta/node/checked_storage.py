@@ -7,14 +7,17 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from pathlib import Path
 
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.digests import Comparison, RowDigest, digest_scans
+from etcdmeta.node.full_disk import is_full
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
 from etcdmeta.node.storage import ShardStorage
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
+from etcdmeta.store.cache_file import is_out_of_space
 
 _PAUSE_PER_LISTING = 10
 """After an error, the shards are not listed again for so many times as long as that took."""
@@ -37,12 +40,18 @@ class CheckedStorage:
         self._recorded = MarkerFolder(storage.folder / "gate.stored")
         self._has_rows: dict[int, bool] = {}
         """For each shard that this process has opened."""
+        self._uncreated: set[int] = set()
+        """Shards that have never had rows, and that a read could not create because the disk was full."""
         self._failed: set[int] = set()
         self._next_listing = 0.0
 
     def has_failed(self, shard_id: int) -> bool:
         """Whether this process has found damage in the shard's present files."""
         return shard_id in self._failed
+
+    def unfinished_rescue(self, shard_id: int) -> Path:
+        """The name of the shard's file in `rescued` until it is complete. A crash may leave it behind."""
+        return self.rescued.file(shard_id).with_suffix(".unfinished")
 
     def count_opened(self) -> int:
         return len(self._has_rows)
@@ -88,6 +97,24 @@ class CheckedStorage:
             with self._noticing_damage(shard_id, may_be_missing=True):
                 self.storage.create(shard_id)
         self._has_rows[shard_id] = is_recorded
+        self._uncreated.discard(shard_id)
+
+    def _open_for_reading(self, shard_id: int) -> bool:
+        """False if the shard is empty and has no files. A node with a full disk must be able to give it away."""
+        if shard_id in self._uncreated:
+            return False
+        try:
+            self.open(shard_id)
+        except ShardDamaged:
+            raise
+        except Exception as error:
+            # After another fault, such as a disk that is no longer mounted, missing files prove nothing.
+            lacks_space = is_out_of_space(error) or is_full(self.storage.folder)
+            if not lacks_space or self._recorded.has(shard_id) or shard_id in self.list_ids():
+                raise
+            self._uncreated.add(shard_id)
+            return False
+        return True
 
     def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
         """The rows have their checksums."""
@@ -99,7 +126,8 @@ class CheckedStorage:
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
         """Returns only rows that are intact and in order."""
-        self.open(shard_id)
+        if not self._open_for_reading(shard_id):
+            return []
         rows = self.scan_unchecked(shard_id, after, end, limit)
         with self._noticing_damage(shard_id):
             _check_page(shard_id, rows, after, end)
@@ -144,9 +172,9 @@ class CheckedStorage:
 
         ``checks_rows``: the digests are those of a verification, of the contents of rows that were checked.
         """
-        self.open(shard_id)
+        has_files = self._open_for_reading(shard_id)
         make_digests = partial(self.storage.digests, shard_id)
-        if checks_rows:
+        if checks_rows or not has_files:
             make_digests = partial(digest_scans, partial(self.scan, shard_id), RowDigest.of_contents)
         theirs, differing, index = comparison.digests, [], 0
         while index < len(theirs):
@@ -165,12 +193,14 @@ class CheckedStorage:
 
     def drop(self, shard_id: int) -> None:
         self.forget(shard_id)
+        self.unfinished_rescue(shard_id).unlink(missing_ok=True)
         self.storage.drop(shard_id)
         self.rescued.remove(shard_id)
 
     def forget(self, shard_id: int) -> None:
         """Allows the shard to be created again."""
         self._has_rows.pop(shard_id, None)
+        self._uncreated.discard(shard_id)
         self._recorded.remove(shard_id)
         self._failed.discard(shard_id)
 

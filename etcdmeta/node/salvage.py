@@ -84,7 +84,8 @@ def salvage(checked: CheckedStorage, shard_id: int, page_rows: int, *, keeps_unc
             return
         replaced.remove(shard_id)
         pages = chain(_valid_pages(checked, shard_id, page_rows), _recovered_pages(checked, shard_id, page_rows))
-        yield from _save_pages(rescued, pages if keeps_unchecked_rows else map(_without_unchecked_rows, pages))
+        kept = pages if keeps_unchecked_rows else map(_without_unchecked_rows, pages)
+        yield from _save_pages(rescued, checked.unfinished_rescue(shard_id), kept)
     # Only once, or each try on a full disk would set another unfinished shard aside.
     if not replaced.has(shard_id):
         checked.storage.set_aside(shard_id)
@@ -125,11 +126,10 @@ def _recovered_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iter
         yield page
 
 
-def _save_pages(path: Path, pages: Iterable[list[Row]]) -> Steps:
+def _save_pages(path: Path, unfinished: Path, pages: Iterable[list[Row]]) -> Steps:
     """The file gets its name only when it is complete and durable."""
     path.parent.mkdir(exist_ok=True)
     sync_folder(path.parent.parent)
-    unfinished = path.with_name("unfinished")  # one shard is salvaged at a time, so crashes leave at most one such file
     try:
         with unfinished.open("wb") as file:
             with gzip.open(file, "wb", compresslevel=1) as compressed:

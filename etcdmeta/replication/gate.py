@@ -61,6 +61,9 @@ class Gate:
       while the gate's file is intact, so that a forgotten option does not give up the shards at each start.
     - ``"intact"``: only the gate's file was lost.
 
+    On a full disk the gate overwrites its file in place, so exports and deletions still work. A file system that copies
+    on write, such as Btrfs or ZFS, may refuse that, too. Then they raise `ConfigurationInvalid` until it has room.
+
     ``timeout``: how many seconds a request may wait at the gate; by default the store's timeout.
 
     Also raises `WrongCluster`, `NodeIdentityRefused`, `NodeNotFound`, `ConfigurationInvalid`, `Unavailable`.
@@ -154,6 +157,12 @@ class Gate:
         """The reasons by shard id, for all shards whose damaged parts are not removed yet."""
         return self._damage.reasons()
 
+    def count_writes(self) -> dict[int, int]:
+        """By shard id, how many writes are inside. `Copying` slows down while they wait for each other."""
+        with self._left:
+            counts = {i: sum(use is _Use.WRITE for use, _ in inside) for i, inside in self._inside.items()}
+        return {shard_id: count for shard_id, count in counts.items() if count}
+
     def salvage(self, shard_id: int) -> Admission:
         """For removing the damaged parts of a shard. `Copying` does this.
 
@@ -177,6 +186,7 @@ class Gate:
         with self._floor_lock:
             starts = 1 + max(self._file.starts or 0, 0 if record is None else record.starts)
             if self.has_missed_a_start(snapshot):
+                self._damage.require_saved()  # from now on, only that list says which copies are outdated
                 self._save_floor(snapshot, starts)
             else:
                 self._check_open()
@@ -195,6 +205,7 @@ class Gate:
             partial(self._leave, use, ticket),
             partial(self._store.internal.deadline, self._timeout),
             self._threads,
+            leaving_blocks=use in _EXCLUSIVE,  # it may delete the marker of a damaged shard
         )
 
     def _steps_to_enter(self, use: _Use, ticket: Ticket) -> Iterator[_Step]:
@@ -278,7 +289,7 @@ class Gate:
 
     def _wait_for_newer(self, snapshot: Snapshot, timeout: float) -> None:
         try:
-            self._store.wait_for(lambda now: now is not snapshot, timeout)
+            self._store.internal.wait_for_newer(snapshot, timeout)
         except WaitTimedOut:
             raise TooStale(
                 f"the metadata of node {self.node_id} is too old for this request",
@@ -304,7 +315,7 @@ class Gate:
                 self._save_floor(snapshot)
 
     def _try_to_raise_floor(self, snapshot: Snapshot, timeout: float) -> None:
-        """For a request that is probably a plain read, which must still work if the disk is full."""
+        """For a request that is probably a plain read, which must still work if the file cannot be written."""
         try:
             self._raise_floor(snapshot, timeout)
         except ConfigurationInvalid as error:
@@ -393,6 +404,8 @@ class Admission:
         leave: Callable[[bool], None],
         deadline: Callable[[], float],
         threads: ThreadPoolExecutor,
+        *,
+        leaving_blocks: bool = False,
     ) -> None:
         """Admissions are made by `Gate`."""
         self._shard_id = shard_id
@@ -400,6 +413,7 @@ class Admission:
         self._leave = leave
         self._deadline = deadline
         self._threads = threads
+        self._leaving_blocks = leaving_blocks
         self._was_entered = False
 
     def __del__(self) -> None:
@@ -424,7 +438,12 @@ class Admission:
         return self._shard_id
 
     async def __aexit__(self, error_type: object = None, *_: object) -> None:
-        self._leave(error_type is None)
+        has_succeeded = error_type is None
+        if has_succeeded and self._leaving_blocks:
+            # The request must leave even if its task is cancelled now, or the gate has been closed with its threads.
+            await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, self._leave, has_succeeded))
+        else:
+            self._leave(has_succeeded)
 
     def _run(self, step: _Step, deadline: float) -> None:
         timeout = deadline - time.monotonic()

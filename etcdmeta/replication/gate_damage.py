@@ -43,6 +43,7 @@ class KnownDamage:
             ) from None
         self._reasons = {shard_id: damage.reason for shard_id, damage in self._shards.items()}
         """Kept apart, because copying a dict is much faster than building one."""
+        self._unsaved: set[int] = set()
 
     def find(self, shard_id: int) -> Damage | None:
         return self._shards.get(shard_id)
@@ -60,9 +61,23 @@ class KnownDamage:
             self._shards[shard_id], self._reasons[shard_id] = damage, damage.reason
             log.error("shard %d is damaged: %s", shard_id, damage.reason)
             try:
-                self._markers.add(shard_id, f"{_PARTIAL if is_partial else _WHOLE}\n{damage.reason}")
+                self._save(shard_id)
             except OSError as error:  # it holds in memory, and reaches etcd
                 log.warning("cannot record the damage of shard %d on the disk: %s", shard_id, error.strerror)
+
+    def require_saved(self) -> None:
+        """Returns when all damage survives a restart. Raises `ConfigurationInvalid`."""
+        with self._lock:
+            try:
+                for shard_id in sorted(self._unsaved):
+                    self._save(shard_id)
+            except OSError as error:
+                raise ConfigurationInvalid(
+                    f"cannot write the gate's list of damaged shards in {self._markers.path}: {error.strerror}",
+                    value=str(self._markers.path),
+                    rule="it is a writable folder",
+                    remedy="check its permissions and the free space",
+                ) from None
 
     def remove(self, shard_id: int) -> None:
         if shard_id not in self._shards:
@@ -74,6 +89,13 @@ class KnownDamage:
                 log.warning("shard %d will count as damaged again after a restart: %s", shard_id, error.strerror)
             self._shards.pop(shard_id, None)
             self._reasons.pop(shard_id, None)
+            self._unsaved.discard(shard_id)
+
+    def _save(self, shard_id: int) -> None:
+        damage = self._shards[shard_id]
+        self._unsaved.add(shard_id)
+        self._markers.add(shard_id, f"{_PARTIAL if damage.is_partial else _WHOLE}\n{damage.reason}")
+        self._unsaved.discard(shard_id)
 
     def _read(self, shard_id: int) -> Damage:
         try:

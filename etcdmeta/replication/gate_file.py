@@ -1,4 +1,10 @@
-"""The file of a gate: one line of JSON with a `Floor`, and one with the SHA-256 of that line."""
+"""The file of a gate: one line of JSON with a `Floor`, and one with the SHA-256 of that line.
+
+The file is normally replaced. On a full disk it is overwritten instead, because a node can free space only after it has
+raised its floor. That needs no block and no inode, unless the file system copies on write. The file is smaller than a
+sector, which a disk writes completely or not at all; PostgreSQL relies on the same for its control file. If a disk did
+tear the sector, the checksum would show the file as damaged.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +12,14 @@ import errno
 import fcntl
 import hashlib
 import json
+import os
+from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from etcdmeta.errors import ConfigurationInvalid, NodeAlreadyRunning
 from etcdmeta.reading import decode_text, parse_json
-from etcdmeta.store.cache_file import replace_file
+from etcdmeta.store.cache_file import is_out_of_space, replace_file, sync_folder
 
 GATE_FILE_FORMAT = "etcdmeta gate 1"
 READ_ERRORS = frozenset({errno.EIO, errno.EISDIR, errno.EBADMSG})
@@ -88,12 +96,20 @@ class GateFile:
         """Returns when the floor survives a power failure. ``starts``: a new number. Raises `ConfigurationInvalid`."""
         starts = starts or self.starts
         counted = {} if starts is None else {"starts": starts}
-        line = json.dumps({"format": GATE_FILE_FORMAT, **floor._asdict(), **counted}).encode()
         try:
-            replace_file(self.path, line + b"\n" + _checksum(line) + b"\n")
+            self._store({"format": GATE_FILE_FORMAT, **floor._asdict(), **counted})
         except OSError as error:
             raise self._unusable(error) from None
         self.starts = starts
+
+    def _store(self, fields: Mapping[str, object]) -> None:
+        try:
+            replace_file(self.path, _add_checksum(json.dumps(fields)))
+        except OSError as error:
+            if not (is_out_of_space(error) and self.path.is_file()):
+                raise
+            # Without the spaces, numbers that have grown still fit into the present size of the file.
+            _overwrite(self.path, _add_checksum(json.dumps(fields, separators=(",", ":"))))
 
     def _unusable(self, error: OSError) -> ConfigurationInvalid:
         return ConfigurationInvalid(
@@ -102,6 +118,31 @@ class GateFile:
             rule="it is a file in a writable folder, on the disk that has the shards",
             remedy="check the path, its permissions and the free space",
         )
+
+
+def _overwrite(path: Path, content: bytes) -> None:
+    """Raises OSError. Readers of all releases ignore spaces at the end of the file.
+
+    The size of a file reaches the disk separately from its contents. So the write of the content must not change it.
+    """
+    with path.open("r+b") as file:
+        size = file.seek(0, os.SEEK_END)
+        if size < len(content):
+            _write_durably(file, b" " * (len(content) - size))
+        file.seek(0)
+        _write_durably(file, content.ljust(min(size, _MAX_BYTES)))
+    sync_folder(path.parent)  # the replacement may have failed only at this, its last step
+
+
+def _write_durably(file: BinaryIO, content: bytes) -> None:
+    file.write(content)
+    file.flush()
+    os.fsync(file.fileno())
+
+
+def _add_checksum(text: str) -> bytes:
+    line = text.encode()
+    return line + b"\n" + _checksum(line) + b"\n"
 
 
 def _checksum(line: bytes) -> bytes:

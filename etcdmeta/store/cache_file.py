@@ -13,6 +13,7 @@ A snapshot from the file is stale. The follower checks that it is part of etcd's
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import json
 import logging
@@ -171,6 +172,11 @@ def replace_file(path: Path, content: bytes) -> None:
             temporary.unlink()
         raise
     sync_folder(path.parent)
+
+
+def is_out_of_space(error: BaseException) -> bool:
+    """Whether the error says that a disk has no free blocks or inodes, or that a quota is used up."""
+    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def sync_folder(path: Path) -> None:

@@ -1,0 +1,129 @@
+"""Notices that the disk with a node's shards is full, and that it has room again.
+
+The errors of a storage are not enough: SQLite's have no error number, and a node that is marked gets no writes that
+could fail or succeed. The numbers of the file system are not enough either, because they do not show a quota.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Protocol
+
+from etcdmeta.model.entities import StorageProblemKind
+from etcdmeta.store.cache_file import is_out_of_space
+
+log = logging.getLogger("etcdmeta.node")
+
+LOOK_EVERY_SECONDS = 1.0
+LOOKS_WITH_ROOM = 5
+"""A disk must have room at so many looks in a row, because other writers may take it at once."""
+_MIN_FREE_BYTES = 32 << 20
+"""A write that fails returns the blocks that it took, so a disk that takes no batch still shows some as free."""
+_MIN_FREE_INODES = 16
+_MAX_SHARE_OF_DISK = 0.05
+"""The minimum for a small disk."""
+_MARGIN_FOR_ROOM = 2
+"""A full disk needs so many times the minimum, so that a small change does not end the problem and begin it again."""
+_PROBE_BYTES = 64 << 10
+
+
+class ProblemReports(Protocol):
+    """What `FullDiskWatch` needs of an `Agent`."""
+
+    def report_storage_problem(self, kind: StorageProblemKind, detail: str = "") -> None: ...
+
+    def clear_storage_problem(self, kind: StorageProblemKind) -> None: ...
+
+
+class FullDiskWatch:
+    """Looks at the disk of ``folder`` in a thread of its own, because a look may hang. No method waits for that."""
+
+    def __init__(self, folder: Path, reports: ProblemReports) -> None:
+        self._folder = folder
+        self._reports = reports
+        self._is_full = False
+        self._looks_with_room = 0
+        self._has_storage_failed = threading.Event()
+        self._closed = threading.Event()
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="etcdmeta-disk", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def note_failure(self) -> None:
+        """For any error of the storage, from any thread. The next look finds out whether space was the cause."""
+        self._has_storage_failed.set()
+
+    def look(self) -> None:
+        """Reports a change. Blocks, and the calls must not overlap."""
+        try:
+            shortage = self._find_shortage()
+        except OSError as error:
+            # The disk has another fault, which the calls of the storage show. Whether it has room is unknown.
+            log.debug("cannot find out whether %s has room: %s", self._folder, error.strerror)
+            return
+        self._looks_with_room = 0 if shortage else self._looks_with_room + 1
+        if shortage and not self._is_full:
+            self._is_full = True
+            log.error("the disk of %s is full: %s", self._folder, shortage)
+            self._reports.report_storage_problem(StorageProblemKind.FULL, shortage)
+        elif self._is_full and self._looks_with_room >= LOOKS_WITH_ROOM:
+            self._is_full = False
+            log.warning("the disk of %s has room again", self._folder)
+            self._reports.clear_storage_problem(StorageProblemKind.FULL)
+
+    def _run(self) -> None:
+        while not self._closed.is_set():
+            self.look()
+            self._closed.wait(LOOK_EVERY_SECONDS)
+
+    def _find_shortage(self) -> str:
+        has_failed = self._has_storage_failed.is_set()
+        self._has_storage_failed.clear()
+        if self._is_full:
+            return _read_shortage(self._folder, _MARGIN_FOR_ROOM) or _probe(self._folder)
+        return _read_shortage(self._folder) or (_probe(self._folder) if has_failed else "")
+
+
+def is_full(folder: Path) -> bool:
+    """Whether the disk is known to be full at this moment. Blocks."""
+    try:
+        return bool(_read_shortage(folder) or _probe(folder))
+    except OSError:
+        return False
+
+
+def _read_shortage(folder: Path, margin: int = 1) -> str:
+    """What the file system lacks by its own numbers; empty if nothing. Raises OSError.
+
+    Some file systems have no limit for blocks or for inodes, and give 0 as their total.
+    """
+    disk = os.statvfs(folder)
+    free_blocks = disk.f_bfree if os.geteuid() == 0 else disk.f_bavail  # root may use the reserved blocks
+    min_bytes = min(_MIN_FREE_BYTES, _MAX_SHARE_OF_DISK * disk.f_blocks * disk.f_frsize)
+    min_inodes = min(_MIN_FREE_INODES, _MAX_SHARE_OF_DISK * disk.f_files)
+    if free_blocks * disk.f_frsize < margin * min_bytes:
+        return "no space left"
+    if disk.f_favail < margin * min_inodes:
+        return "no inodes left"
+    return ""
+
+
+def _probe(folder: Path) -> str:
+    """Writes a small file. Returns why there is no space for it; empty if there is. Raises OSError for other faults."""
+    try:
+        with TemporaryFile(dir=folder, prefix="gate.probe.") as file:
+            file.write(os.urandom(_PROBE_BYTES))  # a file system that compresses needs no blocks for zeros
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        if not is_out_of_space(error):
+            raise
+        return os.strerror(error.errno or 0).lower()
+    return ""
