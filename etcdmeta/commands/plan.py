@@ -656,7 +656,7 @@ class AdvanceMove(Command):
             case MoveStep.CANCEL_COPY:
                 return remove_owner(edit, edit.owner(move.to_node))
             case MoveStep.REMOVE_INCOMPLETE | MoveStep.REMOVE_LEAVING:
-                if edit.owner(move.from_node).keeps_failing:
+                if edit.owner(move.from_node).keeps_failing_by_itself:
                     record_failed_copies(edit.builder, edit.context, move.from_node)
                 # `assess_move` has checked on this snapshot that enough other owners serve.
                 return remove_owner(edit, edit.owner(move.from_node))

@@ -371,7 +371,7 @@ class FailOwner(Command):
     """Marks an owner as failed, because it cannot serve or its copy cannot continue. The reason is stored.
 
     An owner that serves (is active or leaving) can only fail while another one does, or with ``force``. ``attempt``: if
-    given, the owner only fails if it is at this attempt.
+    given, the owner only fails if it is at this attempt. ``by_source``: the source of its copy is at fault.
 
     Compares: ``mod(group)``.
     Writes: ``group``; deletes ``progress/…``.
@@ -387,6 +387,7 @@ class FailOwner(Command):
     reason: str
     attempt: int | None = None
     force: bool = False
+    by_source: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_reason(self.reason, required_for="a failure")
@@ -398,7 +399,7 @@ class FailOwner(Command):
             return edit.unchanged(
                 f"node {owner.node_id} has already failed at shard {edit.shard.id}: {owner.reason}", owner
             )
-        return _fail_owner(edit, owner, self.reason, force=self.force)
+        return _fail_owner(edit, owner, self.reason, force=self.force, by_source=self.by_source)
 
 
 class RemoveOwner(Command):
@@ -514,7 +515,9 @@ def _is_last_copy(edit: ShardEdit, owner: ShardOwner) -> bool:
     return owner.serves and not any(owner.damage or not other.damage for other in others)
 
 
-def _fail_owner(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: bool) -> PreparedTransaction:
+def _fail_owner(
+    edit: ShardEdit, owner: ShardOwner, reason: str, *, force: bool, by_source: bool = False
+) -> PreparedTransaction:
     """See `FailOwner`."""
     rule = check_owner_transition(owner.status, OwnerStatus.FAILED)
     if _is_last_copy(edit, owner) and not force:
@@ -526,6 +529,8 @@ def _fail_owner(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: bool)
         )
     edit.delete_progress(owner)
     edit.set_status(owner, OwnerStatus.FAILED, reason)
+    if by_source and owner.source:
+        edit.put_owner(owner.node_id, faulty_source=owner.source)
     return edit.build(f"node {owner.node_id} failed at shard {edit.shard.id}: {reason}", owner)
 
 
@@ -598,6 +603,8 @@ class ShardEdit:
             self.put_owner(owner.node_id, damage_accepted=False)
         if owner.retries and source is None:
             self.put_owner(owner.node_id, retries=0)
+        if owner.faulty_source:
+            self.put_owner(owner.node_id, faulty_source=0)
         if owner.catch_up_attempt is not None and not (owner.is_catching_up and status == OwnerStatus.FAILED):
             self.put_owner(owner.node_id, catch_up_attempt=None, has_served=False)
 

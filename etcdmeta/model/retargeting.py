@@ -91,7 +91,7 @@ def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Colle
     old, new = shard.owner(move.from_node), shard.owner(move.to_node)
     if move.to_node in lost:
         cause = RetargetCause.TARGET_LOST
-    elif new is not None and new.keeps_failing and new.source in sources:
+    elif new is not None and new.keeps_failing_by_itself and new.source in sources:
         cause = RetargetCause.TARGET_FAILS
     else:
         return None

@@ -277,6 +277,7 @@ def _read_owner(o: pb.ShardOwner) -> dict[str, Any]:
         "retries": o.retries,
         "damage": o.damage,
         "damage_accepted": o.damage_accepted,
+        "faulty_source": o.faulty_source,
     }
 
 

@@ -44,5 +44,5 @@ def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
     if o.status == OwnerStatus.COPYING:
         return shard.id
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
-    retries = min(o.retries, MAX_FAILED_COPIES)
-    return o.status, o.reason, o.source, missed_writes, o.has_served, retries, o.damage, o.damage_accepted
+    failures = min(o.retries, MAX_FAILED_COPIES), o.faulty_source
+    return o.status, o.reason, o.source, missed_writes, o.has_served, failures, o.damage, o.damage_accepted

@@ -12,6 +12,7 @@ from etcdmeta.commands.hold import ReportFiles, ReportMerge
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
+from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records import codec, keys
@@ -50,7 +51,7 @@ def _damage_shards(store):
     store.execute(MarkMissedWrites(node_id=silent, marks=((marked.id, 0, other),), reason="silent"))
     target = next(node.id for node in store.snapshot().nodes() if node.takes_shards and not retried.owner(node.id))
     store.begin_copy(retried.id, retried.owners[0].node_id, target)
-    store.fail_owner(retried.id, target, "disk full", attempt=1)
+    store.execute(FailOwner(shard_id=retried.id, node_id=target, reason="disk full", attempt=1, by_source=True))
     store.begin_copy(retried.id, retried.owners[0].node_id, target)
     for owner in lost.owners:
         store.fail_owner(lost.id, owner.node_id, "disk lost", force=True)

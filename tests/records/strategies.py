@@ -61,6 +61,7 @@ owners = st.builds(
     reason=words | st.just(""),
     damage=words | st.just(""),
     damage_accepted=st.booleans(),
+    faulty_source=ids,
 )
 findings = st.lists(
     st.builds(

@@ -358,7 +358,7 @@ class DataLoss(_message.Message):
     def __init__(self, time: _Optional[int] = ..., node_id: _Optional[int] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class ShardOwner(_message.Message):
-    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries", "damage", "damage_accepted")
+    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries", "damage", "damage_accepted", "faulty_source")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -370,6 +370,7 @@ class ShardOwner(_message.Message):
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     DAMAGE_FIELD_NUMBER: _ClassVar[int]
     DAMAGE_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    FAULTY_SOURCE_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     status: str
     source: int
@@ -381,7 +382,8 @@ class ShardOwner(_message.Message):
     retries: int
     damage: str
     damage_accepted: bool
-    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: bool = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: bool = ...) -> None: ...
+    faulty_source: int
+    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: bool = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: bool = ..., faulty_source: _Optional[int] = ...) -> None: ...
 
 class ContinuousQuery(_message.Message):
     __slots__ = ("name", "query", "place")

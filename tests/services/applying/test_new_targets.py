@@ -5,7 +5,7 @@ import pytest
 from etcdmeta import admin
 from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.commands.node_maintenance import StartMaintenance
-from etcdmeta.commands.shard import BeginCopy
+from etcdmeta.commands.shard import BeginCopy, FailOwner
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.moves import assess_move
@@ -31,6 +31,7 @@ class Scene:
 
     def __init__(self, world):
         self.world, self.seconds, self.full, self.tries = world, 0, set(), 0
+        self.faulty_sources = set()
         self.store = world.open(clock=self)
         self.applier = PlanApplier(self.store, clock=self, monotonic=lambda: self.seconds)
         self.rounds = self.applier.rounds()
@@ -53,7 +54,9 @@ class Scene:
         copies = [(s, o) for _, s, o in snapshot.shards_of(None, "copying") if snapshot.is_live(o.node_id) is not False]
         for shard, owner in copies:
             self.tries += 1
-            if owner.node_id in self.full:
+            if owner.source in self.faulty_sources:
+                self.store.execute(FailOwner(shard_id=shard.id, node_id=owner.node_id, reason="silent", by_source=True))
+            elif owner.node_id in self.full:
                 self.store.fail_owner(shard.id, owner.node_id, "no space left")
             else:
                 self.store.finish_copy(shard.id, owner.node_id, owner.attempt)
@@ -123,6 +126,18 @@ def test_blocked_plan_tries_rarely_and_continues(scene):
     scene.full = {3}
     scene.run()
     assert scene.result() == active_on(2, 4)
+
+
+def test_target_is_not_replaced_or_avoided_because_its_source_fails(scene):
+    store, scene.faulty_sources = scene.create(free=2), {1}
+    start_plan(store, make_draft(Move(1, 1, 3)))
+    scene.run(14)
+    assert scene.obstacles() == ["n1 keeps failing to send shard 1: check the disk of n1 and the log of its database"]
+    assert not store.latest().node(3).copies_failed_at
+    scene.faulty_sources = set()
+    scene.run(3)
+    assert scene.result() == active_on(2, 3)
+    assert not store.latest().shard(1).owner(3).faulty_source
 
 
 def test_full_node_is_avoided_for_an_hour(scene):
