@@ -2,8 +2,8 @@
 
 `etcdmeta.node.DatabaseNode` does everything between nodes. This package adds what a database must bring itself:
 
-- `storage` keeps one SQLite file for each shard, by the `schema`. `digests` speeds up copies, and `damage` and
-  `sqlite_pages` deal with damaged files.
+- `storage` keeps one SQLite file for each shard, by the `schema`. `statements` moves its rows, `digests` speeds up
+  copies, and `damage` and `sqlite_pages` deal with damaged files.
 - `front` serves ``/write`` and ``/read`` to clients. It uses `line_protocol`, and writes in `batches`.
 
 `main` runs the same program on another storage.

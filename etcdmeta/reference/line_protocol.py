@@ -230,10 +230,10 @@ class _Parser:
         return match
 
     def _let_other_threads_run(self) -> None:
-        """SQLite needs Python's interpreter lock again for each row, and hardly ever gets it from a busy parser.
+        """A storage that needs Python's interpreter lock again for each row hardly ever gets it from a busy parser.
 
-        Without pauses, other writes would time out during a large one. They follow the clock, so that all parsers pause
-        at the same time.
+        The reference storage avoids that, but `main` also runs others. Without pauses, their writes would time out
+        while a large body is checked.
         """
         if len(self._body) >= _LARGE_BODY_BYTES:
             remaining = _PAUSE_SECONDS - monotonic() % _PAUSE_INTERVAL_SECONDS

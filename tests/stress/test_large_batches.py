@@ -1,0 +1,124 @@
+"""Clients with batches of 5,000 lines, on disks that are well: nobody is marked, and nothing is stored twice."""
+
+import asyncio
+import re
+import sqlite3
+import threading
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from etcdmeta import MetaStore
+from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.node import DataPoint, Row
+from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.reference.batches import BatchWriter
+from etcdmeta.reference.storage import Storage
+from tests.benchmarks.load import START, Clients, Target
+
+LINES = 5000
+CLIENTS = 4
+TIMEOUT = 120
+
+# In a node that parses, SQLite waits for the interpreter lock before each statement. Whether it loses that race depends
+# on the machine. So the first node always waits, for a fifth of Python's switch interval.
+PROGRAM = """
+import sqlite3, sys, time
+from etcdmeta.reference import main
+from etcdmeta.reference.storage import Storage
+
+def connect_slowly(*arguments, connect=sqlite3.connect, **options):
+    connection = connect(*arguments, **options)
+    connection.set_trace_callback(lambda _: time.sleep(0.001))
+    return connection
+
+class CountingStorage(Storage):
+    def merge(self, shard_id, rows):
+        super().merge(shard_id, rows)
+        print(f"stored {len(rows)} rows", flush=True)
+
+if "db-1" in sys.argv:
+    sqlite3.connect = connect_slowly
+main(CountingStorage)
+"""
+
+
+async def write_at_once(target, fields):
+    async with Clients(LINES, fields) as clients:
+        return await asyncio.gather(*(clients.write(target) for _ in range(CLIENTS)))
+
+
+@pytest.mark.long
+def test_four_clients_with_large_batches_mark_nobody(etcd_cluster, etcd_prefix, tmp_path):
+    with reference_nodes(2, tmp_path, program=("-c", PROGRAM)) as nodes:
+        for node in nodes:
+            node.start("--endpoints", etcd_cluster.endpoints[0], "--cluster", etcd_prefix, "--ttl", "60", wait=False)
+        for node in nodes:
+            node.wait_until_ready()
+        with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix, timeout=TIMEOUT) as store:
+            store.create_database("metrics", replicas=2)
+            (shard,) = store.create_shard_group("metrics", "", START).shards
+            for fields in (1, 10):
+                answers = asyncio.run(write_at_once(Target(nodes[0].host, "metrics"), fields))
+                assert [answer.status for answer in answers] == [204] * CLIENTS
+            assert store.read_consistent().shard(shard.id).owners == shard.owners
+        for node in nodes:
+            assert sum(map(int, re.findall(r"stored (\d+) rows", node.output()))) == CLIENTS * LINES * (1 + 10)
+
+
+def test_sqlite_needs_the_interpreter_lock_for_many_rows_at_a_time(tmp_path, monkeypatch):
+    """It needs it for each statement, and for each row of a result."""
+    steps = []
+
+    def connect(*arguments, connect=sqlite3.connect, **options):
+        connection = connect(*arguments, **options)
+        connection.set_trace_callback(lambda _: steps.append("statement"))
+        connection.row_factory = lambda _, values: steps.append("result") or values
+        return connection
+
+    rows = [Row(time, "cpu", 'a\0"ü', -(2**63), "\\🌡\n") for time in range(2500)]
+    storage = Storage(tmp_path)
+    storage.create(1)
+    monkeypatch.setattr(sqlite3, "connect", connect)
+    storage.merge(1, rows)
+    assert storage.scan(1, FIRST_KEY, len(rows), len(rows)) == rows
+    assert len(steps) < 100
+
+
+def test_large_bodies_wait_unparsed_and_in_order_while_small_ones_pass():
+    parsed, parsers, written = [], set(), []
+    half_a_batch = [DataPoint(1, "m" * 2_500_000, {}, {"v": "1"})]
+
+    async def scenario():
+        disk_answers = asyncio.Event()
+        arrivals = asyncio.Queue()
+
+        async def write_async(database, _points, **_):
+            arrivals.put_nowait(database)
+            await disk_answers.wait()
+            written.append(database)
+
+        writer = BatchWriter(SimpleNamespace(store=Mock(), write_async=write_async))
+
+        def start(name, points, body_bytes):
+            def parse_body():
+                parsed.append(name)
+                parsers.add(threading.get_ident())
+                yield from points
+
+            return asyncio.create_task(writer.write(name, "", parse_body, 1, body_bytes))
+
+        large = [f"large {number}" for number in range(6)]
+        small = [f"small {number}" for number in range(50)]
+        requests = [start(name, half_a_batch, 2_500_000) for name in large]
+        assert [await arrivals.get() for _ in range(2)] == large[:2]
+        requests += [start(name, [DataPoint(1, "m", {}, {"v": "1"})], 10) for name in small]
+        assert [await arrivals.get() for _ in small] == small
+        assert parsed == large[:2] + small
+        disk_answers.set()
+        await asyncio.gather(*requests)
+        assert [name for name in written if name in large] == large
+
+    asyncio.run(asyncio.wait_for(scenario(), TIMEOUT))
+    assert len(parsers) == 2
