@@ -20,6 +20,7 @@ from etcdmeta.commands.base import (
 from etcdmeta.errors import NodesRequired
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.retention import group_window, is_expired
+from etcdmeta.model.returning import find_returning_nodes
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import MIN_TIME, check_time, format_time
@@ -194,7 +195,9 @@ def add_group(
             remedy="add a node; `etcdmeta node join --help` shows how",
         )
     # Liveness is only a preference, so it is not compared (I3).
-    zones = usable_nodes(zones, {node for node in zones if snapshot.is_live(node) is False}, policy.replicas, load)
+    down = {node for node in zones if snapshot.is_live(node) is False} - find_returning_nodes(snapshot, context.now)
+    zones = usable_nodes(zones, down, policy.replicas, load)
+    zones = usable_nodes(zones, snapshot.all_storage_problems().keys(), policy.replicas, load)
     zones = without_failing_nodes(zones, failing, policy.replicas)
     ids = context.ids.take(group=1, shard=shards_per_group(len(zones), policy.replicas))
     owners = choose_group_owners(zones, policy.replicas, snapshot.generation, load)

@@ -7,7 +7,7 @@ The layout assumes that all active plans have been carried out. Other rules:
 - A node without a zone label is a zone of its own, since nothing says that it could fail together with another node.
 - A node whose liveness is unknown counts as live.
 - An owner that catches up on a live node needs no plan. It counts as active, or as copying if this is its first copy,
-  but it is not a source. If it keeps failing, it counts as failed.
+  but it is not a source. If it keeps failing, or its node has a storage problem, it counts as failed.
 - A damaged owner that still has a serving status is not a source either. It counts as catching up if it is about to,
   and otherwise as failed.
 """
@@ -108,6 +108,7 @@ class ClusterLayout:
     - ``live_nodes``: ids of the nodes that are not known to be down.
     - ``target_nodes``: ids of the nodes that moves can go to: live, accepting new shards, and not in ``without``.
     - ``failing_nodes``: ids of the nodes whose copies keep failing, or did so recently.
+    - ``troubled_nodes``: ids of the nodes whose storage hangs or is full. They are the last choice as a target.
     - ``load``: owners per node; ``initial_load``: the same before the first move.
     """
 
@@ -119,6 +120,7 @@ class ClusterLayout:
             node.id for node in nodes if node.takes_shards and node.id in self.live_nodes and node.id not in without
         }
         self.failing_nodes = {node.id for node in nodes if node.copies_failed_at}
+        self.troubled_nodes = set(snapshot.all_storage_problems())
         self.zones: dict[int, Zone] = {node.id: node.zone(zone_label) for node in nodes}
         self.load: Counter[int] = Counter()
         self.placements: dict[int, ShardPlacement] = {}
@@ -163,9 +165,11 @@ class ClusterLayout:
 
     def _read_catching_up(self, placement: ShardPlacement) -> None:
         for owner in self.snapshot.shard(placement.shard_id).owners:
-            if owner.keeps_failing:
+            if owner.keeps_failing_by_itself:
                 self.failing_nodes.add(owner.node_id)
                 placement.owners[owner.node_id] = OwnerStatus.FAILED
+            elif owner.is_catching_up and owner.node_id in self.troubled_nodes:
+                placement.owners[owner.node_id] = OwnerStatus.FAILED  # it does not try, so it never keeps failing
             elif owner.is_catching_up and owner.node_id in self.live_nodes:
                 if is_unwanted_copy(self.snapshot.find_node(owner.node_id), owner):
                     continue  # it never catches up
@@ -219,29 +223,31 @@ class ClusterLayout:
     def choose_target(self, placement: ShardPlacement, removed: int = 0, excluded: Collection[int] = ()) -> int | None:
         """Chooses the node for another copy of a shard. ``removed``: the node that the copy replaces, or 0.
 
-        Prefers the zone with the fewest owners of the shard, then a node that owns no other shard of the group, then
-        the least loaded node. Returns None if no node is free, apart from the ``excluded`` ones.
+        Prefers a node without a storage problem, then the zone with the fewest owners of the shard, then a node that
+        owns no other shard of the group, then the least loaded node. Returns None if no node is free, apart from the
+        ``excluded`` ones.
         """
         owners_per_zone = self.owners_per_zone(placement, removed)
-        best: tuple[int, bool, int, int] | None = None
+        best: tuple[bool, int, bool, int, int] | None = None
         for zone, targets in self._targets_by_zone.items():
             for load, node in targets:
                 if node in excluded or not self.can_get_copy(placement, node):
                     continue
-                rank = owners_per_zone[zone], self.owns_shard_in_group(placement, node), load, node
+                is_troubled, is_in_group = node in self.troubled_nodes, self.owns_shard_in_group(placement, node)
+                rank = is_troubled, owners_per_zone[zone], is_in_group, load, node
                 best = rank if best is None else min(best, rank)
-                if not rank[1]:
+                if not (is_troubled or is_in_group):
                     break  # the following nodes of the zone have a higher load
         return None if best is None else best[-1]
 
     def choose_working_target(
         self, placement: ShardPlacement, removed: int = 0, excluded: Collection[int] = ()
     ) -> int | None:
-        """Like `choose_target`, but takes one of the ``failing_nodes`` only if no other node is free."""
+        """Like `choose_target`, but takes one of the ``failing_nodes`` only if no sound node is free."""
         target = self.choose_target(placement, removed, excluded)
         if target not in self.failing_nodes:
             return target
-        return self.choose_target(placement, removed, {*excluded, *self.failing_nodes}) or target
+        return self.choose_target(placement, removed, {*excluded, *self.failing_nodes, *self.troubled_nodes}) or target
 
     def can_get_copy(self, placement: ShardPlacement, node: int) -> bool:
         """Whether the node is free: not an owner, or one that this draft has removed, and whose copy is complete."""

@@ -32,6 +32,7 @@ class ObstacleKind(StrEnum):
     SOURCE_DAMAGED = "source-damaged"
     OWNER_FAILED = "owner-failed"
     SHARDS_LEFT = "shards-left"
+    SOURCE_FAILS = "source-fails"
 
 
 class Obstacle(NamedTuple):
@@ -77,6 +78,7 @@ def find_obstacles(snapshot: Snapshot, plan: MovePlan, now: int) -> list[Obstacl
             shards[found].append(move.shard_id)
     for node_id in find_nodes_in_maintenance(snapshot, now):
         shards.pop((ObstacleKind.TARGET_FAILS, node_id), None)
+        shards.pop((ObstacleKind.SOURCE_FAILS, node_id), None)
     moves = snapshot.plan_moves(plan.id)
     # From the end, because moves are carried out roughly in order.
     may_end = not changes and all(move_state(snapshot, move) in SETTLED_MOVE_STATES for move in reversed(moves))
@@ -103,6 +105,9 @@ def _find_missing_owner(
         return ObstacleKind.SOURCE_DAMAGED, damaged[0].node_id
     if all(node_id in lost for node_id in serving):
         return (ObstacleKind.SOURCE_DOWN, serving[0]) if serving else (ObstacleKind.NO_SOURCE, 0)
+    target = shard.owner(move.to_node)
+    if target is not None and target.keeps_failing and (source := target.blamed_source) and source in serving:
+        return ObstacleKind.SOURCE_FAILS, source
     if blocked_reason and move.to_node in serving:
         for owner in shard.owners:
             if owner.status == OwnerStatus.FAILED and not owner.is_catching_up:
@@ -131,6 +136,9 @@ def _describe(snapshot: Snapshot, kind: ObstacleKind, node_id: int, shard_ids: t
         case ObstacleKind.SOURCE_DOWN:
             cause = f"{describe_down(snapshot, node_id)}, and no live node has a complete copy of {shards}"
             way_out = f"{start}; if it is gone for good, see `etcdmeta node show {node_id}`"
+        case ObstacleKind.SOURCE_FAILS:
+            cause = f"{node} keeps failing to send {shards}"
+            way_out = f"check the disk of {node} and the log of its database"
         case ObstacleKind.NO_SOURCE:
             cause = f"no node has a complete copy of {shards}"
             way_out = f"`etcdmeta shard explain {first}` shows what is left"

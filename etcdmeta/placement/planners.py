@@ -191,7 +191,7 @@ def plan_repair(
 
     A failed copy on a live node is copied to the same node again, unless it keeps failing. Other lost copies go to
     other nodes. If a shard has fewer owners than its policy wants, more are added. An owner that catches up on a live
-    node is only lost if it keeps failing.
+    node is only lost if it keeps failing, or if the node has a storage problem.
 
     ``shards``: only these. ``is_due``: gets the ids of shard and node for each lost copy, with node 0 for missing
     owners. If it returns False, that is not repaired. ``now``: nodes that are in maintenance then keep their copies.
@@ -254,9 +254,12 @@ def _restore_owner(
     ]
     owner = layout.snapshot.shard(placement.shard_id).owner(node) if node in layout.target_nodes else None
     target = layout.choose_working_target(placement, node, placement.owners)
+    if node in layout.troubled_nodes:  # a copy to this node would fail, and so would one to another such node
+        owner = None
+        target = None if target in layout.troubled_nodes else target
     if len(good) >= wanted:
         layout.add_move(placement, node, 0)
-    elif owner is not None and not (owner.keeps_failing and (target or owner.is_catching_up)):
+    elif owner is not None and not (owner.keeps_failing_by_itself and (target or owner.is_catching_up)):
         layout.add_move(placement, 0, node)  # the node is fine, only its copy has failed
         return {node}
     elif target is not None:
@@ -279,7 +282,7 @@ def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -
 
 
 def _remove_surplus_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -> None:
-    """Removes owners beyond the wanted number. First those that do not serve, or whose node is down."""
+    """Removes owners beyond the wanted number. First those that do not serve, then those with a storage problem."""
     while len(placement.planned_nodes) > wanted:
         if placement.catching_up:
             layout.leave_out(placement, f"node {min(placement.catching_up)} is catching up; try again afterwards")
@@ -290,7 +293,8 @@ def _remove_surplus_owners(layout: ClusterLayout, placement: ShardPlacement, wan
             if placement.owners[node] not in SERVING_STATUSES or node not in layout.live_nodes
         ]
         active = sum(placement.owners[node] in REPLICA_STATUSES for node in placement.planned_nodes)
-        removed = layout.choose_owner_to_remove(placement, not_serving or sorted(placement.planned_nodes))
+        troubled = sorted(placement.planned_nodes & layout.troubled_nodes)
+        removed = layout.choose_owner_to_remove(placement, not_serving or troubled or sorted(placement.planned_nodes))
         if placement.owners[removed] in REPLICA_STATUSES and active <= wanted:
             layout.leave_out(placement, f"the policy wants {wanted} copies, and only {active} owners are active")
             return

@@ -27,8 +27,9 @@ def plan_rebalance(snapshot: Snapshot, *, zone_label: str = ZONE_LABEL, now: int
     """Spreads the owners of each shard over the zones, and levels the number of owners per node.
 
     Only live nodes that accept new shards take part. Owners on other nodes stay. So do owners that are copying, leaving
-    or failed, and shards that an active plan moves. ``now`` (nanoseconds) decides which shards are hot. Without it,
-    the oldest shards move first.
+    or failed, and shards that an active plan moves. A node with a storage problem gets no shards.
+
+    ``now`` (nanoseconds) decides which shards are hot. Without it, the oldest shards move first.
     """
     layout = ClusterLayout(snapshot, zone_label)
     placements = [placement for placement in layout.placements.values() if _can_move(layout, placement)]
@@ -83,7 +84,7 @@ def _movable_owners(layout: ClusterLayout, placement: ShardPlacement) -> list[in
 def _move_owner(layout: ClusterLayout, placement: ShardPlacement, node: int, *, to_level: bool) -> bool:
     """Moves an owner to the best other node, if that improves the spread or, with ``to_level``, the load."""
     target = layout.choose_target(placement, node)
-    if target is None:
+    if target is None or target in layout.troubled_nodes:
         return False
     zones = layout.owners_per_zone(placement, node)
     difference = zones[layout.zone_of(node)] - zones[layout.zone_of(target)]

@@ -48,16 +48,25 @@ def _find_troubles(snapshot: Snapshot, plan: MovePlan, now: int) -> Iterator[Pla
         blocked.update(obstacle.shard_ids)
         helped = () if obstacle.kind in _EXPLAINED_BY_SHARD else obstacle.shard_ids
         yield PlanTrouble(plan.id, True, helped, str(obstacle))
-    failed: defaultdict[int, dict[int, str]] = defaultdict(dict)
+    failed: defaultdict[tuple[int, int], dict[int, str]] = defaultdict(dict)  # by target and blamed source, or 0
     for _, move in find_doubtful_moves(snapshot, plan.id):
         if move.shard_id not in blocked and move_state(snapshot, move) is MoveState.FAILED:
             owner = snapshot.shard(move.shard_id).owner(move.to_node)
             if owner is not None and owner.failed_copies:
-                failed[move.to_node][move.shard_id] = owner.reason
-    for node_id, reasons in sorted(failed.items()):
-        reason = max(reasons.values()) or "no reason given"
-        text = (
-            f"n{node_id} could not copy {pluralize(len(reasons), 'shard')} ({reason}). "
-            "Check its disk and the log of its database; the plan tries again, then looks for another node"
+                failed[move.to_node, owner.blamed_source or 0][move.shard_id] = owner.reason
+    for (target, source), reasons in sorted(failed.items()):
+        yield PlanTrouble(plan.id, False, reasons.keys(), _describe_failures(target, source, reasons.values()))
+
+
+def _describe_failures(target: int, blamed_source: int, reasons: Collection[str]) -> str:
+    """``reasons``: one for each shard."""
+    shards, reason = pluralize(len(reasons), "shard"), max(reasons) or "no reason given"
+    if blamed_source:
+        return (
+            f"n{blamed_source} could not send {shards} to n{target} ({reason}). "
+            f"Check the disk of n{blamed_source} and the log of its database; the plan tries again"
         )
-        yield PlanTrouble(plan.id, False, reasons.keys(), text)
+    return (
+        f"n{target} could not copy {shards} ({reason}). "
+        "Check its disk and the log of its database; the plan tries again, then looks for another node"
+    )

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from etcdmeta.model.catch_up import is_left_to_plan, is_unwanted_copy
 from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
+from etcdmeta.model.moves import uses_gate
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records.keys import RecordKind
@@ -120,15 +121,19 @@ def is_useless(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:
 
 
 def replacement_source(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> int:
-    """Another node to copy the shard from, if the source is down, damaged or no longer serves the shard.
+    """Another node to copy the shard from, if the source is down, damaged or no longer serves the shard, or hangs.
 
     0 if the source is still usable, or if there is no other one.
     """
-    owner = copy.shard.owner(copy.source)
-    if owner is not None and owner.has_intact_copy and snapshot.is_live(copy.source) is not False:
-        return 0
-    others = (owner.node_id for owner in copy.shard.intact_owners(snapshot))
-    return min((other for other in others if other not in {copy.source, node_id}), default=0)
+    sources = {other.node_id for other in copy.shard.intact_owners(snapshot)}
+    others = sorted(sources - {copy.source, node_id})
+    working = [other for other in others if not snapshot.storage_hangs(other)]
+    if copy.source not in sources:
+        return next(iter(working or others), 0)
+    # Without the gate, a source may have points that the others lack, and its storage may answer again soon.
+    if working and snapshot.storage_hangs(copy.source) and all(uses_gate(snapshot, source) for source in sources):
+        return working[0]
+    return 0
 
 
 def is_copied_by_plan(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:
