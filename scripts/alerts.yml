@@ -178,6 +178,23 @@ groups:
         annotations:
           summary: "the database is down on {{ $value }} nodes whose agents run"
           description: "`etcdmeta node list` shows the nodes, and `etcdmeta node show` why the check fails."
+      # Both problems can end for a moment and return, so a gap of one scrape does not restart the wait.
+      - alert: EtcdmetaStorageHangs
+        expr: max by (job, node) (last_over_time(etcdmeta_storage_hangs[90s]))
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the storage of node {{ $labels.node }} hangs"
+          description: "Check its disk and the log of its database. `etcdmeta node show {{ $labels.node }}` shows the ways out."
+      - alert: EtcdmetaDiskFull
+        expr: max by (job, node) (last_over_time(etcdmeta_disk_full[90s]))
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the disk of node {{ $labels.node }} is full"
+          description: "It serves reads, and stores no points. `etcdmeta node show {{ $labels.node }}` shows how to free space."
       - alert: EtcdmetaShardsUnavailable
         expr: max by (job) (etcdmeta_shards{health="unavailable"}) > 0
         for: 1m

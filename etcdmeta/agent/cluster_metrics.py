@@ -9,10 +9,12 @@ from prometheus_client.core import Metric
 
 from etcdmeta.agent.etcd_usage import EtcdUsage
 from etcdmeta.agent.metric_families import counter, gauge
+from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.health import Health
 from etcdmeta.model.kept_files import kept_files
 from etcdmeta.model.plans import PlanState
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.obstacles import find_blocked_plans
 from etcdmeta.report.shard_checks import count_blocked_hand_overs, count_repaired_rows, count_verification_problems
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
@@ -26,6 +28,10 @@ def trouble_metrics(view: StatusView) -> Iterator[Metric]:
     text = "Shards with each trouble, except those that a maintenance period explains."
     yield gauge("troubled_shards", text, count_shard_troubles(snapshot, view.statuses, now), "trouble")
     yield gauge("nodes_down", "Nodes that are down.", count_down_nodes(snapshot, now), "cause")
+    yield gauge(
+        "storage_hangs", "1: the node's storage hangs.", _nodes_with(snapshot, StorageProblemKind.HANGS), "node"
+    )
+    yield gauge("disk_full", "1: the node's disk is full.", _nodes_with(snapshot, StorageProblemKind.FULL), "node")
     ends = {str(node.id): node.maintenance_until / 1e9 for node in snapshot.nodes() if node.is_in_maintenance(now)}
     yield gauge("maintenance_end_timestamp_seconds", "End of each running maintenance period.", ends, "node")
     blocked = find_blocked_plans(snapshot, now)
@@ -50,6 +56,11 @@ def trouble_metrics(view: StatusView) -> Iterator[Metric]:
     yield gauge("verification_problems", text, count_verification_problems(snapshot), "cause")
     text = "Leftover copies of shards that stay, because their nodes cannot hand them over."
     yield gauge("blocked_hand_overs", text, count_blocked_hand_overs(snapshot))
+
+
+def _nodes_with(snapshot: Snapshot, kind: StorageProblemKind) -> dict[str, int]:
+    """Other nodes have no sample, because every agent would export one for each of them."""
+    return {str(node.id): 1 for node in snapshot.nodes() if snapshot.storage_problem(node.id, kind)}
 
 
 def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:

@@ -86,6 +86,7 @@ class HealthMonitor:
             "streams": status.streams,
             "version": status.version,
             "databaseProblem": self._info.database.problem or None,
+            "storageProblems": [str(problem.kind) for problem in self._info.storage_problems.current()],
         }
 
     def status_line(self) -> str:
@@ -94,4 +95,6 @@ class HealthMonitor:
         age = details["ageSeconds"]
         cache = f"{details['state']}, generation {details['generation']}" + (f", {age:.0f} s old" if age else "")
         database = details["databaseProblem"] and f"the database is down: {details['databaseProblem']}"
-        return "; ".join(filter(None, (f"{cache}, {details['streams']} streams", details["problem"], database)))
+        storage = [problem.summary for problem in self._info.storage_problems.current()]
+        facts = [f"{cache}, {details['streams']} streams", details["problem"], database, *storage]
+        return "; ".join(filter(None, facts))

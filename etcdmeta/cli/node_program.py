@@ -23,6 +23,7 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.node import DatabaseNode, ShardStorage
 from etcdmeta.quoting import quote_word
+from etcdmeta.store.cache_file import is_out_of_space
 
 _EPILOG = """
 The node takes the options and the configuration file of `etcdmeta agent run`, including --endpoints, --cluster, --user,
@@ -101,8 +102,7 @@ def _open_storage(make_storage: Callable[[Path], ShardStorage], folder: Path) ->
     """Checks the folder now, so that a node which could store nothing does not join the cluster."""
     try:
         storage = make_storage(folder)
-        with TemporaryFile(dir=storage.folder):
-            return storage
+        _check_writable(storage.folder)
     except OSError as error:
         raise ConfigurationInvalid(
             f"cannot keep shards in {folder}: {error.strerror or error}",
@@ -116,6 +116,16 @@ def _open_storage(make_storage: Callable[[Path], ShardStorage], folder: Path) ->
             rule="main takes a subclass of ShardStorage with all five methods, whose constructor takes the folder",
             remedy="correct the class; `etcdmeta help storage` has an example",
         ) from error
+    return storage
+
+
+def _check_writable(folder: Path) -> None:
+    """Raises OSError. A full disk passes, because only a running node can drop its shards or give them away."""
+    try:
+        TemporaryFile(dir=folder).close()
+    except OSError as error:
+        if not is_out_of_space(error):
+            raise
 
 
 def _run_node(session: CliSession, node: DatabaseNode, url: str) -> None:

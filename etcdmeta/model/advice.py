@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Liveness, Node
+from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Liveness, Node, StorageProblem, StorageProblemKind
 from etcdmeta.model.health import (
     CATCHING_UP,
     DAMAGED,
@@ -82,6 +82,8 @@ def advise_on_shards(
             down[node] += number
             needed[node] += 0 if status.ready else number
     advice = advise_on_down_nodes(snapshot, sorted(down, key=lambda n: (-needed[n], -down[n], n)), now, max_nodes)
+    troubled = sorted({node for status in samples if not status.is_deleted for node in _troubled_nodes(status)})
+    advice += advise_on_storage_problems(snapshot, troubled, now, max_nodes)
     if not down and not filtered:
         advice += islice(_show_stuck_plans(snapshot), 1)
     for status, owner in islice(
@@ -146,6 +148,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         return [CHECK_ETCD]
     shard, down, targets = status.shard_id, _down_nodes(status), _target_nodes(snapshot)
     advice = advise_on_down_nodes(snapshot, down, now)
+    advice += advise_on_storage_problems(snapshot, _troubled_nodes(status), now)
     copies = [owner for owner in status.owners if _gets_copy(owner)]
     sources = [owner.node_id for owner in status.owners if owner.serves]
     # An owner that catches up chooses another source by itself.
@@ -163,7 +166,9 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         return advice + _give_up_data(status, plans)
     if is_served_only_damaged(status):
         return advice + _advise_on_last_damaged_copy(status)
-    if not sources and (complete := [f"n{o.node_id}" for o in status.owners if o.record.has_intact_copy]):
+    complete = [f"n{o.node_id}" for o in status.owners if o.record.has_intact_copy]
+    # Forcing a copy is refused while an intact one is on a live node, even if its storage hangs.
+    if not sources and complete and not any(o.is_up and o.record.has_intact_copy for o in status.owners):
         advice += _force_best_copy(status, f"only if the data of {' and '.join(complete)} is gone for good")
     if active:
         for plan_id, state in active.items():
@@ -173,7 +178,8 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
                 remark = "it is paused" if state == PlanState.PAUSED else "waits for the plan"
                 advice.append(Advice(f"etcdmeta plan apply {plan_id}", remark))
     elif status.health is Health.SURPLUS:  # the owner that was added last is the least likely to be in use
-        advice.append(Advice(f"etcdmeta shard remove-owner {shard} {sources[-1]}"))
+        unwanted = next(filter(snapshot.storage_problem, sources), sources[-1])
+        advice.append(Advice(f"etcdmeta shard remove-owner {shard} {unwanted}"))
     elif _is_repairable(status, targets):
         advice.append(Advice(f"etcdmeta shard repair {shard}", f"only if n{down[0]} is gone for good" if down else ""))
     elif sources:
@@ -192,10 +198,12 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         return [Advice(f"etcdmeta shard timeline {shard}", "shows which nodes had the data")]
     if any(owner.condition == "unknown" for owner in status.owners):
         return [Advice(remark="Use the newer version of etcdmeta that has stored the unknown status.")]
-    # There are enough nodes, but those that could take a copy are down.
-    return advise_on_down_nodes(
-        snapshot, [n.id for n in snapshot.nodes() if n.takes_shards and n.id not in targets], now
-    )
+    # There are enough nodes, but those that could take a copy are down, or have a storage problem.
+    unusable = [node.id for node in snapshot.nodes() if node.takes_shards and node.id not in targets]
+    return [
+        *advise_on_down_nodes(snapshot, [node for node in unusable if not snapshot.is_live(node)], now),
+        *advise_on_storage_problems(snapshot, [node for node in unusable if snapshot.is_live(node)], now),
+    ]
 
 
 def is_served_only_damaged(status: ShardStatus) -> bool:
@@ -218,6 +226,8 @@ def _advise_on_last_damaged_copy(status: ShardStatus) -> list[Advice]:
 
 def _gets_copy(owner: OwnerDetails) -> bool:
     """Whether the owner's node is up, and copies the shard or is expected to."""
+    if owner.storage_problem and owner.status != OwnerStatus.COPYING:
+        return False
     if owner.condition == DAMAGED:
         return owner.is_up and not owner.has_failed
     return owner.condition in (OwnerStatus.COPYING, CATCHING_UP)
@@ -225,6 +235,8 @@ def _gets_copy(owner: OwnerDetails) -> bool:
 
 def _is_behind(owner: OwnerDetails) -> bool:
     """Whether the owner's node is up, and is expected to catch up. A damaged owner that still serves is about to."""
+    if owner.storage_problem:
+        return False
     if owner.condition == DAMAGED:
         return owner.is_up and (owner.catching_up or owner.record.serves)
     return owner.condition == CATCHING_UP
@@ -266,7 +278,7 @@ def _advise_on_catching_up(
                 f"{failures.most_common(1)[0][0]}. It tries again by itself; if this stays, remove the cause."
             )
             advice.append(Advice(remark=text))
-            hopeless = (s for s, o in owned if o.record.keeps_failing and _has_free_node(snapshot, s))
+            hopeless = (s for s, o in owned if o.record.keeps_failing_by_itself and _has_free_node(snapshot, s))
             repairs += [
                 Advice(f"etcdmeta shard repair {s.shard_id}", f"replaces n{node_id}") for s in islice(hopeless, 1)
             ]
@@ -380,8 +392,70 @@ def _down_nodes(status: ShardStatus) -> list[int]:
     return [owner.node_id for owner in status.owners if owner.availability is NodeAvailability.DOWN]
 
 
+def _troubled_nodes(status: ShardStatus) -> list[int]:
+    return [owner.node_id for owner in status.owners if owner.storage_problem]
+
+
 def _target_nodes(snapshot: Snapshot) -> set[int]:
-    return {node.id for node in snapshot.nodes() if node.takes_shards and snapshot.is_live(node.id) is not False}
+    """The nodes to which a copy can succeed."""
+    up = {node.id for node in snapshot.nodes() if node.takes_shards and snapshot.is_live(node.id) is not False}
+    return up - snapshot.all_storage_problems().keys()
+
+
+# --- For nodes whose storage hangs or is full
+
+
+def advise_on_storage_problems(
+    snapshot: Snapshot, node_ids: Sequence[int], now: int, max_nodes: int = 3
+) -> list[Advice]:
+    """Return the first step for the first ``max_nodes`` of these nodes, and where to find all ways out.
+
+    Each node has a storage problem. ``now`` is in nanoseconds.
+    """
+    advice = [_mend_storage(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
+    if node_ids:
+        advice.append(Advice(f"etcdmeta node show {' '.join(map(str, node_ids))}", "shows the other ways out"))
+    return advice
+
+
+def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
+    """Yield all ways out for a node with a storage problem: mend the disk, delete files, or move its shards."""
+    yield _mend_storage(snapshot, node, now)
+    targets = _target_nodes(snapshot)
+    shards = [shard for shard, _ in evaluate_node_shards(snapshot, node.id, now).counted()]
+    can_drain = any(shard.ready and targets - {owner.node_id for owner in shard.owners} for shard in shards)
+    drain, delete_files = f"etcdmeta node drain {node.id}", f"etcdmeta cluster delete-files {node.id}"
+    if snapshot.storage_problem(node.id, StorageProblemKind.FULL) is None or snapshot.storage_hangs(node.id):
+        if can_drain:
+            yield Advice(drain, "only if its storage stays like this")
+        return
+    leftovers = snapshot.leftovers(node.id)
+    if leftovers is not None and leftovers.shard_ids:
+        yield Advice(delete_files, f"frees the files of {pluralize(len(leftovers.shard_ids), 'former shard')}")
+    if not shards:
+        return
+    if can_drain:
+        yield Advice(drain, "moves its shards to other nodes")
+    else:
+        yield Advice(remark="No other node can take its shards. Add one, and look here again.")
+    yield Advice(remark="Or give data up: drop a database, or delete old shard groups.")
+    yield Advice(delete_files, "afterwards; only this frees the space")
+
+
+def _mend_storage(snapshot: Snapshot, node: Node, now: int) -> Advice:
+    problems = snapshot.storage_problems(node.id)
+    step = "Check its disk and the log of its database."
+    if problems[0].kind == StorageProblemKind.FULL:
+        step = "Free space there, or enlarge the disk."
+    facts = "; ".join(_describe_storage_problem(problem, now) for problem in problems)
+    return Advice(remark=f"n{node.id} ({node.host}): {facts}. {step} It then catches up by itself.")
+
+
+def _describe_storage_problem(problem: StorageProblem, now: int) -> str:
+    """``disk full for 5 min (no space left on device)``."""
+    duration = f" for {format_seconds((now - problem.since) / SECOND)}" if problem.since else ""
+    detail = f" ({problem.detail})" if problem.detail else ""
+    return f"{problem.summary}{duration}{detail}"
 
 
 # --- For nodes that are down

@@ -19,7 +19,7 @@ class NoCatchUp(StrEnum):
     SOURCE_DAMAGED = "the only serving copy is damaged"
     NODE_DOWN = "its node is down"
     DISK_FULL = "its disk is full"
-    STORAGE_FAILS = "its storage does not answer"
+    STORAGE_FAILS = "its storage does not work"
     READ_ONLY = "the cluster is read-only"
     BUSY = "its node already runs as many of these copies as it may"
     SOURCE_DOWN = "the owners with an intact copy are down"

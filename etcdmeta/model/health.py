@@ -4,10 +4,11 @@ Everything here is calculated from one snapshot and the current time.
 
 - An owner **serves** a shard if its status is active or leaving and its node is live. If the node never reported its
   liveness, only the status counts. A damaged owner does not count, even while it answers the reads that it can.
+  Neither does one whose storage hangs. One whose disk is full does, because it can be read.
 - **Health** (`Health`, the worst applicable value): `unavailable`, no owner serves the shard; `unknown`, the snapshot
-  is older than the caller accepts; `degraded`, fewer owners serve it than the retention policy requires, or one is
-  damaged; `orphan`, an owner's node was removed; `surplus`, more owners serve it than required, and none is leaving;
-  `ok`.
+  is older than the caller accepts; `degraded`, fewer owners serve it than the retention policy requires, not counting
+  those with a full disk, or one is damaged; `orphan`, an owner's node was removed; `surplus`, more owners serve it than
+  required, and none is leaving; `ok`.
 - **Heat** (`Heat`): `hot`, the shard group accepts points with the current time; `warm`, it will do so later;
   `expiring`, it expires within the duration of one shard group; `cold`, none of these.
 
@@ -20,6 +21,7 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
+from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
 from etcdmeta.model.catch_up import is_unwanted_copy
@@ -33,6 +35,8 @@ from etcdmeta.model.entities import (
     Shard,
     ShardGroup,
     ShardOwner,
+    StorageProblem,
+    StorageProblemKind,
 )
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
@@ -121,6 +125,7 @@ class OwnerDetails(NamedTuple):
     seen to go down (nanoseconds), None if unknown. ``stalled``: the owner is copying, and has made no progress for
     `COPY_STALL_TIMEOUT` although its node is not down. ``catching_up``: see `can_catch_up`; false also for a first
     copy to a node that is being emptied. ``database_problem``: set if its node is down because of its database.
+    ``storage_problem``: the worst one that its node reports, unless the node is down.
     """
 
     record: ShardOwner
@@ -131,6 +136,7 @@ class OwnerDetails(NamedTuple):
     stalled: bool = False
     catching_up: bool = False
     database_problem: str = ""
+    storage_problem: StorageProblem | None = None
 
     @property
     def node_id(self) -> int:
@@ -159,7 +165,9 @@ class OwnerDetails(NamedTuple):
 
     @property
     def node_state(self) -> str:
-        """``node live``, ``node down``, ``database down``."""
+        """``node live``, ``node down``, ``database down``, ``disk full``."""
+        if self.storage_problem:
+            return self.storage_problem.summary
         return "database down" if self.database_problem else f"node {self.availability}"
 
     @property
@@ -247,6 +255,7 @@ class ShardStatusBuilder:
     - ``now``: the current time in nanoseconds.
     - ``stale``: the snapshot is older than the caller accepts, so the health is at best `unknown`.
     - ``down_databases``: the result of `Snapshot.down_databases`.
+    - ``storage_problems``: the result of `Snapshot.all_storage_problems`.
     """
 
     def __init__(
@@ -257,6 +266,7 @@ class ShardStatusBuilder:
         *,
         stale: bool = False,
         down_databases: Sequence[Liveness] = (),
+        storage_problems: Mapping[int, Sequence[StorageProblem]] = MappingProxyType({}),
     ) -> None:
         self._reports = reports
         self._nodes = nodes
@@ -265,6 +275,7 @@ class ShardStatusBuilder:
         self._down_since = {n.id: n.down_since for n in nodes.values() if n.down_since and not reports.is_live(n.id)}
         self._down_since |= {report.node_id: report.database_down_since for report in down_databases}
         self._database_problems = {report.node_id: report.database_problem for report in down_databases}
+        self._storage_problems = {node: found[0] for node, found in storage_problems.items() if reports.is_live(node)}
         self._zones = {node_id: node.zone() for node_id, node in nodes.items()}
         self._joined = {node.id for node in nodes.values() if node.takes_shards}
         self._target_zones = {node.zone() for node in nodes.values() if node.takes_shards}
@@ -274,7 +285,14 @@ class ShardStatusBuilder:
     def of(cls, snapshot: Snapshot, now: int, *, stale: bool = False) -> ShardStatusBuilder:
         """The builder for the shards of a snapshot."""
         nodes = {node.id: node for node in snapshot.nodes(include_removed=True)}
-        return cls(snapshot, nodes, now, stale=stale, down_databases=snapshot.down_databases())
+        return cls(
+            snapshot,
+            nodes,
+            now,
+            stale=stale,
+            down_databases=snapshot.down_databases(),
+            storage_problems=snapshot.all_storage_problems(),
+        )
 
     def build(self, database: str, policy: RetentionPolicy, group: ShardGroup) -> Iterator[ShardStatus]:
         """The status of each shard of a group. ``database`` is the database's name."""
@@ -347,7 +365,9 @@ class ShardStatusBuilder:
 
     def _build_owner(self, shard: Shard, owner: ShardOwner) -> OwnerDetails:
         availability = self.availability.get(owner.node_id, NodeAvailability.GONE)
-        serves = owner.has_intact_copy and availability in _MAY_BE_UP
+        storage_problem = self._storage_problems.get(owner.node_id)
+        hangs = storage_problem is not None and storage_problem.kind == StorageProblemKind.HANGS
+        serves = owner.has_intact_copy and availability in _MAY_BE_UP and not hangs
         progress, stalled = None, False
         if owner.status == OwnerStatus.COPYING:
             progress = self._reports.progress(shard.id, owner.node_id)
@@ -367,6 +387,7 @@ class ShardStatusBuilder:
             stalled,
             can_catch_up(shard, owner) and not is_unwanted_copy(self._nodes.get(owner.node_id), owner),
             self._database_problems.get(owner.node_id, ""),
+            storage_problem,
         )
 
     def _count_missing_nodes(self, owners: Iterable[OwnerDetails], wanted: int) -> int:
@@ -421,6 +442,9 @@ class ShardStatusBuilder:
             return f"{text}, must catch up" if owner.catching_up else text
         if condition == DAMAGED:
             return ", ".join(filter(None, [f"{node}: damaged ({record.damage})", self._describe_healing(owner, ready)]))
+        if owner.storage_problem and not owner.has_failed:
+            text = f"{node}: {self._describe_storage_problem(owner.storage_problem)}"
+            return f"{text}, must catch up" if owner.catching_up else text
         if condition == CATCHING_UP:
             if not ready and owner.status == OwnerStatus.FAILED:
                 return f"{node} must catch up, and has no source"
@@ -435,10 +459,15 @@ class ShardStatusBuilder:
     def _describe_downtime(self, owner: OwnerDetails) -> str:
         return f"{'database ' * bool(owner.database_problem)}down{self._format_time_since(owner.down_since)}"
 
+    def _describe_storage_problem(self, problem: StorageProblem) -> str:
+        return f"{problem.summary}{self._format_time_since(problem.since or None)}"
+
     def _describe_healing(self, owner: OwnerDetails, ready: int) -> str:
         """What a damaged owner does now. Empty if it does nothing."""
         if owner.availability is NodeAvailability.DOWN:
             return self._describe_downtime(owner)
+        if owner.storage_problem:
+            return self._describe_storage_problem(owner.storage_problem)
         if owner.record.serves:
             return "steps back" if ready else "refuses the reads that touch the damage"
         if owner.status == OwnerStatus.COPYING:
@@ -472,7 +501,8 @@ def health_of(owners: tuple[OwnerDetails, ...], ready: int, wanted: int) -> Heal
     """The health of a shard, if the snapshot is recent enough."""
     if ready == 0:
         return Health.UNAVAILABLE
-    if ready < wanted or any(owner.condition == DAMAGED for owner in owners):
+    cannot_store = sum(owner.serves for owner in owners if owner.storage_problem)
+    if ready - cannot_store < wanted or any(owner.condition == DAMAGED for owner in owners):
         return Health.DEGRADED
     if any(owner.availability is NodeAvailability.GONE for owner in owners):
         return Health.ORPHAN

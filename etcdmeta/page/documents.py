@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from etcdmeta.agent.sources import PEERS_ENDPOINT
+from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.health import Health, HealthSummary
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.outages import NO_MAJORITY
@@ -179,7 +180,8 @@ def _describe_cause(summary: HealthSummary, problems: list[ShardProblem]) -> str
     down = {"down": silent, "database down": summary.databases_down}  # also nodes without shards
     causes = {kind: nodes for kind, nodes in down.items() if nodes}
     for problem in problems:
-        if problem.kind != "zone":  # it does not affect the verdict
+        # Zones do not affect the verdict, and `StatusView.describe_causes` names the storage problems.
+        if problem.kind not in {"zone", *StorageProblemKind}:
             causes.setdefault(problem.kind, tuple(sorted(problem.nodes)))
     if summary.verdict is Health.OK or summary.verdict not in summary.by_health:
         parts = [f"{shards} on {pluralize(summary.nodes, 'node')}"]

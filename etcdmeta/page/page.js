@@ -107,7 +107,8 @@ function showNodes() {
 }
 
 function nodeCard(node, copies) {
-  const state = node.flapping ? "flapping" : node.condition;
+  const storageProblems = node.storageProblems ?? [];
+  const state = storageProblems.length ? "failed" : node.flapping ? "flapping" : node.condition;
   return element("li", { className: "node", id: `n${node.id}`, state },
     line(
       bold(`n${node.id}`),
@@ -116,6 +117,8 @@ function nodeCard(node, copies) {
       element("small", {}, count(node.owners, "shard")),
     ),
     node.databaseProblem && element("div", {}, element("small", {}, `database down: ${node.databaseProblem}`)),
+    storageProblems.map(({ summary, detail, since }) => element("div", {},
+      coloured("failed", summary), " ", element("small", {}, joined(since && `since ${formatTime(since)}`, detail)))),
     node.damagedShards && element("div", {}, coloured("damaged", `▲ ${count(node.damagedShards, "shard")} damaged`)),
     node.downSince && element("small", {}, `since ${formatTime(node.downSince)}`),
     node.maintenanceUntil && element("div", {},

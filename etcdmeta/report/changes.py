@@ -57,6 +57,8 @@ def describe_change(change: Change) -> str:
             return f"the database of node {change.where} is down: {problem}"
         case "liveness", Liveness(database_problem=problem), Liveness() if problem:
             return f"the database of node {change.where} is back"
+        case "liveness", _, Liveness() if news := _describe_storage_changes(before, after):
+            return f"node {change.where}{' is live' * (before is None)}: {news}"
         case "liveness", _, _:
             return f"node {change.where} {_LIVENESS_VERBS[change.action]}"
         case "progress", _, CopyProgress():
@@ -67,6 +69,15 @@ def describe_change(change: Change) -> str:
             return f"{subject}: {_describe_field_changes(before, after)}"
         case _:
             return f"{subject} {change.action}"
+
+
+def _describe_storage_changes(before: object, after: Liveness) -> str:
+    """Empty if the node reports the same problems as before."""
+    known = before.storage_problems if isinstance(before, Liveness) else ()
+    kinds = {problem.kind for problem in after.storage_problems}
+    new = [f"{p.summary} ({p.detail})" if p.detail else p.summary for p in after.storage_problems if p not in known]
+    ended = [f'"{problem.summary}" has ended' for problem in known if problem.kind not in kinds]
+    return "; ".join([*new, *ended])
 
 
 def _describe_group_changes(before: ShardGroup, after: ShardGroup) -> list[str]:

@@ -22,9 +22,11 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.report.compaction import find_compaction_warnings
 from etcdmeta.report.hold_notices import HELD, find_file_warnings, summarise_hold
+from etcdmeta.report.storage_problems import name_storage_problems
 from etcdmeta.report.text import format_age, list_some
 
 if TYPE_CHECKING:
+    from etcdmeta.model.entities import StorageProblem
     from etcdmeta.model.snapshot import Snapshot
     from etcdmeta.store import Freshness, MemberStatus, MetaStore
 
@@ -46,6 +48,7 @@ class NodeCounts:
 
     ``down``, ``flapping``: ids. ``databases_down``: those of ``down`` whose agent runs.
     ``in_maintenance``: the nodes that may be down or flapping, because their maintenance period is running.
+    ``storage_problems``: the result of `Snapshot.all_storage_problems`. These nodes count as live.
     """
 
     total: int = 0
@@ -54,6 +57,7 @@ class NodeCounts:
     flapping: Sequence[int] = ()
     databases_down: Sequence[int] = ()
     in_maintenance: Sequence[int] = ()
+    storage_problems: Mapping[int, Sequence[StorageProblem]] = field(default_factory=dict)
 
     def unplanned(self, node_ids: Sequence[int]) -> list[int]:
         """Those that are not in maintenance."""
@@ -188,13 +192,16 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
         if liveness is not None and liveness.is_flapping(now):
             flapping.append(node.id)
     planned = tuple(node.id for node in snapshot.nodes() if node.is_in_maintenance(now))
-    return NodeCounts(total, live, down, flapping, tuple(filter(snapshot.database_problem, down)), planned)
+    databases_down = tuple(filter(snapshot.database_problem, down))
+    return NodeCounts(total, live, down, flapping, databases_down, planned, snapshot.all_storage_problems())
 
 
 def count_troubled_shards(snapshot: Snapshot) -> tuple[int, int]:
     """Count the shards that no owner serves, and the others at which an owner must catch up."""
     nodes = {node.id for node in snapshot.nodes()}
-    up = {node_id for node_id in nodes if snapshot.is_live(node_id) is not False}
+    up = {
+        node_id for node_id in nodes if snapshot.is_live(node_id) is not False and not snapshot.storage_hangs(node_id)
+    }
     statuses = evaluate_statuses(
         snapshot,
         ShardStatusBuilder.of(snapshot, time.time_ns()),
@@ -292,6 +299,8 @@ def _judge_nodes(nodes: NodeCounts) -> Iterator[tuple[Health, str]]:
         yield Health.DEGRADED, f"down: {_node_names(silent)}"
     if databases_down:
         yield Health.DEGRADED, f"database down: {_node_names(databases_down)}"
+    for reason in name_storage_problems(nodes.storage_problems):
+        yield Health.DEGRADED, reason
     if flapping:
         yield Health.DEGRADED, f"flapping: {_node_names(flapping)}"
 

@@ -7,7 +7,14 @@ import time
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
-from etcdmeta.model.advice import AFTER_RESTORE, Advice, advise_on_down_nodes, advise_on_flapping
+from etcdmeta.model.advice import (
+    AFTER_RESTORE,
+    Advice,
+    advise_on_down_nodes,
+    advise_on_flapping,
+    advise_on_storage,
+    advise_on_storage_problems,
+)
 from etcdmeta.model.health import Health
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.cluster_health import ClusterHealth
@@ -15,9 +22,11 @@ from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Column, Listing, problem_column
 from etcdmeta.report.printed_commands import has_command
+from etcdmeta.report.storage_problems import make_storage_problem_items
 from etcdmeta.report.text import format_size
 
 if TYPE_CHECKING:
+    from etcdmeta.model.snapshot import Snapshot
     from etcdmeta.store import MemberStatus, MetaStore
 
 
@@ -55,6 +64,8 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
         return advice or [Advice(remark=f"The data is not current: {found.cache.problem}.")]
     if down := found.nodes.unplanned(found.nodes.down):
         advice += advise_on_down_nodes(store.snapshot(), down, time.time_ns())
+    if found.nodes.storage_problems:
+        advice += _advise_on_troubled_storage(store.snapshot())
     reports = (store.snapshot().liveness(node_id) for node_id in found.nodes.unplanned(found.nodes.flapping))
     if flapping := [report for report in reports if report and report.is_flapping(time.time_ns())]:
         advice += advise_on_flapping(flapping)
@@ -63,6 +74,14 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
     if found.unavailable_shards:
         advice.append(Advice("etcdmeta shard status", "shows the unavailable shards"))
     return advice
+
+
+def _advise_on_troubled_storage(snapshot: Snapshot) -> list[Advice]:
+    """All ways out fit on the screen only for one node."""
+    node_ids, now = list(snapshot.all_storage_problems()), time.time_ns()
+    if len(node_ids) == 1:
+        return list(advise_on_storage(snapshot, snapshot.node(node_ids[0]), now))
+    return advise_on_storage_problems(snapshot, node_ids, now)
 
 
 def advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
@@ -122,6 +141,7 @@ def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str
                 "flapping": list(map(str, nodes.flapping)),
                 "databasesDown": list(map(str, nodes.databases_down)),
                 "inMaintenance": list(map(str, nodes.in_maintenance)),
+                "storageProblems": [item.to_dict() for item in make_storage_problem_items(nodes.storage_problems)],
             },
             "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
             "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,

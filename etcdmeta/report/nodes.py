@@ -17,6 +17,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
+from etcdmeta.report.storage_problems import StorageProblemItem, make_storage_problem_items
 from etcdmeta.report.text import format_time_to_second
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
     - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.
     - ``damagedShards``: at how many of its shards the node has found damage that has not healed yet.
+    - ``storageProblems``: whether its storage hangs or its disk is full, the worst first.
 
     What only the node itself can report is null while its agent does not run. Without etcd, ``lag`` and
     ``cacheAgeSeconds`` are null.
@@ -70,6 +72,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     maintenance_until: Time | None = None
     maintenance_reason: str | None = None
     damaged_shards: int = 0
+    storage_problems: tuple[StorageProblemItem, ...] | None = None
 
 
 def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
@@ -101,6 +104,7 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
             Column("RECORD", lambda item: item.state, wide=True),
         ),
         name=lambda item: str(item.id),
+        csv_cells={"storageProblems": lambda item: ",".join(found.kind for found in item.storage_problems or ())},
     )
 
 
@@ -137,19 +141,21 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
         flapping=liveness.is_flapping(now),
         interruptions=liveness.recent_interruptions(now),
         schema_version=liveness.schema_version,
+        storage_problems=make_storage_problem_items({node.id: liveness.storage_problems}),
     )
 
 
 def format_node_state(item: NodeItem) -> str:
-    """``live``, ``down``, …; ``live (flapping)``, ``down (database)``."""
+    """``live``, ``down``, …; ``live (flapping)``, ``down (database)``, ``live (disk full)``."""
     remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
+    remarks += [problem.summary for problem in item.storage_problems or ()]
     remarks += ["maintenance"] * bool(item.maintenance_until)
     remarks += [f"{item.damaged_shards:,} damaged"] * bool(item.damaged_shards)
     return f"{item.condition} ({', '.join(remarks)})" if remarks else item.condition
 
 
 def _state_colour(item: NodeItem) -> str:
-    if item.condition == NodeCondition.DOWN:
+    if item.condition == NodeCondition.DOWN or item.storage_problems:
         return RED
     return MAGENTA if item.flapping or item.damaged_shards else ""
 

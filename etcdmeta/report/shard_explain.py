@@ -263,6 +263,8 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
     serving_rule = f"An owner serves a shard when it is {serving_statuses} and its node is live."
     if DAMAGED in used:
         serving_rule += " A damaged owner does not count."
+    if any(owner.storage_problem for owner in status.owners):
+        serving_rule += " One whose storage hangs does not serve it, and one with a full disk only serves reads."
     match status.health:
         case Health.UNAVAILABLE if is_served_only_damaged(status):
             return (f"No owner serves an intact copy of it; {policy_wants}.",)
@@ -293,7 +295,9 @@ def _explain_damage(status: ShardStatus) -> Iterator[str]:
         if record.serves and not status.ready and owner.is_up:
             writes = f"Writes wait for {intact}" if intact else "Writes continue if its files allow"
             yield f"{node} refuses the reads that touch the damage, and discards nothing by itself. {writes}."
-        if record.damage_accepted:
+        if owner.storage_problem:
+            yield f"{node} can neither remove the damaged parts nor heal now: {owner.storage_problem.summary}."
+        elif record.damage_accepted:
             yield f"The loss was accepted, so {node} removes the damaged parts, and then serves the rest."
         elif intact and not owner.has_failed:
             if not status.ready:
@@ -322,7 +326,7 @@ def _describe_owner(owner: OwnerDetails, now: int) -> str:
         facts.append(f"for {format_seconds((now - record.since) / SECOND)}")
     if owner.availability is NodeAvailability.UNREPORTED:
         facts.append("its node never reported")
-    elif owner.availability is not NodeAvailability.LIVE:
+    elif owner.availability is not NodeAvailability.LIVE or owner.storage_problem:
         facts.append(owner.node_state)
     return ", ".join(facts)
 
@@ -355,6 +359,8 @@ def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> 
     found = []
     if owner.availability in (NodeAvailability.DOWN, NodeAvailability.GONE):
         found.append(f"n{owner.node_id} is {owner.availability}: the copy cannot continue until it is back.")
+    elif owner.storage_problem:
+        found.append(f"n{owner.node_id} cannot store the copy: {owner.storage_problem.summary}.")
     elif owner.availability is NodeAvailability.UNREPORTED and not (owner.progress and owner.progress.bytes_done):
         found.append(f"n{owner.node_id} never reported: perhaps no process that could copy is running there.")
         found.append("Start the agent and the database on that machine.")

@@ -42,6 +42,7 @@ class ShardOwnerItem(Item):
     - ``databaseProblem``: null unless the node is down because the check of its database fails.
     - ``damage``: why the node has found its copy damaged; null if it has not, or if the copy has healed. ``serves`` is
       false for a damaged owner, whatever its status.
+    - ``storageProblem``: null, or the worst that its node reports: hangs, or full. ``serves`` is false if it hangs.
     """
 
     node_id: Id
@@ -56,6 +57,7 @@ class ShardOwnerItem(Item):
     catching_up: bool = False
     database_problem: OptionalText = None
     damage: OptionalText = Field(default=None, validation_alias=AliasPath("record", "damage"))
+    storage_problem: str | None = Field(default=None, validation_alias=AliasPath("storage_problem", "kind"))
 
 
 class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.health import CATCHING_UP, DAMAGED, Health, ShardStatus, count_alike
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan
@@ -34,6 +35,9 @@ def add_label(label: str, lines: Sequence[str]) -> list[str]:
 PROBLEM_NAMES = {
     "down": "node down",
     "database down": "database down",
+    StorageProblemKind.HANGS: "storage hangs",
+    StorageProblemKind.FULL: "disk full",
+    "storage": "storage problem",
     CATCHING_UP: "catching up",
     DAMAGED: "damaged",
     "gone": "node removed",
@@ -99,6 +103,9 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
     for owner in status.owners:
         if owner.stalled and not status.is_deleted:
             yield "stalled", owner.node_id, ""
+        if (problem := owner.storage_problem) and not status.is_deleted:
+            kind = str(problem.kind) if isinstance(problem.kind, StorageProblemKind) else "storage"
+            yield kind, owner.node_id, problem.detail
     if status.health is Health.OK:
         failed = [] if status.is_deleted else [owner for owner in status.owners if owner.condition == "failed"]
         yield from (("failed", owner.node_id, owner.record.reason) for owner in failed)
@@ -110,7 +117,7 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
             yield "database down" if owner.database_problem else "down", owner.node_id, ""
         elif condition == DAMAGED:
             yield condition, owner.node_id, owner.record.damage
-        else:
+        elif condition != CATCHING_UP or not owner.storage_problem:  # otherwise it does not catch up yet
             yield condition, owner.node_id, owner.record.reason if condition == "failed" else owner.catch_up_failure
     staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
     if not status.owners:

@@ -37,6 +37,7 @@ from etcdmeta.report.hold_notices import advise_on_hold, find_file_warnings
 from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.parse import check_time_range, parse_policy
 from etcdmeta.report.plan_troubles import PlanTrouble, find_plan_troubles
+from etcdmeta.report.storage_problems import name_storage_problems
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
@@ -69,8 +70,12 @@ class StatusView(NamedTuple):
     is_watched: bool = False
 
     def describe_causes(self) -> list[str]:
-        """Return what lowers the verdict, although all shards may be ok."""
-        return ["held after a restore"] * self.snapshot.is_held + [trouble.headline for trouble in self.troubles[:1]]
+        """Return what is wrong, although all shards may be ok."""
+        return [
+            *["held after a restore"] * self.snapshot.is_held,
+            *name_storage_problems(self.snapshot.all_storage_problems()),
+            *(trouble.headline for trouble in self.troubles[:1]),
+        ]
 
     def select(self, shard_ids: Iterable[int]) -> list[ShardStatus]:
         """Return the statuses of these shards in this order, each once."""

@@ -88,9 +88,11 @@ def check_stop(snapshot: Snapshot, node_ids: Collection[int], now: int, *, min_c
 
 
 def describe_absence(snapshot: Snapshot, node_id: int, now: int) -> str:
-    """What is missing until a node is back: it is down, or still catches up. Empty if it is back."""
+    """What is missing until a node is back: it is down, has a storage problem, or still catches up. Empty if none."""
     if snapshot.is_live(node_id) is False:
         return describe_down(snapshot, node_id)
+    if problem := snapshot.storage_problem(node_id):
+        return f"n{node_id}: {problem.summary}"
     behind = evaluate_node_shards(snapshot, node_id, now).where(
         lambda status: any(owner.node_id == node_id and owner.catching_up for owner in status.owners)
     )
@@ -102,7 +104,11 @@ def _others(status: ShardStatus, node_ids: Collection[int]) -> list[OwnerDetails
 
 
 def _count_lasting_copies(owners: Collection[OwnerDetails]) -> int:
-    """A leaving owner can go at any moment. So it counts only together with a successor that is not being stopped."""
+    """A leaving owner can go at any moment. So it counts only together with a successor that is not being stopped.
+
+    An owner with a storage problem does not count, because writes to the shard would fail.
+    """
+    owners = [owner for owner in owners if not owner.storage_problem]
     serving = Counter(owner.status for owner in owners if owner.serves)
     successors = sum(owner.condition == OwnerStatus.COPYING for owner in owners)
     return serving[OwnerStatus.ACTIVE] + min(serving[OwnerStatus.LEAVING], successors)
@@ -120,14 +126,16 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int]) -> Iterat
     counts, examples = Counter[str](), dict[str, ShardStatus]()
     for status, number in at_risk.counted():
         others = sorted(_others(status, node_ids), key=lambda owner: owner.node_id)
-        cause = ", ".join(f"n{o.node_id} is {o.condition}" for o in others if o.condition != OwnerStatus.ACTIVE)
+        cause = ", ".join(filter(None, map(_describe_partner, others)))
         cause = cause or ("too few other nodes have a copy" if others else "no other node has a copy")
         counts[cause] += number
         examples.setdefault(cause, status)
     for cause, number in islice(counts.items(), _MAX_CAUSES):
         status = examples[cause]
         stopped = [owner.node_id for owner in status.owners if owner.node_id in node_ids]
-        if status.ready < max(status.wanted, len(status.owners)) or any(
+        if troubled := [owner.node_id for owner in _others(status, node_ids) if owner.storage_problem]:
+            way_out = f"see `etcdmeta node show {troubled[0]}`"
+        elif status.ready < max(status.wanted, len(status.owners)) or any(
             owner.status == OwnerStatus.LEAVING for owner in status.owners
         ):
             way_out = f"see `etcdmeta shard explain {status.shard_id}`"
@@ -138,6 +146,13 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int]) -> Iterat
         yield f"{pluralize(number, 'shard')}: {cause}; {way_out}"
     if len(counts) > _MAX_CAUSES:
         yield f"and {pluralize(len(counts) - _MAX_CAUSES, 'more cause')}"
+
+
+def _describe_partner(owner: OwnerDetails) -> str:
+    """Empty if nothing is wrong with it."""
+    if owner.storage_problem:
+        return f"{owner.storage_problem.summary} on n{owner.node_id}"
+    return "" if owner.condition == OwnerStatus.ACTIVE else f"n{owner.node_id} is {owner.condition}"
 
 
 def _find_warnings(snapshot: Snapshot, owned: ShardStatuses, node_ids: Collection[int], now: int) -> Iterator[str]:

@@ -48,12 +48,14 @@ def describe_copy(copy: CopyProgress | TotalCopyProgress | None) -> list[str]:
 
 
 def format_owner_words(owner: OwnerDetails) -> str:
-    """``n1:active``, ``n3:copying:43%``, ``n4:active:down``."""
+    """``n1:active``, ``n3:copying:43%``, ``n4:active:down``, ``n5:active:full``."""
     text = f"n{owner.node_id}:{owner.shown_status}"
     if owner.progress is not None and owner.progress.fraction is not None:
         text += f":{to_percent(owner.progress.fraction)}%"
     if owner.availability in (NodeAvailability.DOWN, NodeAvailability.GONE):
         text += f":{owner.availability}"
+    if owner.storage_problem:
+        text += f":{owner.storage_problem.kind}"
     return text
 
 

@@ -17,7 +17,7 @@ class ShardTrouble(StrEnum):
     TOO_FEW_NODES = "too-few-nodes"  # the cluster cannot have that many owners
     FAILED_COPY = "failed-copy"
     STALLED_COPY = "stalled-copy"
-    CATCHING_UP = "catching-up"  # on a node that is not down
+    CATCHING_UP = "catching-up"  # on a node that is not down, and has no storage problem
     DAMAGED_COPY = "damaged-copy"  # on a node that is not down, while the shard is served from an intact one
 
 
@@ -56,7 +56,7 @@ def _find_troubles(status: ShardStatus, planned: Collection[int]) -> Iterator[Sh
             yield ShardTrouble.FAILED_COPY
         if owner.node_id in planned:
             excused += not owner.serves and (owner.record.serves or owner.catching_up)
-        elif owner.catching_up and owner.availability is not NodeAvailability.DOWN:
+        elif owner.catching_up and owner.availability is not NodeAvailability.DOWN and not owner.storage_problem:
             yield ShardTrouble.CATCHING_UP
         if owner.stalled and owner.record.source not in away:
             yield ShardTrouble.STALLED_COPY

@@ -22,6 +22,11 @@ def lasting(series, minutes, *quiet):
     return minutes + 1, [f"{series}: 1"], [f"{series}: 1x{minutes - 1} 0x2", *quiet]
 
 
+def returning(series):
+    """Fires if the series is there all the time or at every other scrape, and not for a single one."""
+    return [f"{series}: 1", f"{series}: 1 stale 1 stale 1"], [f"{series}: stale stale 1 stale"]
+
+
 def unless_in_maintenance(minutes, fires, *quiet):
     return minutes, [f"{fires}; {OTHER_IN_MAINTENANCE}"], [f"{fires}; {IN_MAINTENANCE}", *quiet]
 
@@ -83,6 +88,8 @@ CASES = {
         [f"{GONE}; maintenance_end_timestamp_seconds instance=b node=2: 9999", "up job=web: 0; node_id: 1"],
     ),
     "DatabaseDown": lasting("nodes_down cause=database", 1, "nodes_down cause=maintenance: 1"),
+    "StorageHangs": (4, *returning("storage_hangs node=2")),
+    "DiskFull": (4, *returning("disk_full node=2")),
     "ShardsUnavailable": lasting("shards health=unavailable", 1, "shards health=degraded: 9"),
     "ShardsDegraded": lasting("troubled_shards trouble=too-few-copies", 30),
     "TooFewNodes": lasting("troubled_shards trouble=too-few-nodes", 30),

@@ -23,6 +23,7 @@ from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import NodeExists
 from etcdmeta.model import health
+from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.report.changes import describe_change
 from etcdmeta.services.copying import Copying, CopyJob, ShardTransfer
 from etcdmeta.store import SystemClock
@@ -65,6 +66,7 @@ class Site:
         """Those of the last `check_row`, by command."""
         self._cli = cli
         self._machines: dict[int, ExitStack] = {}
+        self.agents: dict[int, Agent] = {}
 
     def create(self, *, nodes: int, replicas: int = 2, services: tuple[str, ...] = ()) -> list[int]:
         """Start machines, and create a database with one shard group. Returns the nodes that own shard 1."""
@@ -86,7 +88,7 @@ class Site:
             **options,
         )
         machine = self._machines[number] = ExitStack()
-        agent = machine.enter_context(Agent(config))
+        agent = self.agents[number] = machine.enter_context(Agent(config))
         copying = Copying(agent.store, agent.node_id, self.transfer, fence=agent.fence)
         copying.start()
         machine.callback(copying.stop)
@@ -309,6 +311,39 @@ def miss_writes(site: Site) -> None:
     """Node 2 misses writes of shard 1 that node 1 has stored."""
     site.store.execute(SetGateUse(node_id=2, uses_gate=True))
     site.store.execute(MarkMissedWrites(node_id=2, marks=((1, 0, 1),), reason="no answer"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("kind", "row", "words"),
+    [
+        (StorageProblemKind.HANGS, "A node's storage hangs", "storage hangs"),
+        (StorageProblemKind.FULL, "A node's disk is full", "disk full"),
+    ],
+    ids=["hangs", "full"],
+)
+def test_storage_problem(site: Site, kind: StorageProblemKind, row: str, words: str) -> None:
+    site.create(nodes=2)
+    site.start(3)
+    with site.store.changes() as changes:
+        site.agents[2].report_storage_problem(kind, "the cause")
+        change = next(change for change in changes if change.kind == "liveness" and change.after.storage_problems)
+    assert describe_change(change).endswith(f": {words} (the cause)")
+    miss_writes(site)
+    status = site.check_row(row, node=2)
+    assert (status.code, "no operator is needed" in status.out) == (10, False)
+    for command in ("node list", "shard show 1", "check", "agent status", "node ok-to-stop 1"):
+        screen = site.run(f"etcdmeta {command}")
+        assert words in screen.out + screen.err
+    (problem,) = site.run("etcdmeta health -o json").json["summary"]["nodes"]["storageProblems"]
+    assert (problem["nodeId"], problem["kind"], problem["detail"]) == ("2", kind, "the cause")
+    assert site.run("etcdmeta node show 2 -o json").items[0]["storageProblems"] == [problem]
+    group = site.store.create_shard_group("metrics", "autogen", at=0)
+    assert {owner.node_id for shard in group.shards for owner in shard.owners} == {1, 3}
+    site.follow(site.screens["health"], "node drain")
+    site.agents[2].clear_storage_problem(kind)
+    site.store.wait_for(lambda snapshot: not snapshot.storage_problem(2), TIMEOUT)
+    site.check_healthy()
 
 
 def test_catching_up(site: Site) -> None:

@@ -12,6 +12,7 @@ from etcdmeta import admin
 from etcdmeta.agent import Agent
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
+from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.times import format_time
 from etcdmeta.services.copying import Copying, CopyJob
 from etcdmeta.store import MetaStore
@@ -115,6 +116,16 @@ def test_database_down_and_catching_up(page: Page, serve: Serve, etcd_store: Met
     page.wait_for("#verdict", "catching up: n2")
     page.wait_for("#legend", "catching up")
     page.wait_for("#advice", "no operator is needed")
+
+
+def test_a_full_disk(page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path) -> None:
+    agent = serve(data_dir=tmp_path, host="db-1:8088", ttl=SECONDS)
+    create_groups(etcd_store, "metrics", 1)
+    page.open(agent)
+    agent.report_storage_problem(StorageProblemKind.FULL, "no space left")
+    page.wait_for("#verdict", "disk full: n1")
+    page.wait_for("#n1", "no space left")
+    page.wait_for("#advice", "Free space there")
 
 
 def test_a_copy_progresses(

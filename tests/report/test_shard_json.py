@@ -107,6 +107,7 @@ def test_a_running_copy() -> None:
         "reason": "",
         "catchingUp": False,
         "databaseProblem": None,
+        "storageProblem": None,
         "damage": None,
         "progress": {
             "bytesDone": 2254438400,

@@ -20,6 +20,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.report.agents import AgentItem, ServiceRow, find_dead_agents, make_agent_listing, make_service_rows
 from etcdmeta.report.listing import MIN_REASON_WIDTH, RED, Column, problem_column
 from etcdmeta.report.nodes import find_agent_nodes
+from etcdmeta.report.storage_problems import name_storage_problems
 from etcdmeta.report.text import format_time_to_second
 from etcdmeta.rpc.position import decode_position
 
@@ -57,6 +58,7 @@ def status(
         snapshot, info = session.read_snapshot()
         nodes, dead = find_agent_nodes(snapshot), find_dead_agents(snapshot)
         warnings = [f"the database of n{r.node_id} is down: {r.database_problem}" for r in snapshot.down_databases()]
+        warnings += name_storage_problems(snapshot.all_storage_problems())
     targets = list(dict.fromkeys(given or [*nodes, *_configured_agents(session)]))
     with session.show_progress(f"asking {pluralize(len(targets), 'agent')}"):
         answers = read_agent_statuses(

@@ -23,7 +23,7 @@ from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.node import AddNode, LabelNode
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.advice import advise_on_lost_node
+from etcdmeta.model.advice import advise_on_lost_node, advise_on_storage
 from etcdmeta.model.health import NodeCondition, shown_reason
 from etcdmeta.model.labels import find_label_warnings, parse_label_changes, parse_labels, show_label
 from etcdmeta.model.names import format_policy, pluralize
@@ -33,6 +33,7 @@ from etcdmeta.model.states import UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import format_time
 from etcdmeta.report.nodes import NodeItem, format_node_state, format_since, list_nodes, make_node_listing, or_unknown
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
+from etcdmeta.report.text import format_time_to_second
 
 app = command_group("node")
 
@@ -48,7 +49,8 @@ def list_(
     STATE is live, down, draining, joining (for 10 seconds), unknown (the node never reported), removing or removed. A
     node that lost its lease or was restarted three times in ten minutes is flapping. GENERATION is the one that the
     node last reported; LAG is how far that is behind. Exit code with --exit-code: 10 if a node is down, 11 if all nodes
-    are down. "(database)" means that the agent runs, but its check of the database fails.
+    are down. "(database)" means that the agent runs, but its check of the database fails. "(storage hangs)" and
+    "(disk full)" are what a live node reports about its storage; node show has the ways out.
     """
     is_current = session.store(or_agents=True).freshness().state == "live"
     snapshot, info = session.read_snapshot()
@@ -78,6 +80,8 @@ def show(
         below = []
         if item.live is False and item.state != NodeState.REMOVED and session.at_generation is None:
             below = ["", *next_lines(advise_on_lost_node(snapshot, snapshot.node(item.id), time.time_ns()), options)]
+        elif item.storage_problems and session.at_generation is None:
+            below = ["", *next_lines(advise_on_storage(snapshot, snapshot.node(item.id), time.time_ns()), options)]
         height = None if options.wide or options.height is None else options.height - options.count_rows(below)
         return [*format_node_details(snapshot, item, height, is_current=is_current), *below]
 
@@ -159,6 +163,9 @@ def format_node_details(
         fields.append(("Maintenance", f"{until}: {item.maintenance_reason}" if item.maintenance_reason else until))
     if item.database_problem:
         fields.append(("Database", f"down: {item.database_problem}"))
+    for problem in item.storage_problems or ():
+        since = f" since {format_time_to_second(problem.since)}" if problem.since else ""
+        fields.append(("Storage", problem.summary + since + (f": {problem.detail}" if problem.detail else "")))
     if item.instance is not None:
         fields += [
             ("Version", item.version or "?"),

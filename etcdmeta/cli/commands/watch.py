@@ -63,7 +63,7 @@ def _is_shown(change: Change, kinds: frozenset[str]) -> bool:
     if kinds:
         return change.kind in kinds
     if change.kind == "liveness" and isinstance(change.before, Liveness) and isinstance(change.after, Liveness):
-        return change.before.database_problem != change.after.database_problem
+        return not change.before.has_same_problems(change.after)
     return change.kind != "progress"
 
 

@@ -251,6 +251,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
         "down": [],
         "flapping": [],
         "databasesDown": [],
+        "storageProblems": [],
         "inMaintenance": [],
     }
     table = etcd_cli("health")

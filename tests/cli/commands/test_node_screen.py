@@ -23,7 +23,7 @@ WIDE = ["ADDRESS", "INSTANCE", "FLAPPING", "RECORD"]
 KEYS = [
     "id", "host", "state", "labels", "live", "liveSince", "version", "owners", "condition", "joinedAt", "generation",
     "lag", "cacheAgeSeconds", "agentAddress", "instance", "flapping", "interruptions", "schemaVersion", "downSince",
-    "databaseProblem", "usesGate", "maintenanceUntil", "maintenanceReason", "damagedShards",
+    "databaseProblem", "usesGate", "maintenanceUntil", "maintenanceReason", "damagedShards", "storageProblems",
 ]  # fmt: skip
 
 

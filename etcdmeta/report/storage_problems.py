@@ -1,0 +1,38 @@
+"""The nodes whose storage hangs or is full, as items and as words."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from etcdmeta.model.entities import StorageProblem
+from etcdmeta.report.items import Id, Item, OptionalTime
+from etcdmeta.report.text import list_some
+
+
+class StorageProblemItem(Item):
+    """What a node reports about its storage. The node stays live.
+
+    - ``kind``: hangs, or full.
+    - ``summary``: the same in a few words. ``detail``: what the node has observed; it may be empty.
+    - ``since``: by the node's clock.
+    """
+
+    node_id: Id
+    kind: str
+    summary: str
+    detail: str
+    since: OptionalTime
+
+
+def make_storage_problem_items(problems: Mapping[int, Sequence[StorageProblem]]) -> list[StorageProblemItem]:
+    """``problems``: those of each node, by its id."""
+    return [StorageProblemItem.of(problem, node_id=node_id) for node_id in problems for problem in problems[node_id]]
+
+
+def name_storage_problems(problems: Mapping[int, Sequence[StorageProblem]]) -> list[str]:
+    """One phrase for each kind: ``storage hangs: n2``, ``disk full: n1, n3``."""
+    nodes: defaultdict[str, list[str]] = defaultdict(list)
+    for item in make_storage_problem_items(problems):
+        nodes[item.summary].append(f"n{item.node_id}")
+    return [f"{summary}: {list_some(names)}" for summary, names in nodes.items()]
