@@ -25,13 +25,17 @@ def stack():
 
 @pytest.fixture
 def start_agent(etcd_cluster, etcd_store, tmp_path, stack):
-    """Starts the agent of a new node. ``through``: the address of an agent to which it delegates."""
+    """Starts the agent of a new node. ``through``: the address of an agent to which it delegates.
 
-    def start(through=None):
+    ``endpoints``: another way to etcd.
+    """
+
+    def start(through=None, endpoints=None):
         lease = PortLease("127.0.0.1", 2)
         stack.callback(lease.release)
         host, listen = (f"127.0.0.1:{port}" for port in lease.ports)
-        source = {"join": (through,), "delegate": True} if through else {"endpoints": tuple(etcd_cluster.endpoints)}
+        direct = {"endpoints": tuple(endpoints or etcd_cluster.endpoints)}
+        source = {"join": (through,), "delegate": True} if through else direct
         options = {"cluster": etcd_store.cluster_name, "services": (), "timeout": 30, "ttl": 60, **source}
         return stack.enter_context(Agent(AgentConfig(data_dir=tmp_path / host, host=host, listen=listen, **options)))
 

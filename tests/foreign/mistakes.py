@@ -6,7 +6,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import NamedTuple
 
 from tests.foreign.checked_node import CheckedNode
-from tests.foreign.node import Node, Refusal, ask, decode_pages, keep_newest, read_database, read_shard
+from tests.foreign.node import Node, Refusal, ask, decode_pages, keep_newest
 
 
 def without_gate(ticket):
@@ -111,27 +111,27 @@ class IgnoresSilentOwners(MarkAcknowledges):
 
 
 class ReadsByItsOwnMap(Node):
-    def read(self, database):
+    def read(self, database, **_):
         if not self.map.default_groups(database)[1]:
             self.call_and_wait("CurrentVersion")
-        return read_database(self.map, database)
+        return self.read_database(self.map, database)
 
 
 class ReadsOnlyItsOwnFiles(Node):
-    def read(self, database):
+    def read(self, database, **_):
         self.call_and_wait("CurrentVersion")
         groups = self.map.default_groups(database)[1]
         return [row for group in groups for shard in group.shards for row in self.rows(shard.id)]
 
 
 class ReadSkipsSilentShards(Node):
-    def read(self, database):
+    def read(self, database, **_):
         self.call_and_wait("CurrentVersion")
         rows = []
         for group in self.map.default_groups(database)[1]:
             for shard in group.shards:
                 with suppress(Refusal):
-                    rows += read_shard(self.map, group, shard)
+                    rows += self.read_shard(self.map, group, shard)
         return rows
 
 

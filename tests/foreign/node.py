@@ -8,12 +8,15 @@ It does what every node must do. `checked_node.py` adds the optional part: damag
 
 import fcntl
 import json
+import math
 import os
 import re
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from collections import defaultdict
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import resources
@@ -27,7 +30,11 @@ from grpc_tools import protoc
 
 SECONDS = 30
 SEND_SECONDS = 5
-"""An owner that does not answer a write within this time is marked."""
+"""An owner is marked if it stores nothing for this time after its peers have stored the points."""
+FAR_BEHIND_FACTOR = 10
+READ_PATIENCE_SECONDS = 0.5
+STALL_MEMORY_SECONDS = 10
+MAX_EXTRA_READS = 4
 PAUSE = 0.05
 KEPT_CLASSES = []
 EXCLUSIVE = ("drop", "salvage")
@@ -52,6 +59,53 @@ class Point(NamedTuple):
     field: str = "v"
     value: str = "1"
     version: int = 0
+
+
+class Progress(NamedTuple):
+    """When a node last stored points of this router, and how long its peers needed for all that it has stored."""
+
+    at: float = 0
+    peer_seconds: float = 0
+
+
+@dataclass
+class Send:
+    """The points of one shard on their way to one owner."""
+
+    node_id: int
+    ticket: str
+    progress_before: Progress
+    began_at: float
+    behind_since: float = math.inf
+    """When a serving owner had stored the same points."""
+    answer: Future = None
+
+    @property
+    def is_stored(self):
+        return self.answer.done() and self.answer.exception() is None
+
+
+class Write:
+    """What a write remembers from one round to the next."""
+
+    def __init__(self):
+        self.deadline = time.monotonic() + SECONDS
+        self.sends = {}
+        self.refused_tickets = set()
+
+
+def in_thread(work, *arguments):
+    """Returns a future. No pool limits the threads, because a silent node would soon occupy all of them."""
+    future = Future()
+
+    def run():
+        try:
+            future.set_result(work(*arguments))
+        except Exception as error:  # noqa: BLE001 - the future has it
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
 
 
 # --- Connect
@@ -149,6 +203,8 @@ class Node:
     def __init__(self, service, agent, host, folder, *, shard_files="UNKNOWN", handler=None):
         self.folder, self.map, self.running = folder, None, []
         self.lock, self.disk, self.stopped = threading.Condition(), threading.Lock(), threading.Event()
+        self.progress, self.stalled_at = defaultdict(Progress), {}
+        self.extra_reads = threading.Semaphore(MAX_EXTRA_READS)
         self.channel = grpc.insecure_channel(agent)
         self.call = connect(service, self.channel)
         folder.mkdir(exist_ok=True)
@@ -204,14 +260,14 @@ class Node:
     # --- The router
 
     def write(self, database, *points):
-        deadline, refused = time.monotonic() + SECONDS, set()
-        while points := self.write_round(used := self.map, database, points, refused):
-            if time.monotonic() > deadline:
+        write = Write()
+        while points := self.write_round(used := self.map, database, points, write):
+            if time.monotonic() > write.deadline:
                 raise Refusal("NOT_ACKNOWLEDGED")
             with self.lock:
                 self.lock.wait_for(lambda: self.map is not used, PAUSE)
 
-    def write_round(self, used, database, points, refused):
+    def write_round(self, used, database, points, write):
         """Returns the points that are not acknowledged yet."""
         groups, by_shard = used.default_groups(database)[1], {}
         for point in points:
@@ -224,31 +280,76 @@ class Node:
         remaining = []
         for (group_id, index), its_points in by_shard.items():
             group = used.groups[group_id]
-            if not self.write_shard(used, group, group.shards[index], its_points, refused):
+            if not self.write_shard(used, group, group.shards[index], its_points, write):
                 remaining += its_points
         return remaining
 
-    def write_shard(self, used, group, shard, points, refused):
+    def write_shard(self, used, group, shard, points, write):
         """Whether the points are acknowledged."""
-        rows = [(p.time, series_key(p.measurement, p.tags).decode(), p.field, p.version, p.value) for p in points]
-        serving, failed = [], []
-        for owner in self.write_set(shard):
-            ticket = used.ticket(group, shard, owner.node_id)
-            try:
-                self.send(used, group, shard, owner, rows)
-                serving += [owner.node_id] if owner.serves else []
-            except FAILURES as error:
-                if str(error) in ("CLUSTER_RESTORED", "POINTS_REFUSED"):
-                    raise
-                failed.append((owner, ticket, str(error)))
-        for owner, ticket, reason in failed:
+        rows = tuple((p.time, series_key(p.measurement, p.tags).decode(), p.field, p.version, p.value) for p in points)
+        owners = self.write_set(shard)
+        sends = {owner.node_id: self.begin_send(used, group, shard, owner, rows, write) for owner in owners}
+        self.await_sends(sends, [owner.node_id for owner in owners if owner.serves], write.deadline)
+        stored = {node_id for node_id, send in sends.items() if send.is_stored}
+        serving = [owner.node_id for owner in owners if owner.serves and owner.node_id in stored]
+        failed = [(owner, self.find_fault(sends[owner.node_id])) for owner in owners if owner.node_id not in stored]
+        for _, reason in failed:
+            if reason in ("CLUSTER_RESTORED", "POINTS_REFUSED"):
+                raise Refusal(reason)
+        for owner, reason in failed:
+            ticket = sends[owner.node_id].ticket
             with suppress(grpc.RpcError):
-                if reason == "STALE_ROUTE" and ticket not in refused:
+                if reason == "STALE_ROUTE" and ticket not in write.refused_tickets:
                     self.call_and_wait("CurrentVersion")
-                    refused.add(ticket)
-                elif serving:
+                    write.refused_tickets.add(ticket)
+                elif reason and serving:
                     self.mark(shard, owner, serving[0])
         return bool(serving) and not failed
+
+    def begin_send(self, used, group, shard, owner, rows, write):
+        """A send of an earlier round counts if it has the same token, and has not failed."""
+        key = used.version.epoch, shard.id, shard.token, owner.node_id, rows
+        send = write.sends.get(key)
+        if send is None or (send.answer.done() and not send.is_stored):
+            ticket = used.ticket(group, shard, owner.node_id)
+            send = write.sends[key] = Send(owner.node_id, ticket, self.progress[owner.node_id], time.monotonic())
+            send.answer = in_thread(self.run_send, send, used, group, shard, owner, rows)
+        return send
+
+    def run_send(self, send, *arguments):
+        self.send(*arguments)
+        with self.lock:
+            now = time.monotonic()
+            peer_seconds = min(send.behind_since, now) - send.began_at
+            self.progress[send.node_id] = Progress(now, self.progress[send.node_id].peer_seconds + peer_seconds)
+
+    def await_sends(self, sends, serving_ids, deadline):
+        while time.monotonic() < deadline:
+            if any(sends[node_id].is_stored for node_id in serving_ids):
+                for send in sends.values():
+                    send.behind_since = min(send.behind_since, time.monotonic())
+            awaited = [send.answer for send in sends.values() if not (send.answer.done() or self.is_overdue(send))]
+            if not awaited:
+                return
+            wait(awaited, PAUSE, FIRST_COMPLETED)
+
+    def is_overdue(self, send):
+        """Whether the owner is silent, or far behind its peers. It is neither while all of them are slow."""
+        now, progress = time.monotonic(), self.progress[send.node_id]
+        lag = now - send.behind_since
+        is_silent = now - progress.at >= SEND_SECONDS
+        is_far_behind = lag > FAR_BEHIND_FACTOR * (progress.peer_seconds - send.progress_before.peer_seconds)
+        return lag >= SEND_SECONDS and (is_silent or is_far_behind)
+
+    def find_fault(self, send):
+        """Why the owner cannot store the points. Empty if it may still do so."""
+        if not send.answer.done():
+            return "it is silent" if self.is_overdue(send) else ""
+        try:
+            send.answer.result()
+        except FAILURES as error:
+            return str(error) or "it has failed"
+        return ""
 
     def send(self, used, group, shard, owner, rows):
         ask(used.nodes[owner.node_id].host, "write", used.ticket(group, shard, owner.node_id), json.dumps(rows))
@@ -260,10 +361,56 @@ class Node:
         mark = {"shard_id": shard.id, "attempt": owner.attempt, "stored_on": stored_on}
         self.call_and_wait("MarkOwner", node_id=owner.node_id, marks=[mark], reason="missed writes")
 
-    def read(self, database):
-        """The rows of all times."""
-        self.call_and_wait("CurrentVersion")
-        return read_database(self.map, database)
+    def read(self, database, *, consistent=True):
+        """The rows of all times. Unless it is ``consistent``, the read needs no etcd, and may miss rows."""
+        if consistent:
+            self.call_and_wait("CurrentVersion")
+        return self.read_database(self.map, database)
+
+    def read_database(self, used, database):
+        policy, groups = used.default_groups(database)
+        if policy is None:
+            raise Refusal("DATABASE_NOT_FOUND")
+        if policy.incomplete:
+            raise Refusal("SHARD_UNAVAILABLE")
+        shards = [(group, shard) for group in groups for shard in group.shards]
+        return keep_newest(row for group, shard in shards for row in self.read_shard(used, group, shard))
+
+    def read_shard(self, used, group, shard):
+        def rank(owner):
+            has_stalled = time.monotonic() - self.stalled_at.get(owner.node_id, -math.inf) < STALL_MEMORY_SECONDS
+            return has_stalled, owner.damaged, used.nodes[owner.node_id].down
+
+        def read_from(node_id):
+            return decode_pages(ask(used.nodes[node_id].host, "read", used.ticket(group, shard, node_id)))
+
+        spare = [owner.node_id for owner in sorted(shard.owners, key=rank) if owner.serves]
+        asked = {}
+        while spare or asked:
+            is_extra = bool(asked)
+            if spare and (not is_extra or self.extra_reads.acquire(blocking=False)):
+                node_id = spare.pop(0)
+                asked[node_id] = in_thread(read_from, node_id)
+                if is_extra:
+                    asked[node_id].add_done_callback(lambda _: self.extra_reads.release())
+            wait(asked.values(), READ_PATIENCE_SECONDS, FIRST_COMPLETED)
+            if (rows := self.take_first_answer(asked)) is not None:
+                return rows
+        raise Refusal("SHARD_UNAVAILABLE")
+
+    def take_first_answer(self, asked):
+        """None if no owner has sent its rows yet. Removes the owners that have failed."""
+        overtaken = []
+        for node_id, answer in list(asked.items()):
+            if not answer.done():
+                overtaken.append(node_id)
+                continue
+            del asked[node_id]
+            with suppress(*FAILURES):
+                rows = answer.result()
+                self.stalled_at.update(dict.fromkeys(overtaken, time.monotonic()))
+                return rows
+        return None
 
     # --- The gate
 
@@ -415,15 +562,6 @@ def must_wait(request, other):
     )
 
 
-def read_database(used, database):
-    policy, groups = used.default_groups(database)
-    if policy is None:
-        raise Refusal("DATABASE_NOT_FOUND")
-    if policy.incomplete:
-        raise Refusal("SHARD_UNAVAILABLE")
-    return keep_newest(row for group in groups for shard in group.shards for row in read_shard(used, group, shard))
-
-
 def keep_newest(rows):
     """For each key the row with the greatest version and value, in the order of the keys."""
     newest = {}
@@ -432,19 +570,11 @@ def keep_newest(rows):
     return list(newest.values())
 
 
-def read_shard(used, group, shard):
-    for owner in sorted(shard.owners, key=lambda owner: owner.damaged):
-        if owner.serves and not (node := used.nodes[owner.node_id]).down:
-            with suppress(*FAILURES):
-                return decode_pages(ask(node.host, "read", used.ticket(group, shard, node.id)))
-    raise Refusal("SHARD_UNAVAILABLE")
-
-
 # --- HTTP between nodes
 
 
 def ask(host, use, ticket, body=None):
-    with closing(HTTPConnection(host, timeout=SEND_SECONDS if use == "write" else SECONDS)) as connection:
+    with closing(HTTPConnection(host, timeout=SECONDS)) as connection:
         connection.request("POST" if body else "GET", f"/shard/{use}?ticket={ticket}", body)
         response = connection.getresponse()
         if response.status not in (200, 204):
@@ -465,6 +595,7 @@ def decode_pages(body):
 
 class PeerHandler(BaseHTTPRequestHandler):
     def do_GET(self):
+        self.extra_headers = {}
         url, body = urlsplit(self.path), self.rfile.read(int(self.headers.get("Content-Length", 0)))
         try:
             answer, reason = self.answer(url.path, dict(parse_qsl(url.query)), body), ""
@@ -473,6 +604,8 @@ class PeerHandler(BaseHTTPRequestHandler):
         with suppress(ConnectionError):
             self.send_response_only(STATUSES.get(reason, 503) if reason else 200 if self.command == "GET" else 204)
             self.send_header("X-Reason", reason)
+            for name, value in self.extra_headers.items():
+                self.send_header(name, value)
             self.send_header("Content-Length", str(len(answer)))
             self.end_headers()
             self.wfile.write(answer)

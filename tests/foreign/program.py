@@ -40,7 +40,10 @@ class ClientHandler(PeerHandler):
             node.write(query["db"].encode(), *points)
             return b""
         if path == "/read":
-            rows = node.read(query["db"].encode())
+            consistent = query.get("consistent") != "false"
+            rows = node.read(query["db"].encode(), consistent=consistent)
+            if not consistent:
+                self.extra_headers["X-May-Be-Incomplete"] = "true"
             return "".join(f"{series} {field}={value} {at}\n" for at, series, field, _, value in rows).encode()
         return super().answer(path, query, body)
 

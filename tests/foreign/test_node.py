@@ -121,7 +121,7 @@ def test_it_routes_points_and_takes_over_a_hot_shard(etcd_cluster, etcd_store, s
             lagging = target.map
             store.begin_copy(shard.id, source.id, target.id)
             assert target.has_fetched.wait(foreign.SECONDS)
-            assert target.write_round(lagging, b"metrics", [point(0)], set()) == [point(0)]
+            assert target.write_round(lagging, b"metrics", [point(0)], foreign.Write()) == [point(0)]
             store.wait_for(lambda snapshot, node=target: snapshot.progress(shard.id, node.id).bytes_done)
             wait_for_more()
             target.may_finish.set()
