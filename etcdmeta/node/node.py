@@ -20,6 +20,7 @@ from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.access import PortAccess, check_own_certificate
 from etcdmeta.node.calls import LoopCalls, make_stopping_error
+from etcdmeta.node.full_disk import FullDiskWatch
 from etcdmeta.node.owner import GuardedShards, Pages
 from etcdmeta.node.peers import Peers
 from etcdmeta.node.reading import RowReader, TimeRange
@@ -230,7 +231,10 @@ class DatabaseNode(Agent):
     # --- The start and the shutdown
 
     async def _start(self) -> None:
-        shards = LocalShards(self._storage, self._report_damage)
+        disk = FullDiskWatch(self._storage.folder, self)
+        disk.start()
+        self._parts.callback(disk.close)
+        shards = LocalShards(self._storage, self._report_damage, reports=self, on_failure=disk.note_failure)
         self._parts.push_async_callback(self._close_storage, shards)
         # The port comes first, so that a node which nobody could reach does not join the cluster.
         certificates = await self._open_port()

@@ -1,85 +1,116 @@
-"""`LocalShards`: calls the author's storage from the node's event loop, one call for a shard at a time."""
+"""`LocalShards`: what a node does with its storage, in calls that are short enough to let writes pass between them."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
+import math
 import os
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, TypeVar
-from weakref import WeakValueDictionary
 
-from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
-from etcdmeta.model.times import MAX_TIME
+from etcdmeta.errors import ShardDamaged, ShardUnavailable
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.checked_storage import CheckedStorage
 from etcdmeta.node.digests import Comparison, RowDigest
+from etcdmeta.node.full_disk import ProblemReports
+from etcdmeta.node.hangs import Call
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, compute_checksum, key_before
-from etcdmeta.node.salvage import read_valid_page, salvage
+from etcdmeta.node.salvage import Steps, read_valid_page, salvage
+from etcdmeta.node.scan_end import ScanEnd
+from etcdmeta.node.slices import RangeSlices
 from etcdmeta.node.storage import ShardStorage
-from etcdmeta.node.threads import StorageThreads
-
-log = logging.getLogger("etcdmeta.node")
-
-T = TypeVar("T")
+from etcdmeta.node.storage_calls import StorageCalls
+from etcdmeta.node.turns import Purpose
+from etcdmeta.store.cache_file import sync_folder
 
 PAGE_ROWS = 2000
-_MAX_THREADS = 32
-_LOG_INTERVAL_SECONDS = 60.0
-"""How often the same kind of failure is logged, whichever shards it concerns."""
-_MIN_LOOK_SECONDS = 10.0
+LONG_CALL_SECONDS = 300.0
+"""The extra time for calls that may work on a whole shard at once: a drop, and a step of a salvage."""
+MIN_LOOK_SECONDS = 10.0
 _SHARDS_PER_SECOND = 1000
-"""With many shards, the search for vanished files pauses for longer, because it lists them all."""
+"""With many shards, a listing may take longer, and the search for vanished files pauses for longer."""
+_SLOWEST_BYTES_PER_SECOND = 1_000_000
+"""A merge of large values gets the extra time that they would need at this speed."""
 
 
 class LocalShards:
     """Belongs to one event loop. Its methods raise only `ShardUnavailable` and `PointsRefused`.
 
-    ``on_damage`` gets the id of each shard that turns out to be damaged, and the reason. It runs in a thread.
+    ``on_damage`` gets the id of each shard that turns out to be damaged, and the reason. ``on_failure`` is called for
+    any other error of the storage. Both run in a thread. ``reports`` learns whether the storage hangs.
     """
 
-    def __init__(self, storage: ShardStorage, on_damage: Callable[[int, str], None]) -> None:
+    def __init__(
+        self,
+        storage: ShardStorage,
+        on_damage: Callable[[int, str], None],
+        *,
+        reports: ProblemReports | None = None,
+        on_failure: Callable[[], None] = lambda: None,
+    ) -> None:
         self._checked = CheckedStorage(storage, on_damage)
-        self._threads = StorageThreads(_MAX_THREADS)
-        self._closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
-        self._next_log_times: dict[tuple[str, type], float] = {}
-        """By the method of the storage and the type of its error."""
+        self._calls = StorageCalls(reports, on_failure)
+        self._newest_times: dict[int, int] = {}
+        """By shard id, the greatest time of a row that this process has stored."""
+        self._stored_at: dict[int, float] = {}
+        self._last_stored_at = -math.inf
+        self._salvages: dict[int, Steps] = {}
+        """Those that run or were interrupted. They have open files, so only a thread of the storage may close them."""
 
     def close(self) -> None:
         """All methods fail from now on, also those that are waiting. Calls of the storage that are running continue."""
-        self._closed.set_result(None)
-        self._threads.close()
+        self._calls.close()
 
     def join(self) -> None:
         """Blocks until no call of the storage is running. Any thread may call this after `close`."""
-        self._threads.join()
+        self._calls.join()
+
+    # --- Storing
 
     async def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
         """Gives the rows their checksums. Returns when they are durable."""
 
         def merge() -> None:
             checked = [Row(r.time, r.series, r.field, r.version, r.value, compute_checksum(r)) for r in rows]
-            self._checked.merge(shard_id, checked)
+            self._store(shard_id, checked)
 
         if rows:
-            await self._call(shard_id, "merge", merge)
+            await self._calls.run(_make_merge_call(shard_id, rows, Purpose.WRITE), merge)
 
     async def merge_copied(self, shard_id: int, rows: Sequence[Row]) -> None:
         """The rows keep the checksums of their source. One that has none gets none: it may have changed there."""
-        if rows:
-            await self._call(shard_id, "merge", partial(self._checked.merge, shard_id, rows))
+        for start in range(0, len(rows), PAGE_ROWS):  # a source in another language may send larger pages
+            page = rows[start : start + PAGE_ROWS]
+            call = _make_merge_call(shard_id, page, Purpose.BACKGROUND)
+            await self._calls.run(call, partial(self._store, shard_id, page))
 
-    def pages(self, shard_id: int, start: int, end: int) -> AsyncGenerator[list[Row], None]:
+    def stored_at(self, shard_id: int) -> float:
+        """When this process last stored rows in the shard, by ``time.monotonic()``. Minus infinity if it never did."""
+        return self._stored_at.get(shard_id, -math.inf)
+
+    def _store(self, shard_id: int, rows: Sequence[Row]) -> None:
+        self._checked.merge(shard_id, rows)
+        newest = max(row.time for row in rows)
+        self._newest_times[shard_id] = max(newest, self._find_newest_time(shard_id))
+        self._stored_at[shard_id] = self._last_stored_at = time.monotonic()
+
+    def _find_newest_time(self, shard_id: int) -> int:
+        return self._newest_times.get(shard_id, MIN_TIME)
+
+    # --- Reading
+
+    def pages(
+        self, shard_id: int, start: int, end: int, purpose: Purpose = Purpose.READ
+    ) -> AsyncGenerator[list[Row], None]:
         """The rows of a time range, in the order of their keys. Writes continue between the pages."""
-        return self._scan(shard_id, key_before(start), end)
+        return self._scan(Call("scan", shard_id, purpose), key_before(start), self.make_scan_end(shard_id, end))
 
     async def pages_between(self, shard_id: int, after: RowKey, last: RowKey | None) -> AsyncGenerator[list[Row], None]:
-        """Like `pages`, for the rows with ``after < key <= last``. None stands for the end of the shard."""
-        end = MAX_TIME if last is None else min(last.time + 1, MAX_TIME)
-        async with aclosing(self._scan(shard_id, after, end)) as pages:
+        """Like `pages` in the background, for the rows with ``after < key <= last``. None is the end of the shard."""
+        end = self.make_scan_end(shard_id, MAX_TIME if last is None else min(last.time + 1, MAX_TIME))
+        async with aclosing(self._scan(_make_background_scan(shard_id), after, end)) as pages:
             async for page in pages:
                 if last is None or page[-1].key < last:
                     yield page
@@ -88,132 +119,156 @@ class LocalShards:
                     yield rows
                 return
 
-    async def _scan(self, shard_id: int, start: RowKey, end: int) -> AsyncGenerator[list[Row], None]:
+    async def _scan(self, call: Call, start: RowKey, end: ScanEnd) -> AsyncGenerator[list[Row], None]:
+        def read_page(after: RowKey) -> list[Row]:
+            if after != start:
+                end.narrow()
+            rows = self._checked.scan(end.shard_id, after, end.time, PAGE_ROWS)
+            if not rows and after == start:
+                self._checked.check_not_emptied(end.shard_id)
+            return rows
+
         after = start
-        while rows := await self._call(shard_id, "scan", partial(self._checked.scan, shard_id, after, end, PAGE_ROWS)):
+        while rows := await self._calls.run(call, partial(read_page, after)):
             after = rows[-1].key
             yield rows
-        if after == start:
-            await self._call(shard_id, "scan", partial(self._checked.check_not_emptied, shard_id))
 
     async def valid_pages(self, shard_id: int) -> AsyncGenerator[list[Row], None]:
         """All rows of a shard that can be read and are intact. Damage is reported, and raises no error."""
-        read_page, after = partial(read_valid_page, self._checked, shard_id, limit=PAGE_ROWS), FIRST_KEY
-        while rows := await self._call(shard_id, "scan", partial(read_page, after)):
+        call, end, after = _make_background_scan(shard_id), self.make_scan_end(shard_id), FIRST_KEY
+
+        def read_page(after: RowKey) -> list[Row]:
+            end.narrow()
+            return read_valid_page(self._checked, shard_id, after, PAGE_ROWS)
+
+        while after.time < end.time and (rows := await self._calls.run(call, partial(read_page, after))):
             after = rows[-1].key
             yield rows
         if after == FIRST_KEY:
             with suppress(ShardDamaged):
-                await self._call(shard_id, "scan", partial(self._checked.check_not_emptied, shard_id))
+                await self._calls.run(call, partial(self._checked.check_not_emptied, shard_id))
+
+    def make_scan_end(self, shard_id: int, end: int = MAX_TIME) -> ScanEnd:
+        return ScanEnd(self._checked, shard_id, end, partial(self._find_newest_time, shard_id))
+
+    async def narrow(self, end: ScanEnd) -> None:
+        """See `ScanEnd.narrow`."""
+        if end.may_narrow:
+            await self._calls.run(_make_background_scan(end.shard_id), end.narrow)
+
+    # --- Comparing
 
     async def digest(
         self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool
     ) -> list[RowDigest]:
         """See `CheckedStorage.digest`. Creates the shard if it has never had rows."""
-        digest = partial(self._checked.digest, shard_id, after, counts, checks_rows=checks_rows)
-        return await self._call(shard_id, "scan", digest)
+        digests: list[RowDigest] = []
+        slices = RangeSlices(len(counts))
+        for part in slices:
+            start = digests[-1].last if digests else after
+            digest = partial(self._checked.digest, shard_id, start, counts[part], checks_rows=checks_rows)
+            digests += await self._calls.run(_make_background_scan(shard_id), slices.timed(digest))
+            if sum(each.rows for each in digests) < sum(counts[: part.stop]):  # the end of the shard
+                break
+        return digests
 
     async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
         """See `CheckedStorage.find_differences`."""
-        find = partial(self._checked.find_differences, shard_id, comparison, checks_rows=checks_rows)
-        return await self._call(shard_id, "scan", find)
+        differing: list[int] = []
+        slices = RangeSlices(len(comparison.digests))
+        for part in slices:
+            ranges = Comparison(comparison.start_of(part.start), comparison.digests[part])
+            find = partial(self._checked.find_differences, shard_id, ranges, checks_rows=checks_rows)
+            # The asker gets no answer before the last slice, and would take a long pause before each for silence.
+            call = _make_background_scan(shard_id)._replace(is_continued=part.start > 0)
+            differing += [part.start + index for index in await self._calls.run(call, slices.timed(find))]
+        return [*differing, len(comparison.digests)] if comparison.to_end else differing
+
+    # --- Removing
 
     async def salvage(self, shard_id: int, *, keeps_unchecked_rows: bool) -> None:
-        """Removes the damaged parts of a shard."""
-        steps = salvage(self._checked, shard_id, PAGE_ROWS, keeps_unchecked_rows=keeps_unchecked_rows)
-        async with self._lock(shard_id):
-            while await self._run("salvage", shard_id, partial(next, steps, True)) is None:
-                pass
+        """Removes the damaged parts of a shard. The gate must keep all requests away from it."""
+
+        def begin() -> None:
+            self._end_salvage(shard_id)
+            steps = salvage(self._checked, shard_id, PAGE_ROWS, keeps_unchecked_rows=keeps_unchecked_rows)
+            self._salvages[shard_id] = steps
+
+        def continue_salvage() -> bool:
+            has_more = False
+            try:
+                has_more = next(self._salvages[shard_id], True) is None
+            finally:
+                if not has_more:
+                    del self._salvages[shard_id]
+            return has_more
+
+        call = Call("salvage", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS)
+        await self._calls.run(call, begin)
+        while await self._calls.run(call, continue_salvage):
+            pass
+
+    def _end_salvage(self, shard_id: int) -> None:
+        if (steps := self._salvages.pop(shard_id, None)) is not None:
+            with suppress(OSError):  # it only closes and deletes a file that is no longer needed
+                steps.close()
 
     async def drop(self, shard_id: int) -> None:
-        await self._call(shard_id, "drop", partial(self._checked.drop, shard_id))
+        def drop() -> None:
+            self._end_salvage(shard_id)
+            self._checked.drop(shard_id)
+            self._newest_times.pop(shard_id, None)
+            self._stored_at.pop(shard_id, None)
+
+        await self._calls.run(Call("drop", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS), drop)
+
+    # --- The files as a whole
 
     async def list_ids(self) -> list[int]:
-        return sorted(await self._run("shards", None, self._checked.list_ids))
+        return sorted(await self._list(self._checked.list_ids))
 
     async def watch_files(self) -> None:
         """Looks at each shard once, and then for files that vanish, so that damage shows before a request finds it.
 
-        Runs until it is cancelled.
+        These calls also show that the storage hangs while nobody uses it. Runs until it is cancelled.
         """
         await self._check_all(self._checked.find_unopened)
         while True:
+            looked_at = time.monotonic()
             await self._check_all(self._checked.find_vanished)
-            await asyncio.sleep(max(_MIN_LOOK_SECONDS, self._checked.count_opened() / _SHARDS_PER_SECOND))
+            await asyncio.sleep(max(MIN_LOOK_SECONDS, self._estimate_listing_seconds()))
+            if self._last_stored_at < looked_at:
+                with suppress(ShardUnavailable):
+                    await self._calls.run(Call("fsync", None, Purpose.READ), self._touch_folder)
+
+    def _touch_folder(self) -> None:
+        """A listing comes from the memory of the kernel, so it works on a disk that takes no more writes."""
+        with suppress(OSError):  # only a hang matters here
+            os.utime(self._checked.storage.folder)
+            sync_folder(self._checked.storage.folder)
 
     async def _check_all(self, find: Callable[[], set[int]]) -> None:
         """Errors are in the log, and damage is reported."""
         with suppress(ShardUnavailable):
-            for shard_id in sorted(await self._run("shards", None, find), reverse=True):
+            for shard_id in sorted(await self._list(find), reverse=True):
                 with suppress(ShardUnavailable):
-                    await self._call(shard_id, "scan", partial(self._checked.check, shard_id))
+                    await self._calls.run(_make_background_scan(shard_id), partial(self._check, shard_id))
 
-    def _lock(self, shard_id: int) -> asyncio.Lock:
-        return self._locks.setdefault(shard_id, asyncio.Lock())
+    def _check(self, shard_id: int) -> None:
+        if shard_id not in self._salvages:  # between two steps of a salvage, the files are incomplete
+            self._checked.check(shard_id)
 
-    async def _call(self, shard_id: int, method: str, work: Callable[[], T]) -> T:
-        async with self._lock(shard_id):
-            return await self._run(method, shard_id, work)
+    async def _list(self, find: Callable[[], set[int]]) -> set[int]:
+        return await self._calls.run(Call("shards", None, Purpose.READ, self._estimate_listing_seconds()), find)
 
-    async def _run(self, method: str, shard_id: int | None, work: Callable[[], T]) -> T:
-        if self._closed.done():
-            raise _stopping()
-        call = self._threads.submit(lambda: self._explain_errors(method, shard_id, work))
-        result = asyncio.wrap_future(call)
-        try:
-            await self._wait_unless_closed(result)
-        except asyncio.CancelledError:
-            call.cancel()
-            # A thread cannot be interrupted. Until it ends, the caller must keep the shard's lock and stay in the gate,
-            # however often it is cancelled.
-            while not (result.done() or self._closed.done()):
-                with suppress(asyncio.CancelledError):
-                    await self._wait_unless_closed(result)
-            raise
-        finally:
-            result.cancel()  # otherwise asyncio would log an error that nobody has waited for
-        if result.cancelled():
-            raise _stopping()
-        return result.result()
-
-    async def _wait_unless_closed(self, result: asyncio.Future[Any]) -> None:
-        await asyncio.wait((result, self._closed), return_when=asyncio.FIRST_COMPLETED)
-
-    def _explain_errors(self, method: str, shard_id: int | None, work: Callable[[], T]) -> T:
-        try:
-            return work()
-        except PointsRefused:
-            raise
-        except ShardDamaged as error:  # the gate has logged it
-            message = f"shard {shard_id} is damaged: {error.message}"
-            remedy = f"`etcdmeta shard explain {shard_id}` shows how it heals"
-            raise ShardDamaged(message, value=shard_id, remedy=remedy) from error
-        except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
-            where = f"{method}()" if shard_id is None else f"{method}() of shard {shard_id}"
-            problem = f"the storage failed in {where}: {_describe(error)}"
-            if self._is_log_due(method, error):
-                log.exception("%s", problem, exc_info=not isinstance(error, EtcdMetaError))
-            if isinstance(error, ShardUnavailable):
-                raise
-            raise ShardUnavailable(problem, remedy="the log of its node has the details") from error
-
-    def _is_log_due(self, method: str, error: BaseException) -> bool:
-        """A failing disk must not flood the log."""
-        kind, now = (method, type(error)), time.monotonic()
-        if now < self._next_log_times.get(kind, now):
-            return False
-        self._next_log_times[kind] = now + _LOG_INTERVAL_SECONDS
-        return True
+    def _estimate_listing_seconds(self) -> float:
+        return self._checked.count_opened() / _SHARDS_PER_SECOND
 
 
-def _stopping() -> ShardUnavailable:
-    return ShardUnavailable("the node is stopping", remedy="use another owner")
+def _make_merge_call(shard_id: int, rows: Sequence[Row], purpose: Purpose) -> Call:
+    size = sum(len(row.series) + len(row.value) for row in rows)
+    return Call("merge", shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND)
 
 
-def _describe(error: BaseException) -> str:
-    """Leaves out foreign texts, which may contain secrets. Clients and all readers of the metadata see the result."""
-    if isinstance(error, EtcdMetaError):
-        return str(error)
-    if isinstance(error, OSError) and isinstance(error.errno, int) and error.errno > 0:
-        return os.strerror(error.errno)
-    return type(error).__name__
+def _make_background_scan(shard_id: int) -> Call:
+    return Call("scan", shard_id, Purpose.BACKGROUND)

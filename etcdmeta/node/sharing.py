@@ -3,30 +3,37 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import random
 import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import aclosing
 from typing import NamedTuple
 
+from etcdmeta.errors import NodeBusy
+from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.node.digests import RANGE_ROWS, Comparison, RowDigest
 from etcdmeta.node.peers import CannotCompare, Peers
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey
 from etcdmeta.node.shards import LocalShards
 from etcdmeta.replication import Destination
+from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.services.sharing import ShareJob, ShareResult
 
-SETTLE_SECONDS = 3.0
-"""A row that an owner still lacks after this time was not on its way: a router would have marked the owner."""
+SETTLE_SECONDS = DEFAULT_WRITE_TIMEOUT_SECONDS + 1.0
+"""A write may wait at a busy owner until its timeout. So only after this time, a row is known not to be on its way."""
+_RECHECK_SECONDS = 1.0
+_MAX_BUSY_PAUSE_SECONDS = 5.0
 _MAX_WAITING_PAGES = 20
 
 
 class _Page(NamedTuple):
-    """Consecutive rows of this node, and when they were read."""
+    """Consecutive rows of this node, and the latest time at which it can have stored any of them."""
 
     rows: list[Row]
     comparison: Comparison
-    read_at: float
+    stored_at: float
 
 
 class _Lacking(NamedTuple):
@@ -55,7 +62,8 @@ class RowSharing:
         async with aclosing(self._shards.valid_pages(self._job.shard_id)) as pages:
             async for rows in pages:
                 if self._job.compare_with:
-                    await self._share_page(_Page(rows, _describe(after, rows), time.monotonic()))
+                    stored_at = self._shards.stored_at(self._job.shard_id)
+                    await self._share_page(_Page(rows, _describe(after, rows), stored_at))
                 after = rows[-1].key
                 await self._job.report(len(rows))
         await self._repair_waiting_pages()
@@ -63,7 +71,7 @@ class RowSharing:
 
     async def _share_page(self, page: _Page) -> None:
         lacking = await self._compare(page)
-        if not any(each.rows for each in lacking.values()):
+        if not _any_rows(lacking):
             return
         if self._sent.total() or self._withheld.total():  # the copies are known to differ, so waiting shows nothing new
             await self._repair(lacking)
@@ -75,8 +83,16 @@ class RowSharing:
     async def _repair_waiting_pages(self) -> None:
         waiting, self._waiting = self._waiting, []
         for page in waiting:
-            await asyncio.sleep(page.read_at + SETTLE_SECONDS - time.monotonic())
-            await self._repair(await self._compare(page))
+            await self._repair(await self._compare_when_settled(page))
+
+    async def _compare_when_settled(self, page: _Page) -> dict[int, _Lacking]:
+        """Compares again until the owners have the rows, or until no write can still bring them."""
+        while True:
+            seconds_left = page.stored_at + SETTLE_SECONDS - time.monotonic()
+            lacking = await self._compare(page)
+            if seconds_left <= 0 or not _any_rows(lacking):
+                return lacking
+            await asyncio.sleep(min(seconds_left, _RECHECK_SECONDS))
 
     async def _repair(self, lacking: dict[int, _Lacking]) -> None:
         # One changed byte in a row without a checksum can make it win, and nothing shows which of two values is right.
@@ -90,7 +106,17 @@ class RowSharing:
                 else:
                     self._withheld[node_id] += 1
         for owner in self._job.send_to if to_send else ():
-            await self._peers.write(owner, list(to_send.values()))
+            await self._send(owner, list(to_send.values()))
+
+    async def _send(self, owner: Destination, rows: Sequence[Row]) -> None:
+        """Being busy is not a fault of the owner. The job is cancelled if this makes no progress for very long."""
+        for refusals in itertools.count(1):
+            try:
+                await self._peers.write(owner, rows)
+                return
+            except NodeBusy:
+                pause = backoff_delay(refusals, random.random(), first=0.2, maximum=_MAX_BUSY_PAUSE_SECONDS)
+            await asyncio.sleep(pause)
 
     async def _compare(self, page: _Page) -> dict[int, _Lacking]:
         """By the id of the node."""
@@ -115,6 +141,10 @@ class RowSharing:
             async for theirs in differences.pages:
                 _remove_known(lacking, theirs)
         return lacking
+
+
+def _any_rows(lacking: dict[int, _Lacking]) -> bool:
+    return any(each.rows for each in lacking.values())
 
 
 def _describe(after: RowKey, rows: Sequence[Row]) -> Comparison:

@@ -9,12 +9,14 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from etcdmeta.model.kept_files import find_owner
+from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.owner import Pages
 from etcdmeta.node.peers import CannotCompare, Peers
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, key_before
 from etcdmeta.node.shards import LocalShards
 from etcdmeta.node.sharing import RowSharing
+from etcdmeta.node.source_errors import blaming_source
 from etcdmeta.replication import Destination
 from etcdmeta.services.copying import CopyJob, ShardTransfer
 from etcdmeta.services.sharing import ShareJob, ShareResult
@@ -23,7 +25,6 @@ from etcdmeta.store import MetaStore
 T = TypeVar("T")
 
 _RANGES_PER_REQUEST = 64
-"""Writes to the shard wait while the storage computes the digests of one request."""
 
 
 class RowTransfer(ShardTransfer):
@@ -73,19 +74,40 @@ class RowTransfer(ShardTransfer):
         """The rows of the ranges in which the source differs. Empty pages show that the comparison makes progress."""
         source = Destination(job.source.node_id, job.source.host, job.ticket)
         try:
-            async with aclosing(self._describe_own_rows(job)) as comparisons:
+            async with aclosing(self._plan_comparisons(job)) as comparisons:
                 async for comparison in comparisons:
-                    async with self._peers.export_differences(source, comparison) as differences:
-                        async for rows in differences.pages:
-                            yield rows
+                    with blaming_source():
+                        async with self._peers.export_differences(source, comparison) as differences:
+                            async for rows in differences.pages:
+                                yield rows
                     yield []
         except CannotCompare:
-            async with aclosing(self._peers.export(source)) as pages:
-                async for rows in pages:
-                    yield rows
+            with blaming_source():
+                async with aclosing(self._peers.export(source)) as pages:
+                    async for rows in pages:
+                        yield rows
+
+    async def _plan_comparisons(self, job: CopyJob) -> AsyncGenerator[Comparison, None]:
+        """Together, the comparisons cover all keys.
+
+        Writes may append rows faster than they are compared. So as soon as the shard grows, the keys behind its
+        present end are compared, while there are few. That leaves a fixed amount of work.
+        """
+        end = self._shards.make_scan_end(job.shard.id)
+        async with aclosing(self._describe_own_rows(job)) as comparisons:
+            async for comparison in comparisons:
+                yield comparison
+                if comparison.to_end:
+                    return
+                if end.time == MAX_TIME:
+                    await self._shards.narrow(end)
+                    if end.time < MAX_TIME:
+                        yield Comparison(key_before(end.time), (), to_end=True)
+                if comparison.digests[-1].last.time >= end.time:
+                    return
 
     async def _describe_own_rows(self, job: CopyJob) -> AsyncGenerator[Comparison, None]:
-        """Together, the comparisons cover all keys. Each is computed while the source works on the previous one."""
+        """From the first key to the last. Each comparison is computed while the source works on the previous one."""
         upcoming = asyncio.ensure_future(self._describe_part(job, FIRST_KEY))
         try:
             while not (comparison := await upcoming).to_end:

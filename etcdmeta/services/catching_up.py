@@ -17,6 +17,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.gate_start import announce_gate
 from etcdmeta.services.copy_requests import RequestedCopies, RequestedCopy
+from etcdmeta.services.pace import CountWrites
 from etcdmeta.store import MetaStore
 
 log = logging.getLogger(__name__)
@@ -37,7 +38,8 @@ class CatchingUp:
 
     Shards that keep failing, as on a full disk, take turns until one succeeds, so that they do not flood the ledger.
 
-    ``damaged_shards`` returns those whose damaged parts the node has not removed yet. They must wait.
+    ``damaged_shards`` returns those whose damaged parts the node has not removed yet. They must wait. So must those
+    with a write in ``count_writes``: that write is stuck, and the next ones would be, too.
 
     Pass each publication to ``failed``, and then set ``changed``.
     """
@@ -51,8 +53,10 @@ class CatchingUp:
         at_once: int,
         monotonic: Callable[[], float],
         damaged_shards: Callable[[], Container[int]] = frozenset,
+        count_writes: CountWrites = dict,
     ) -> None:
         self._damaged_shards = damaged_shards
+        self._count_writes = count_writes
         self.failed = RequestedCopies(store, node_id, OwnerStatus.FAILED)
         self.changed = asyncio.Event()
         self._store = store
@@ -102,7 +106,7 @@ class CatchingUp:
         waiting = [copy for copy in self.failed.find_all() if copy.is_catch_up]
         failing = {copy.shard.id for copy in waiting if copy.owner(self._node_id).keeps_failing}
         is_turn_taken = self._turn[0] in failing | running and now < self._turn[1]
-        damaged, reasons = self._damaged_shards(), {}
+        damaged, being_written, reasons = self._damaged_shards(), self._count_writes(), {}
         for copy in sorted(waiting, key=lambda c: (1, c.since) if c.shard.id in failing else (0, -c.group.start)):
             shard_id = copy.shard.id
             _, next_try = self._tries.get(shard_id, (0, now))
@@ -110,7 +114,7 @@ class CatchingUp:
                 is_busy=is_busy,
                 has_damaged_parts=shard_id in damaged,
                 is_others_turn=is_turn_taken and shard_id in failing,
-                is_pausing=now < next_try,
+                is_pausing=now < next_try or shard_id in being_written,
             )
             reason = why_no_catch_up(snapshot, copy.shard, copy.owner(self._node_id), local)
             if reason is None:
@@ -131,9 +135,9 @@ class CatchingUp:
 
 
 def _choose_source(snapshot: Snapshot, copy: RequestedCopy) -> int:
-    """If possible, another one than at the last try."""
+    """If possible, one whose storage answers, and another one than at the last try."""
     sources = [owner.node_id for owner in copy.shard.intact_owners(snapshot)]
-    return min(sources, key=lambda source: (source == copy.source, random.random()))
+    return min(sources, key=lambda source: (snapshot.storage_hangs(source), source == copy.source, random.random()))
 
 
 class _ReasonLog:

@@ -20,25 +20,24 @@ import logging
 import random
 import threading
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Fenced, NotFound, ReadOnly, Refused, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.kept_files import MergeStep
+from etcdmeta.model.returning import find_returning_nodes
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.records import keys
 from etcdmeta.replication.marks import format_reason
-from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, make_destination
+from etcdmeta.replication.tickets import MERGE_TOKEN, make_destination
+from etcdmeta.services.agent_fence import AgentFence
 from etcdmeta.services.catching_up import CatchingUp
+from etcdmeta.services.copy_failure import SourceFailed, commit_failure, describe_failure
 from etcdmeta.services.copy_progress import ProgressReporter
 from etcdmeta.services.copy_requests import (
     CopyKey,
@@ -52,12 +51,29 @@ from etcdmeta.services.file_deletion import FileDeletion
 from etcdmeta.services.file_inventory import NodeFiles
 from etcdmeta.services.healing import DamageGate, Healing
 from etcdmeta.services.merging import ShardMerger
+from etcdmeta.services.pace import CountWrites, Pace
+from etcdmeta.services.shard_transfer import CopyJob, CopySource, ShardTransfer
 from etcdmeta.services.sharing import ShareJob, ShareResult, Sharing
 from etcdmeta.services.verifying import DEFAULT_VERIFY_EVERY_SECONDS, Verifying, check_period
 from etcdmeta.store import Fence, MetaStore, SystemClock
-from etcdmeta.store.agent_status import read_agent_statuses
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.operations import Clock
+
+__all__ = [
+    "DEFAULT_GRACE_SECONDS",
+    "DEFAULT_MAX_COPIES",
+    "DROP_INTERVAL_SECONDS",
+    "MAX_RETRY_DELAY_SECONDS",
+    "AgentFence",
+    "CopyJob",
+    "CopySource",
+    "Copying",
+    "DropGate",
+    "ShardTransfer",
+    "ShareJob",
+    "ShareResult",
+    "SourceFailed",
+]
 
 log = logging.getLogger(__name__)
 
@@ -65,46 +81,10 @@ DEFAULT_MAX_COPIES = 2
 DEFAULT_GRACE_SECONDS = 24 * 3600.0
 DROP_INTERVAL_SECONDS = 60.0
 MAX_RETRY_DELAY_SECONDS = 10.0
-_CALL_TIMEOUT_SECONDS = 3.0
-_NO_TICKET = Ticket(0, 0, 0, 0, 0, 0)
-"""For jobs that the tests of a database make. Every gate refuses it."""
+_CHECK_SOURCES_SECONDS = 1.0
+"""The time in which a source may return to etcd ends without any change of the metadata."""
 
-
-# --- What a database implements
-
-
-class CopySource(NamedTuple):
-    """The node to copy from: its id, its address, and the address of its agent, empty if it has none."""
-
-    node_id: int
-    host: str
-    agent: str
-
-
-@dataclass(eq=False)
-class CopyJob:
-    """One attempt to copy a shard to this node. Send ``ticket`` to the source, for `Gate.export`.
-
-    ``attempt`` is 0 in a merge after a restore. Then this node may be serving the shard.
-    """
-
-    shard: Shard
-    group: ShardGroup
-    source: CopySource
-    attempt: int
-    _report: Callable[[int | None, int | None], Awaitable[None]]
-    ticket: Ticket = _NO_TICKET
-
-    def __repr__(self) -> str:
-        return f"<CopyJob shard {self.shard.id} from node {self.source.node_id}, attempt {self.attempt}>"
-
-    async def report(self, done: int | None, total: int | None) -> None:
-        """Report how many bytes are copied, and how many there are in total. None if unknown.
-
-        This can be called as often as you like: the progress is written at most every 5 s. Raises `CopyCancelled` if
-        the copy was cancelled.
-        """
-        await self._report(done, total)
+_CopyReport = Callable[[int | None, int | None], Awaitable[None]]
 
 
 class _ObservedJob(CopyJob):
@@ -116,60 +96,6 @@ class _ObservedJob(CopyJob):
         if name in ("ticket", "__dict__", "__reduce_ex__"):  # `vars` and `copy.copy` take the ticket with the rest
             self.has_read_ticket = True
         return super().__getattribute__(name)
-
-
-class ShardTransfer(ABC):
-    """The code of the database that copies and deletes the files of shards.
-
-    All methods run in one asyncio loop, and several copies run concurrently.
-    """
-
-    @abstractmethod
-    async def copy(self, job: CopyJob) -> None:
-        """Copy all data of the shard. Return when they are safely stored, because then the node serves the shard.
-
-        There may be files left by an earlier attempt, which may have been interrupted at any point.
-
-        With a gate, add the data to what the node has. Never clear the shard: routers already write to it.
-
-        Any exception marks this owner as failed. Its text is stored as the reason, so it must not contain secrets. If
-        the copy is cancelled, this method is cancelled, too (`asyncio.CancelledError`).
-        """
-
-    @abstractmethod
-    async def drop(self, shard_id: int) -> None:
-        """Delete all data of the shard, if there is any. After an exception, this is tried again later."""
-
-    @abstractmethod
-    async def shards(self) -> Collection[int]:
-        """The ids of all shards that have files on this node, including incomplete copies."""
-
-    async def salvage(self, shard_id: int) -> None:  # noqa: B027 - it is optional
-        """Remove the damaged parts of a shard, and keep all data that is valid. Afterwards it must take writes.
-
-        This is called after `Gate.report_damage`, while the gate keeps all requests away from the shard. A copy then
-        brings what is missing. After an exception it is called again, and after a crash, too. By default it does
-        nothing, which suits only a database whose `copy` replaces the damaged parts.
-        """
-
-    async def share(self, job: ShareJob) -> ShareResult:
-        """Send the owners of a shard the valid rows that this node has and they lack. Writes continue meanwhile.
-
-        This method is optional, and needs a gate. With it, the node takes part in verification, hands over its files
-        before it deletes them, and notices an older image of its disk. The node may no longer own the shard.
-
-        Check all of the node's rows, also if there is no other owner. Raise an exception if an owner does not answer,
-        or refuses. Its text is shown to operators, so it must not contain secrets.
-        """
-        raise NotImplementedError
-
-    @property
-    def can_share(self) -> bool:
-        """Whether `share` is implemented."""
-        return type(self).share is not ShardTransfer.share
-
-
-# --- Following the metadata
 
 
 class DropGate(Protocol):
@@ -228,6 +154,8 @@ class Copying:
         check_period(verify_every)
         self._gate = gate
         self._damage_gate = _as_damage_gate(gate)
+        # The gate of a database in another process does not see its writes.
+        self._count_writes: CountWrites = getattr(gate, "count_writes", dict)
         self._store = store
         self._node_id = node_id
         self._transfer = transfer
@@ -237,7 +165,7 @@ class Copying:
         self._monotonic = monotonic
         # A transfer need not inherit from `ShardTransfer`, and so may lack its optional parts.
         can_share = self._damage_gate is not None and getattr(transfer, "can_share", False) is True
-        sharing = Sharing(store, node_id, transfer.share, self._find_damage) if can_share else None
+        sharing = Sharing(store, node_id, transfer.share, self._find_damage, self._count_writes) if can_share else None
         files = NodeFiles(
             store, node_id, transfer.shards, self._drop, self._reserve, self._require_fence, gate is not None, sharing
         )
@@ -252,7 +180,14 @@ class Copying:
         if gate is not None:
             self._merger = ShardMerger(files, self._deletion.inventory, self._merge, at_once)
             self._catching_up = CatchingUp(
-                store, node_id, self._requested_copies, self._commit, at_once, monotonic, self._damaged_shards
+                store,
+                node_id,
+                self._requested_copies,
+                self._commit,
+                at_once,
+                monotonic,
+                self._damaged_shards,
+                self._count_writes,
             )
         self._running: dict[CopyKey, asyncio.Task[None]] = {}
         self._reserved: set[int] = set()
@@ -319,7 +254,8 @@ class Copying:
                 if self._catching_up is not None:
                     self._catching_up.changed.set()
                 waiting = asyncio.ensure_future(self._changed.wait())
-                await asyncio.wait((waiting, *parts), return_when=asyncio.FIRST_COMPLETED)
+                timeout = _CHECK_SOURCES_SECONDS if self._running else None
+                await asyncio.wait((waiting, *parts), timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
                 waiting.cancel()
                 for part in parts:
                     if part.done():
@@ -353,7 +289,21 @@ class Copying:
         return shard_id in self._reserved or any(key[0] == shard_id for key in self._running)
 
     def _must_change(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
-        return is_useless(snapshot, copy, self._node_id) or replacement_source(snapshot, copy, self._node_id) != 0
+        return is_useless(snapshot, copy, self._node_id) or self._find_other_source(snapshot, copy) != 0
+
+    def _find_other_source(self, snapshot: Snapshot, copy: RequestedCopy) -> int:
+        """0 if the copy keeps its source."""
+        other_source = replacement_source(snapshot, copy, self._node_id)
+        return 0 if other_source and self._may_source_return(snapshot, copy) else other_source
+
+    def _may_source_return(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
+        """A lapsed lease says nothing about the source while this node, or all nodes, are just returning to etcd."""
+        source = copy.shard.owner(copy.source)
+        if source is None or not source.has_intact_copy or snapshot.storage_hangs(copy.source):
+            return False
+        if copy.source in find_returning_nodes(snapshot, self._clock.now()):
+            return True
+        return self._fence is not None and self._fence() is None
 
     def _on_copy_ended(self, key: CopyKey, task: asyncio.Task[None]) -> None:
         del self._running[key]
@@ -373,7 +323,7 @@ class Copying:
             log.info("node %d is being emptied, so it cancels the copy of shard %d", self._node_id, shard_id)
             await self._commit(CancelCopy(shard_id=shard_id, node_id=self._node_id, attempt=attempt))
             return
-        other_source = replacement_source(snapshot, copy, self._node_id)
+        other_source = self._find_other_source(snapshot, copy)
         if other_source:
             self._reporting_result.add(copy.key)
             await self._change_source(copy, other_source)
@@ -417,10 +367,8 @@ class Copying:
         elif reporter.cancelled is not None:
             log.info("%s", reporter.cancelled.message)
         else:
-            reason = format_reason(failure)
-            log.warning("copying shard %d, attempt %d, failed: %s", shard_id, attempt, reason)
-            command = FailOwner(shard_id=shard_id, node_id=self._node_id, reason=reason, attempt=attempt)
-            await self._commit(command)
+            log.warning("copying shard %d, attempt %d, failed: %s", shard_id, attempt, describe_failure(copy, failure))
+            await commit_failure(copy, self._node_id, failure, self._execute, self._commit)
 
     async def _commit_or_fail(self, report: ReportDamage, attempt: int) -> None:
         """An older agent refuses the report. The attempt must end all the same."""
@@ -432,9 +380,7 @@ class Copying:
     async def _change_source(self, copy: RequestedCopy, other_source: int) -> None:
         """End this attempt, and start a new one from the other source, unless a plan does so."""
         shard_id, attempt = copy.shard.id, copy.attempt
-        source = copy.shard.owner(copy.source)
-        is_damaged = source is not None and bool(source.damage)
-        reason = f"its source, node {copy.source}, is {'damaged' if is_damaged else 'gone'}"
+        reason = f"its source, node {copy.source}, {_describe_unusable_source(self._store.latest(), copy)}"
         fail = FailOwner(shard_id=shard_id, node_id=self._node_id, reason=reason, attempt=attempt)
         if is_copied_by_plan(self._store.latest(), copy, self._node_id):
             log.info("the copy of shard %d ends: %s; its plan starts a new attempt", shard_id, reason)
@@ -447,7 +393,16 @@ class Copying:
     def _make_job(self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter) -> _ObservedJob:
         source = _find_source(snapshot, copy.source)
         ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
-        return _ObservedJob(copy.shard, copy.group, source, copy.attempt, reporter.report, ticket)
+        return _ObservedJob(copy.shard, copy.group, source, copy.attempt, self._with_pace(reporter.report), ticket)
+
+    def _with_pace(self, report: _CopyReport) -> _CopyReport:
+        pace = Pace(self._count_writes)
+
+        async def report_and_yield(done: int | None, total: int | None) -> None:
+            await report(done, total)
+            await pace.yield_to_writes()
+
+        return report_and_yield
 
     async def _fetch(self, job: _ObservedJob) -> None:
         """The copy counts also without its ticket, because a correct transfer can make an equal one itself."""
@@ -467,7 +422,8 @@ class Copying:
         try:
             group, shard = snapshot.group_of_shard(step.shard_id), snapshot.shard(step.shard_id)
             ticket = make_destination(snapshot, group, shard, step.source).ticket._replace(token=MERGE_TOKEN)
-            await self._transfer.copy(CopyJob(shard, group, _find_source(snapshot, step.source), 0, _no_report, ticket))
+            source = _find_source(snapshot, step.source)
+            await self._transfer.copy(CopyJob(shard, group, source, 0, self._with_pace(_no_report), ticket))
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
             log.warning("merging shard %d from node %d failed: %s", step.shard_id, step.source, format_reason(error))
             return format_reason(error)
@@ -543,6 +499,13 @@ def _find_source(snapshot: Snapshot, node_id: int) -> CopySource:
     return CopySource(node_id, "" if node is None else node.host, "" if liveness is None else liveness.agent_address)
 
 
+def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:
+    source = copy.shard.owner(copy.source)
+    if source is not None and source.damage:
+        return "is damaged"
+    return "hangs" if snapshot.storage_hangs(copy.source) else "is gone"
+
+
 async def _no_report(_done: int | None, _total: int | None) -> None:
     """A merge counts its steps, not their bytes."""
 
@@ -569,49 +532,3 @@ def _cancel_once(task: asyncio.Task[None]) -> None:
     """Cancel the task if that has not been done yet. A second time would interrupt its clean-up."""
     if not task.cancelling():
         task.cancel()
-
-
-# --- The liveness of the node
-
-
-class AgentFence:
-    """The ``fence`` for `Copying` if the node's agent runs in another process on the same machine.
-
-    Each call asks the agent for the liveness record that it holds. The database must not take it from the metadata: if
-    another instance of the node is running, for example with a copied data directory, the record there may belong to
-    it.
-
-    Returns None while the agent does not answer, is not certain to be live, or belongs to another node or cluster.
-
-    - ``address``: ``host:port`` of the agent. Use an address that always means this machine, such as 127.0.0.1. A host
-      name could lead to a machine that replaced this one.
-    - ``ca``, ``cert``, ``key``: PEM files. With any of them, the connection uses TLS.
-    """
-
-    def __init__(
-        self,
-        store: MetaStore,
-        node_id: int,
-        address: str,
-        *,
-        ca: str | None = None,
-        cert: str | None = None,
-        key: str | None = None,
-    ) -> None:
-        self._store = store
-        self._node_id = node_id
-        self._address = address
-        self._tls = {"ca": ca, "cert": cert, "key": key}
-
-    def __call__(self) -> Fence | None:
-        status = read_agent_statuses([self._address], timeout=_CALL_TIMEOUT_SECONDS, **self._tls)[self._address]
-        if isinstance(status, EtcdMetaError):
-            log.info("the agent at %s did not answer whether node %d is live: %s", self._address, self._node_id, status)
-            return None
-        cluster = self._store.latest().cluster
-        if status.node_id != self._node_id or cluster is None or status.cluster_id != cluster.cluster_id:
-            log.warning("the agent at %s does not belong to node %d of this cluster", self._address, self._node_id)
-            return None
-        if not status.live_revision:
-            return None
-        return Fence(keys.liveness(self._node_id), status.live_revision, f"the liveness of node {self._node_id}")

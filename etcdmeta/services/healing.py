@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack
+from functools import partial
 from typing import Protocol, runtime_checkable
 
 from etcdmeta.commands.base import Command
@@ -28,6 +29,8 @@ from etcdmeta.services.file_inventory import NodeFiles, read_as_member
 
 log = logging.getLogger(__name__)
 
+LONG_SALVAGE_SECONDS = 300.0
+"""How long the other damaged shards wait for each salvage that runs. It may hang, and then never ends."""
 _CHECK_SECONDS = 0.2
 _MAX_DELAY_SECONDS = 30.0
 _MAX_REPORT_DELAY_SECONDS = 2.0
@@ -77,7 +80,9 @@ class Healing:
         """The epoch in which all shards were searched for recorded damage."""
         self._unhealed: set[int] = set()
         """Shards whose record may still say that this node's copy is damaged, whether or not the gate does."""
-        self._salvaging: int | None = None
+        self._salvaging: set[int] = set()
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+        """By shard id, the running work. There is more than one only if the others have taken very long."""
         self._is_agent_old = False
         self._failures: Counter[int] = Counter()
         self._next_tries: dict[int, float] = {}
@@ -93,6 +98,7 @@ class Healing:
         try:
             await asyncio.gather(*tasks)
         finally:
+            tasks += self._tasks.values()
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
@@ -124,7 +130,7 @@ class Healing:
         reports = [
             ReportDamage(shard_id=shard_id, node_id=files.node_id, reason=reason)
             for shard_id, reason in self._gate.damaged_shards().items()
-            if shard_id != self._salvaging and self._must_report(snapshot, shard_id)
+            if shard_id not in self._salvaging and self._must_report(snapshot, shard_id)
         ]
         for start in range(0, len(reports), _REPORTS_PER_COMMIT):
             try:
@@ -159,10 +165,22 @@ class Healing:
                 owned, unowned = await asyncio.to_thread(self._find_work)
                 pause = _pause_after(began)
                 for shard_id in sorted(owned, reverse=True):  # the newest data first
-                    await self._try(shard_id, self._heal(shard_id))
+                    await self._run_in_turn(shard_id, partial(self._heal, shard_id))
                 if unowned:
-                    await self._try(_UNOWNED, self._forget_those_without_files(unowned))
+                    await self._run_in_turn(_UNOWNED, partial(self._forget_those_without_files, unowned))
             await asyncio.sleep(pause)
+
+    async def _run_in_turn(self, shard_id: int, work: Callable[[], Awaitable[None]]) -> None:
+        """Returns when the work has ended, or has taken so long that the next shard may begin. Raises `StoreClosed`."""
+        self._forget_ended_tasks()
+        if shard_id not in self._tasks:
+            task = self._tasks[shard_id] = asyncio.ensure_future(self._try(shard_id, work))
+            await asyncio.wait([task], timeout=LONG_SALVAGE_SECONDS * len(self._tasks))
+            self._forget_ended_tasks()
+
+    def _forget_ended_tasks(self) -> None:
+        for shard_id in [shard_id for shard_id, task in self._tasks.items() if task.done()]:
+            self._tasks.pop(shard_id).result()
 
     def _find_work(self) -> tuple[list[int], list[int]]:
         """The damaged shards that can be salvaged now, and those that the node does not own."""
@@ -206,9 +224,9 @@ class Healing:
         is_recorded = bool(owner.damage) or self._is_agent_old  # otherwise the history would never show the damage
         return is_recorded and may_salvage(snapshot, shard, owner)
 
-    async def _try(self, shard_id: int, work: Awaitable[None]) -> None:
+    async def _try(self, shard_id: int, work: Callable[[], Awaitable[None]]) -> None:
         try:
-            await fail_if_cancelled_within(work)
+            await fail_if_cancelled_within(work())
         except StoreClosed:
             raise
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
@@ -234,11 +252,11 @@ class Healing:
             self._unhealed.add(shard_id)
             try:
                 async with self._gate.salvage(shard_id):
-                    self._salvaging = shard_id
+                    self._salvaging.add(shard_id)
                     log.info("removing the damaged parts of shard %d", shard_id)
                     await self._salvage(shard_id)
             finally:
-                self._salvaging = None
+                self._salvaging.discard(shard_id)
         if owner.damage_accepted:
             await self._commit(EndDamage(shard_id=shard_id, node_id=files.node_id, attempt=owner.attempt))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from etcdmeta.errors import EtcdMetaError, Refused, ShardUnavailable, StoreClosed
@@ -21,6 +21,8 @@ from etcdmeta.replication.gate_start import read_current
 from etcdmeta.replication.marks import format_reason, shorten_reason
 from etcdmeta.replication.tickets import Destination, make_destination
 from etcdmeta.services.cancellation import fail_if_cancelled_within
+from etcdmeta.services.pace import CountWrites, Pace
+from etcdmeta.services.stalls import StallWatch
 from etcdmeta.store import MetaStore
 
 log = logging.getLogger(__name__)
@@ -41,7 +43,8 @@ class ShareJob:
     - ``send_to``: all other owners that take writes. Their tickets pass `Gate.admit`. Send a row to all of them if any
       owner in ``compare_with`` lacks it, because a running copy may have passed that row already.
     - ``is_requested``: an operator has asked for this. Only then send rows that have no checksum.
-    - ``report``: await it after each few thousand rows, with their number. It pauses to throttle the work.
+    - ``report``: await it after each few thousand rows, with their number. It pauses to throttle the work,
+      and while writes are waiting. A job that does not report for five minutes is cancelled, and repeated later.
     """
 
     shard_id: int
@@ -81,11 +84,14 @@ class Sharing:
         node_id: int,
         share: Callable[[ShareJob], Awaitable[ShareResult]],
         find_damage: Callable[[int], str],
+        count_writes: CountWrites = dict,
     ) -> None:
         self._store = store
         self._node_id = node_id
         self._share = share
         self._find_damage = find_damage
+        self._count_writes = count_writes
+        self._stalls = StallWatch()
 
     async def share(
         self, shard_id: int, *, is_requested: bool = False, on_progress: OnProgress = _ignore_progress
@@ -111,8 +117,18 @@ class Sharing:
         return ShareOutcome(result, _describe_withheld(result))
 
     async def _run(self, job: ShareJob) -> ShareResult:
-        """A mistake in the transfer must not end `Copying`."""
-        result: object = await fail_if_cancelled_within(self._share(job))
+        """A mistake in the transfer must neither end `Copying` nor hold it up."""
+        pace = Pace(self._count_writes)
+
+        async def report(rows: int) -> None:
+            await pace.yield_to_writes()
+            await job.report(rows)
+            pace.resume()
+
+        async def share(watched_report: OnProgress) -> ShareResult:
+            return await self._share(replace(job, report=watched_report))
+
+        result: object = await fail_if_cancelled_within(self._stalls.run(job.shard_id, share, report))
         if not isinstance(result, ShareResult):
             raise TypeError(f"share() returned a {type(result).__name__} instead of a ShareResult")
         return result

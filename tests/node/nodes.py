@@ -56,6 +56,7 @@ class MemoryStorage(ShardStorage):
             return sorted(row for key, row in self._find(shard_id).items() if key > after and key.time < end)[:limit]
 
     def shards(self):
+        self.before.get("shards", lambda _: None)(None)
         return list(self.rows)
 
     def drop(self, shard_id):
@@ -75,12 +76,12 @@ class MemoryStorage(ShardStorage):
         self.before[method] = raise_error
 
     @contextmanager
-    def hold(self, method, *, after_calls=0):
+    def hold(self, method, *, after_calls=0, only_shard=None):
         """Calls of the method wait until the block ends. Yields an event that is set when the first one waits."""
         calls, reached, released = itertools.count(), threading.Event(), threading.Event()
 
-        def wait(_shard_id):
-            if next(calls) >= after_calls:
+        def wait(shard_id):
+            if only_shard in (None, shard_id) and next(calls) >= after_calls:
                 reached.set()
                 released.wait(4 * TIMEOUT)
 
@@ -129,7 +130,7 @@ class Node(DatabaseNode):
 
 
 class Site:
-    """A cluster. Its pages are small, and its routers are so patient that a busy machine causes no mark."""
+    """A cluster. Its pages are small, and its nodes are so patient that a busy machine causes no mark and no hang."""
 
     def __init__(self, endpoints, cluster, folder):
         self.endpoints, self.cluster, self.folder = tuple(endpoints), cluster, folder
@@ -138,6 +139,7 @@ class Site:
         self._resources = resources = ExitStack()
         resources.enter_context(patch("etcdmeta.node.shards.PAGE_ROWS", PAGE_ROWS))
         resources.enter_context(patch.dict(AsyncRouter.__init__.__kwdefaults__, send_timeout=TIMEOUT))
+        resources.enter_context(patch("etcdmeta.node.hangs.HANG_SECONDS", 4 * TIMEOUT))
         self.store = resources.enter_context(MetaStore.open(endpoints, cluster=cluster, timeout=TIMEOUT))
         self.store.init_cluster()
         self.background = resources.enter_context(ThreadPoolExecutor(8, "test"))

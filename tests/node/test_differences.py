@@ -213,9 +213,13 @@ def test_a_row_that_is_on_its_way_is_no_difference(site, monkeypatch):
     first, second = shard.owners
     late = second.storage.rows[shard.id].popitem()
 
-    async def let_it_arrive(_seconds):
-        second.storage.rows[shard.id].update([late])
+    pauses = itertools.count(1)
 
+    async def let_it_arrive(_seconds):
+        if next(pauses) == 3:  # as if it had waited at a busy owner
+            second.storage.rows[shard.id].update([late])
+
+    monkeypatch.setattr(sharing, "SETTLE_SECONDS", TIMEOUT)
     monkeypatch.setattr(sharing, "asyncio", Mock(sleep=let_it_arrive))
     result = admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT)
     assert (result.is_complete, result.differences) == (True, [])

@@ -1,0 +1,38 @@
+"""`Pace`: slows a copy or a verification down while writes are waiting on its node."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+
+CountWrites = Callable[[], Mapping[int, int]]
+"""See `Gate.count_writes`."""
+
+PAUSE_PER_WORK = 2.0
+MAX_PAUSE_SECONDS = 1.0
+_CHECK_SECONDS = 0.02
+
+
+class Pace:
+    """For one job. Its pauses are limited by the time that it has worked, so it makes progress under any load."""
+
+    def __init__(self, count_writes: CountWrites) -> None:
+        self._count_writes = count_writes
+        self._working_since = time.monotonic()
+
+    async def yield_to_writes(self) -> None:
+        """Returns at once if no write waits. Any event loop may call this."""
+        now = time.monotonic()
+        until = now + min(MAX_PAUSE_SECONDS, PAUSE_PER_WORK * (now - self._working_since))
+        while self._are_writes_waiting() and (left := until - time.monotonic()) > 0:
+            await asyncio.sleep(min(left, _CHECK_SECONDS))
+        self.resume()
+
+    def resume(self) -> None:
+        """Call it after any other pause, which must not count as work."""
+        self._working_since = time.monotonic()
+
+    def _are_writes_waiting(self) -> bool:
+        """A gate cannot see which writes wait. But of two in the same shard, one probably waits for the other."""
+        return any(count > 1 for count in self._count_writes().values())

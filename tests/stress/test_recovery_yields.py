@@ -1,0 +1,259 @@
+"""Catching up and verifying yield to writes, get to their end under any load, and do not wait for each other."""
+
+import asyncio
+import itertools
+import logging
+import secrets
+import threading
+from contextlib import ExitStack, closing, suppress
+from unittest.mock import Mock
+
+import pytest
+
+from etcdmeta import admin, errors
+from etcdmeta.commands.replication import Mark
+from etcdmeta.commands.verification import RequestVerification
+from etcdmeta.model.catch_up import NoCatchUp
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node import Row, slices, storage_calls
+from etcdmeta.node.digests import Comparison
+from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.shards import LocalShards
+from etcdmeta.node.write_queue import WriteQueue
+from etcdmeta.replication.marks import commit_marks
+from etcdmeta.replication.tickets import make_destination
+from etcdmeta.services import healing, pace, stalls
+from etcdmeta.services.copy_progress import ProgressReporter
+from tests.node.nodes import PAGE_ROWS, TIMEOUT, MemoryStorage, Site, make_points, times
+from tests.services.sharing_nodes import Cluster
+from tests.store.worlds import wait_until
+
+pytestmark = pytest.mark.xdist_group("recovery-yields")
+
+
+def make_rows(count, first=0, version=1):
+    return [Row(at, "cpu", "load", version, "1") for at in range(first, first + count)]
+
+
+# --- The calls of one storage
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.shards.PAGE_ROWS", PAGE_ROWS)
+    monkeypatch.setattr("etcdmeta.node.hangs.HANG_SECONDS", 4 * TIMEOUT)
+    storage = MemoryStorage(tmp_path)
+
+    async def run_with_shards(scenario):
+        with closing(LocalShards(storage, Mock())) as shards:
+            await asyncio.wait_for(scenario(shards, storage), TIMEOUT)
+
+    yield lambda scenario: asyncio.run(run_with_shards(scenario))
+    assert storage.overlaps == []
+
+
+@pytest.mark.parametrize("shard_of_copy", [1, 2])
+def test_writes_go_before_a_copy(run, monkeypatch, shard_of_copy):
+    monkeypatch.setattr(storage_calls, "MIN_YIELD_SECONDS", TIMEOUT)
+    stored = []
+
+    async def scenario(shards, storage):
+        merge = storage.merge
+        storage.merge = lambda shard_id, rows: (merge(shard_id, rows), stored.append(rows[0].time))
+        await asyncio.gather(
+            shards.merge(1, make_rows(1, first=1)),
+            shards.merge(1, make_rows(1, first=2)),
+            shards.merge_copied(shard_of_copy, make_rows(1, first=0)),
+            *(shards.merge(1, make_rows(1, first=at)) for at in (3, 4)),
+        )
+
+    run(scenario)
+    assert stored[:3] == [1, 2, 3]
+
+
+def test_background_calls_end_although_writes_always_wait(run):
+    async def scenario(shards, _storage):
+        async def keep_writing():
+            while True:
+                await shards.merge(1, make_rows(1))
+
+        writers = [asyncio.create_task(keep_writing()) for _ in range(4)]
+        await shards.merge_copied(1, make_rows(3 * PAGE_ROWS))
+        assert sum([len(page) async for page in shards.valid_pages(1)]) == 3 * PAGE_ROWS
+        assert not any(writer.done() for writer in writers)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("method", ["pages", "valid_pages"])
+def test_a_scan_ends_although_writes_append_faster(run, method):
+    async def scenario(shards, storage):
+        await shards.merge(1, make_rows(25))
+        storage.merge(1, make_rows(1, first=70))  # by an earlier process
+        seen, firsts = [], itertools.count(25, 2 * PAGE_ROWS)
+        async for page in shards.pages(1, MIN_TIME, MAX_TIME) if method == "pages" else shards.valid_pages(1):
+            seen += times(page)
+            assert len(seen) < 1000
+            await shards.merge(1, make_rows(2 * PAGE_ROWS, first=next(firsts)))
+        assert {*range(25), 70} <= set(seen)
+
+    run(scenario)
+
+
+def test_writes_pass_within_a_slow_comparison(run, monkeypatch):
+    monkeypatch.setattr(slices, "SLICE_SECONDS", 0)
+
+    async def scenario(shards, _storage):
+        await shards.merge(1, make_rows(59))
+        digests = await shards.digest(1, FIRST_KEY, [2] * 64, checks_rows=False)
+        assert [digest.last.time for digest in digests] == [*range(1, 58, 2), 58]
+        comparing = shards.find_differences(1, Comparison(FIRST_KEY, digests, to_end=True), checks_rows=False)
+        differing, _ = await asyncio.gather(comparing, shards.merge(1, make_rows(1, first=50, version=2)))
+        assert differing == [25, 30]
+
+    run(scenario)
+
+
+# --- Nodes from a storage
+
+
+@pytest.fixture(scope="module")
+def site(etcd_cluster, tmp_path_factory):
+    with closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site:
+        site.start_nodes(2, verify_every=None)
+        yield site
+
+
+def test_a_catch_up_ends_although_writes_append_faster(site, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.transfer.RANGE_ROWS", 2)
+    monkeypatch.setattr("etcdmeta.node.transfer._RANGES_PER_REQUEST", 4)
+    shard = site.create_shard(replicas=2, points=20)
+    source, target = shard.owners
+    site.store.fail_owner(shard.id, target.node_id, "away")
+    source.store.read_consistent()
+    source.write(shard.database, [*make_points(1, first=19, value="2"), *make_points(1, first=90)], timeout=TIMEOUT)
+    firsts = itertools.count(100, 30)
+
+    async def append(*_):
+        await source.write_async(shard.database, make_points(30, first=next(firsts)), timeout=TIMEOUT)
+
+    monkeypatch.setattr(ProgressReporter, "report", append)
+    site.store.begin_copy(shard.id, source.node_id, target.node_id)
+    shard.wait_until_all_serve()
+    assert target.storage.rows[shard.id] == source.storage.rows[shard.id]
+
+
+def test_a_busy_owner_is_no_finding(site, monkeypatch):
+    shard = site.create_shard(replicas=2, points=3)
+    first, second = shard.owners
+    second.storage.rows[shard.id].popitem()
+    refusals = [errors.NodeBusy("busy")]
+    monkeypatch.setattr("etcdmeta.node.sharing.SETTLE_SECONDS", 0)
+    monkeypatch.setattr(WriteQueue, "find_refusal", lambda _: refusals.pop() if refusals else None)
+    assert admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT).is_complete
+    assert (refusals, second.storage.rows[shard.id]) == ([], first.storage.rows[shard.id])
+
+
+# --- Databases with their own transfer
+
+
+@pytest.fixture
+def cluster(etcd_cluster, etcd_prefix, tmp_path):
+    cluster = Cluster(etcd_cluster.endpoints, etcd_prefix, tmp_path)
+    with cluster.resources:
+        yield cluster
+
+
+def admit_write(cluster, node, shard_id):
+    snapshot = cluster.store.read_consistent()
+    to = make_destination(snapshot, snapshot.group_of_shard(shard_id), snapshot.shard(shard_id), node.id)
+    return node.gate.admit(to.ticket)
+
+
+def wait_until_all_serve(cluster, shard_id):
+    cluster.store.wait_for(lambda now: all(owner.serves for owner in now.shard(shard_id).owners))
+
+
+@pytest.mark.parametrize("job_kind", ["copy", "share"])
+def test_a_report_pauses_while_writes_wait_at_the_gate(cluster, monkeypatch, job_kind):
+    monkeypatch.setattr(pace, "PAUSE_PER_WORK", 1e12)
+    monkeypatch.setattr(pace, "MAX_PAUSE_SECONDS", TIMEOUT)
+    shard, hot_shard, (one, two) = cluster.create_shard(1), cluster.create_shard(), cluster.nodes.values()
+    has_reported, count_writes, looks = threading.Event(), one.gate.count_writes, []
+
+    async def report(job):
+        def count_and_note():
+            looks.append(None)
+            return count_writes()
+
+        counting.side_effect = count_and_note
+        await (job.report(1, 1) if job_kind == "copy" else job.report(1))
+        has_reported.set()
+
+    one.gate.count_writes = counting = Mock(side_effect=count_writes)
+    setattr(one, "copy" if job_kind == "copy" else "before_share", report)
+    cluster.start(verify_every=None)
+    with ExitStack() as writes:
+        for _ in range(2):
+            writes.enter_context(admit_write(cluster, one, hot_shard))
+        if job_kind == "copy":
+            cluster.store.fail_owner(shard, one.id, "away")
+            cluster.store.begin_copy(shard, two.id, one.id)
+        else:
+            cluster.store.execute(RequestVerification(node_id=one.id, shard_ids=(shard,)))
+        wait_until(lambda: len(looks) > 5, "the job looks at the gate again and again")
+        assert not has_reported.is_set()
+    assert has_reported.wait(TIMEOUT)
+
+
+def test_no_catch_up_begins_while_a_write_is_stuck_in_the_gate(cluster, caplog):
+    caplog.set_level(logging.INFO, "etcdmeta.services.catching_up")
+    shard = cluster.create_shard()
+    one, two = cluster.start(verify_every=None)
+    with admit_write(cluster, one, shard):
+        commit_marks(cluster.store, one.id, [Mark(shard, 0, two.id)], "missed writes", lambda: None)
+        wait_until(lambda: NoCatchUp.PAUSE in caplog.text, "the shard waits")
+        assert cluster.store.read_consistent().shard(shard).last_attempt == 0
+    wait_until_all_serve(cluster, shard)
+
+
+def test_a_verification_that_hangs_lets_the_next_shard_begin(cluster, monkeypatch):
+    monkeypatch.setattr(stalls, "CHECK_SECONDS", 0.01)
+    stuck, other = cluster.create_shard(1), cluster.create_shard()
+    one, _ = cluster.start(verify_every=None)
+    released = threading.Event()
+    cluster.resources.callback(released.set)
+
+    async def hang_and_ignore_cancellation(job):
+        monkeypatch.setattr(stalls, "STALL_SECONDS", TIMEOUT)
+        while job.shard_id == stuck and not released.is_set():
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.01)
+
+    one.before_share = hang_and_ignore_cancellation
+    monkeypatch.setattr(stalls, "STALL_SECONDS", 0)
+    cluster.store.execute(RequestVerification(node_id=one.id, shard_ids=(stuck, other)))
+    cluster.store.wait_for(lambda _: (answer := one.record().answer) and answer.is_finished)
+    (finding,) = one.record().answer.findings
+    assert (finding.shard_id, one.shared) == (stuck, [other])
+    assert "no progress" in finding.problem
+
+
+def test_a_salvage_that_hangs_lets_the_next_shard_heal(cluster, monkeypatch):
+    monkeypatch.setattr(healing, "LONG_SALVAGE_SECONDS", 0.01)
+    stuck, other = cluster.create_shard(1), cluster.create_shard()
+    one, _ = cluster.start(verify_every=None)
+    hangs = threading.Event()
+
+    async def salvage(shard_id):
+        if shard_id == stuck:
+            hangs.set()
+            await asyncio.Event().wait()
+
+    one.salvage = salvage
+    one.gate.report_damage(stuck, "unreadable")
+    assert hangs.wait(TIMEOUT)
+    one.gate.report_damage(other, "unreadable")
+    wait_until(lambda: list(one.gate.damaged_shards()) == [stuck], "the other shard is salvaged")
+    cluster.store.read_consistent()
+    wait_until_all_serve(cluster, other)
