@@ -22,6 +22,7 @@ import pytest
 
 import etcdmeta
 from etcdmeta import MetaStore, admin, new_operation_id
+from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.backup.file import EPHEMERAL_PREFIXES
 from etcdmeta.commands.group_maintenance import ExpireShardGroups
 from etcdmeta.commands.subscription import CreateSubscription
@@ -30,6 +31,7 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.influxdb import decode
+from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.records import keys
 from etcdmeta.rpc.commands import COMMANDS, command_to_wire
 from tests.backup.sample_cluster import DAY, NOW, read_records
@@ -440,6 +442,16 @@ def test_agents_side_by_side(old, new):
             )
             assert {shard["health"] for shard in shards.json["items"]} == {"ok"}
             assert [node["version"] for node in nodes.json["items"]][1:] == [etcdmeta.__version__] * 2
+
+
+def test_its_agent_passes_a_storage_problem_on(old, new):
+    with old.agent("db-1") as older:
+        place = {"cluster": new.cluster, "join": (older.address,), "delegate": True}
+        with Agent(AgentConfig(new.directory / "db-2", "db-2:8088", "127.0.0.1:0", **place)) as newer:
+            newer.report_storage_problem(StorageProblemKind.FULL, "no space left")
+            newer.store.wait_for(lambda snapshot: snapshot.storage_problem(2), SECONDS)
+            (nodes,) = old.run("node list")
+            assert [node["condition"] for node in nodes.json["items"]] == ["live", "live"]
 
 
 def test_old_agents_that_delegate(release, old, new):

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.embedded import Cluster
+from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import Cli, validate
 from tests.cli.processes import Process
@@ -75,6 +78,21 @@ def test_watch_prints_changes_in_order(cluster_environ: dict[str, str], store: M
     for sentence in SENTENCES:
         position = watching.out.index(sentence, position) + len(sentence)
     assert "secret one" not in watching.out
+
+
+@pytest.mark.long
+def test_watch_prints_storage_problems(cluster_environ: dict[str, str], etcd_cluster: Cluster, tmp_path: Path) -> None:
+    place = {"endpoints": etcd_cluster.endpoints, "cluster": cluster_environ["ETCDMETA_CLUSTER"]}
+    with (
+        Agent(AgentConfig(tmp_path, "db-1:8088", "127.0.0.1:0", ttl=3600, **place)) as agent,
+        Process("watch", env=cluster_environ) as watching,
+    ):
+        assert watching.process.stderr is not None
+        watching.process.stderr.readline()
+        agent.report_storage_problem(StorageProblemKind.FULL, "no space left")
+        watching.read_until(r"disk full \(no space left\)\n")
+        agent.clear_storage_problem(StorageProblemKind.FULL)
+        watching.read_until('"disk full" has ended\n')
 
 
 def test_watch_as_json(cluster_environ: dict[str, str], store: MetaStore) -> None:
