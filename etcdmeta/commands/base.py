@@ -79,6 +79,11 @@ class ReservedIds:
         self._reserved = reserved or {}
         self._taken: dict[str, int] = {}
 
+    @property
+    def taken(self) -> Mapping[str, int]:
+        """How many ids of each kind were handed out."""
+        return self._taken
+
     def take(self, **counts: int) -> dict[str, tuple[int, ...]]:
         """Returns new ids of several kinds: ``take(group=1, shard=3)``.
 

@@ -10,16 +10,19 @@ from __future__ import annotations
 
 import secrets
 import threading
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from etcdmeta.cache.builder import TablesBuilder
 from etcdmeta.cache.continuity import IF_CLUSTER_WAS_LOST, find_emptied_cluster, ledger_key
 from etcdmeta.cache.diff import list_records
-from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, ReservedIds, check_size
+from etcdmeta.commands.base import Command, CommandContext, IdsNotReserved, PreparedTransaction, ReservedIds, check_size
 from etcdmeta.consensus.leased_key import Fence
-from etcdmeta.errors import NotInitialised, ReadOnly, RecordUnreadable, SchemaTooNew
+from etcdmeta.errors import EtcdMetaError, NotInitialised, ReadOnly, RecordUnreadable, SchemaTooNew
+from etcdmeta.model.epochs import ID_KINDS
 from etcdmeta.model.snapshot import Position, Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import SCHEMA_VERSION
@@ -27,6 +30,8 @@ from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import Compare, Delete, DeleteRange, Put, Read, Transaction, Write
 from etcdmeta.store.ledger import HistoryEntry, encode_entry, encode_generation
 from etcdmeta.store.operations import Operation, Outcome
+
+_MADE_UP_IDS = range(2**62, 2**63)
 
 
 def _new_locked_lock() -> threading.Lock:
@@ -153,7 +158,13 @@ def prepare_request(request: CommitRequest, snapshot: Snapshot, now: int) -> Pre
     """
     check_cluster_record(request, snapshot)  # first, so that no ids are reserved for a request that is refused
     commands = [operation.command for operation in request.operations]
-    transactions = prepare_commands(snapshot, commands, now, ReservedIds(request.ids))
+    try:
+        transactions = prepare_commands(snapshot, commands, now, ReservedIds(request.ids))
+    except IdsNotReserved as missing:
+        if len(commands) == 1:
+            raise
+        needed = Counter(missing.needed) | Counter(_count_needed_ids(snapshot, commands, now))
+        raise IdsNotReserved(needed) from None
     compares, writes = merge_transactions(transactions, request.command_names)
     if snapshot.unreadable:
         check_readable(snapshot.unreadable, compares, writes, request.command_names)
@@ -161,6 +172,14 @@ def prepare_request(request: CommitRequest, snapshot: Snapshot, now: int) -> Pre
         compares = (*compares, request.last_void)
     changes_records = any(transaction.changed for transaction in transactions)
     return PreparedRequest(request, transactions, compares, writes, request.ledger_keys(), changes_records)
+
+
+def _count_needed_ids(snapshot: Snapshot, commands: Sequence[Command], now: int) -> Mapping[str, int]:
+    """Tries the commands with made-up ids, so that one request to etcd reserves the ids for all of them."""
+    ids = ReservedIds(dict.fromkeys(ID_KINDS, _MADE_UP_IDS))
+    with suppress(EtcdMetaError):  # a command may name the real id of an earlier one, and its refusal comes again
+        prepare_commands(snapshot, commands, now, ids)
+    return ids.taken
 
 
 def prepare_commands(
