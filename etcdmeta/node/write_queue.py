@@ -15,8 +15,8 @@ from etcdmeta.replication.backlog import Backlog
 from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
 
 LOOK_SECONDS = 0.25
-MAX_WAITING_BYTES = 64_000_000
-"""Of rows on the wire."""
+MAX_WAITING_BYTES = 32_000_000
+"""Of rows on the wire. In memory they are several times as large."""
 _ROWS_PER_STEP = 500
 """A large write counts as several steps of progress. Otherwise a node would seem slow to the sender of a small one."""
 

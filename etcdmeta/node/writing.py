@@ -19,6 +19,8 @@ BATCH_BYTES = 1_000_000
 MAX_POINT_BYTES = 64_000_000
 """Of the texts in a point's rows. Even if JSON must escape each character, they stay below the limit of the wire."""
 _ROW_OVERHEAD_BYTES = 60
+_BATCH_THREADS = 2
+"""One large call must not hold up the small ones. More would only take the interpreter lock from the storage."""
 
 
 class PointPart(NamedTuple):
@@ -44,7 +46,7 @@ class PointWriter:
         self._router = router
         self._next_version = 0
         # The loop's default threads may all be inside `DatabaseNode.write`, and waiting for this work.
-        self._threads = ThreadPoolExecutor(thread_name_prefix="etcdmeta-batches")
+        self._threads = ThreadPoolExecutor(_BATCH_THREADS, thread_name_prefix="etcdmeta-batches")
 
     def close(self) -> None:
         self._threads.shutdown(wait=False)

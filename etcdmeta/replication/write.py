@@ -173,18 +173,21 @@ class Write(Generic[P]):
             self._monitor.excuse(unanswered, now - self._next_look_at)
         if all(map(self._monitor.is_overdue, unanswered)):
             return 0.0
-        if now - self._round_began_at >= _MIN_ROUND_SECONDS and any(map(self._needs_new_round, self._open_parts())):
+        if self._needs_new_round(now - self._round_began_at):
             return 0.0
         self._next_look_at = min(now + _LOOK_SECONDS, self.deadline)
         return self._next_look_at - now
 
-    def _needs_new_round(self, part: Part[P]) -> bool:
-        """False if the part is acknowledged, or only waits for owners that are at work."""
-        if part.is_stored:
+    def _needs_new_round(self, round_seconds: float) -> bool:
+        if round_seconds < _LOOK_SECONDS:
             return False
-        return not self._only_waits(part) or part.is_outdated(self._store.latest())
+        parts, latest = [part for part in self._open_parts() if not part.is_stored], self._store.latest()
+        if any(part.is_outdated(latest) for part in parts):
+            return True
+        return round_seconds >= _MIN_ROUND_SECONDS and not all(map(self._only_waits, parts))
 
     def _only_waits(self, part: Part[P]) -> bool:
+        """Whether all owners that have not stored the points are at work on them."""
         sends = part.sends.values()
         has_failure = any(send.error is not None or self._monitor.is_overdue(send) for send in sends)
         return not has_failure and not all(send.is_stored for send in sends)

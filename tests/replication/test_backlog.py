@@ -1,0 +1,71 @@
+"""When a backlog refuses writes, on a simulated clock."""
+
+from collections import deque
+
+import pytest
+
+from etcdmeta import errors
+from etcdmeta.replication.backlog import Backlog
+
+
+class Disk:
+    """Stores the writes of a backlog in their order."""
+
+    def __init__(self, **options):
+        self.now = 0.0
+        self.backlog = Backlog(monotonic=lambda: self.now, **options)
+        self.waiting = deque()
+
+    def add(self, count=1):
+        self.waiting.extend(self.backlog.add() for _ in range(count))
+
+    def store_one(self, seconds):
+        """Returns how long the write has taken."""
+        self.now += seconds
+        entry = self.waiting.popleft()
+        self.backlog.remove(entry, is_finished=True)
+        return self.now - entry.since
+
+
+@pytest.mark.parametrize("first_write_seconds", [0.25, 4.0])
+def test_twelve_clients_that_wait_for_a_slow_disk_are_never_refused(first_write_seconds):
+    disk = Disk()
+    disk.add(12)
+    for seconds in [first_write_seconds] + [0.25] * 100:
+        disk.store_one(seconds)
+        assert not disk.backlog.is_full()
+        disk.add()
+
+
+@pytest.mark.parametrize("seconds", [0.02, 0.25, 1.0])
+@pytest.mark.parametrize("load", [2, 4])
+def test_overload_keeps_the_disk_at_work_and_writes_within_their_timeout(load, seconds):
+    disk, latencies = Disk(), []
+    while disk.now < 120:
+        for _ in range(load):
+            if not disk.backlog.is_full():
+                disk.add()
+        latencies.append(disk.store_one(seconds))
+    assert max(latencies[len(latencies) // 2 :]) < 9
+    while disk.waiting:
+        disk.store_one(seconds)
+    assert not disk.backlog.is_full()
+
+
+def test_two_writes_that_take_very_long_keep_no_others_out():
+    disk = Disk()
+    disk.backlog.add()
+    disk.backlog.add()
+    for _ in range(20):
+        assert not disk.backlog.is_full()
+        disk.add()
+        disk.store_one(30)
+
+
+@pytest.mark.parametrize("limit", [{"max_writes": 1}, {"max_bytes": 100}])
+def test_hard_limits_hold_until_the_write_ends_in_any_way(limit):
+    backlog = Backlog(**limit)
+    backlog.require_room(7)
+    with pytest.raises(errors.NodeBusy, match="node 7 is busy"), backlog.holding(100):
+        backlog.require_room(7)
+    assert not backlog.is_full()

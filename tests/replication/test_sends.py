@@ -1,0 +1,102 @@
+"""Which owner is at fault for a send without an answer, on a simulated clock. The send timeout is 2 s."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from etcdmeta import errors
+from etcdmeta.replication import Destination, Ticket
+from etcdmeta.replication.sends import Send, SendMonitor
+
+
+class Owner:
+    """One node, as a router sees it."""
+
+    def __init__(self):
+        self.now = 0.0
+        self.monitor = SendMonitor(2.0, lambda: self.now)
+        self._calls = {}
+
+    def send(self, *, peers_need=None):
+        send = Send(Destination(1, "db-1:8088", Ticket(1, 1, 1, 1, 0, 0)), [], self.now)
+        if peers_need is not None:
+            send.behind_since = self.now + peers_need
+        self.monitor.add([send])
+        self._calls[send] = ExitStack()
+        self._calls[send].enter_context(self.monitor.calling(send))
+        return send
+
+    def store(self, send):
+        with self._calls.pop(send):
+            self.monitor.on_return(send, None)
+
+    def refuse(self, send):
+        with self._calls.pop(send):
+            raise errors.NodeBusy("busy")
+
+    def is_overdue_at(self, seconds, send):
+        self.now = seconds
+        return self.monitor.is_overdue(send)
+
+
+def test_nobody_is_overdue_while_no_peer_has_stored_the_points():
+    owner = Owner()
+    assert not owner.is_overdue_at(1000, owner.send())
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_owner_that_stores_nothing_is_overdue_one_timeout_after_its_peers(is_refused):
+    owner = Owner()
+    send = owner.send(peers_need=3)
+    if is_refused:
+        owner.refuse(send)
+    assert not owner.is_overdue_at(4.9, send)
+    assert owner.is_overdue_at(5, send)
+
+
+@pytest.mark.parametrize(
+    ("owner_needs", "peers_need", "is_marked"),
+    [(0.26, 0.25, False), (0.5, 0.1, False), (1.9, 1.0, False), (0.25, 0.005, True), (1.5, 0.1, True)],
+)
+@pytest.mark.parametrize("queue_is_of", ["this router", "other routers"])
+def test_long_queue_is_a_fault_only_if_the_owner_is_far_slower(queue_is_of, owner_needs, peers_need, is_marked):
+    owner = Owner()
+    ahead = [owner.send(peers_need=peers_need) for _ in range(30 if queue_is_of == "this router" else 0)]
+    send = owner.send(peers_need=peers_need)
+    owner.monitor.on_report(send.to, 0)
+    verdicts = []
+    for stored in range(1, 31):
+        verdicts.append(owner.is_overdue_at(stored * owner_needs, send))
+        if ahead:
+            owner.store(ahead.pop())
+        else:
+            owner.monitor.on_report(send.to, stored)
+    assert any(verdicts) == is_marked
+
+
+def test_reports_of_the_same_count_are_no_progress():
+    owner = Owner()
+    send = owner.send(peers_need=1)
+    for owner.now in (0, 1, 2, 3):
+        owner.monitor.on_report(send.to, 50)
+    assert owner.is_overdue_at(3, send)
+
+
+def test_send_that_later_ones_keep_overtaking_becomes_overdue():
+    owner = Owner()
+    lost = owner.send(peers_need=0.5)
+    for _ in range(9):
+        later = owner.send()
+        owner.monitor.on_report(later.to, int(owner.now * 10))
+        owner.now += 0.5
+        owner.store(later)
+    assert owner.monitor.is_overdue(lost)
+
+
+def test_pause_of_the_router_does_not_count_against_the_owner():
+    owner = Owner()
+    send = owner.send(peers_need=0)
+    owner.now = 10.5
+    owner.monitor.excuse([send], 10)
+    assert not owner.is_overdue_at(11.9, send)
+    assert owner.is_overdue_at(12, send)
