@@ -102,7 +102,10 @@ class BatchWriter:
         min_copies: int,
         body_bytes: int = MAX_ROWS_BYTES,
     ) -> None:
-        """``parse_body`` returns the same points at each call. Raises its errors, and those of `DatabaseNode.write`."""
+        """``parse_body`` returns the same points at each call. Raises its errors, and those of `DatabaseNode.write`.
+
+        ``body_bytes`` chooses the queue. A body of unknown size counts as large.
+        """
         await self._check_policy_exists(database, policy)
         queue = self._small_bodies if body_bytes <= _SMALL_BODY_BYTES else self._large_bodies
         request = _Request(database, policy, min_copies)

@@ -83,11 +83,11 @@ def test_refusals_store_nothing(cluster):
         ("write?db=strict", b"m v=1 1767225600", 400, "precision=s"),  # first, while 1970 has no shard group
         ("write?db=strict", b"m v=1 1\nm v=\n", 400, "line 2"),
         ("write?db=strict&precision=d", b"m v=1 1", 400, "precision"),
-        ("write?db=strict&min_copies=2", b"m v=1 1", 503, "min_copies"),
+        ("write?db=strict&min_copies=2", b"m v=1 1", 400, "min_copies"),
         ("write?db=strict&min_copies=two", b"m v=1 1", 400, "invalid value for min_copies: 'two'"),
         ("write?db=strict&min_copies=0", b"m v=1 1", 400, "at least 1"),
         ("write?db=strict", b"# note\rm v=1 1\r", 400, "replace each CR"),
-        ("write?db=strict", (b"m" * 20_000 + b" v=1 2\n") * 200 + b"m", 400, "line 201"),
+        ("write?db=strict", (b"m" * 20_000 + b" v=1 2\n") * 300 + b"m", 400, "line 301"),
         ("write?db=strict&rp=none", b"m v=1 1", 404, "none"),
         ("write?db=none", b"", 404, "no database"),
         ("read?db=none", None, 404, "no database"),
@@ -121,11 +121,11 @@ def test_large_writes_are_sent_in_batches(cluster):
     one, _, port = cluster
     request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE large WITH DURATION 1d")
     now = time.time_ns()
-    lines = "".join(f"m,long={'x' * 10_000} v={n}i {now + n}\n" for n in range(250))
+    lines = "".join(f"m,long={'x' * 10_000} v={n}i {now + n}\n" for n in range(550))
     status, text = request(f"{one}/write?db=large&min_copies=2", lines.encode())
-    assert (status, text[:10]) == (503, "250 of 250")
+    assert (status, text[:10]) == (400, "550 of 550")
     status, text = request(f"{one}/write?db=large", f"expired v=1 1\n{lines}expired v=1 2".encode())
-    assert (status, text[:8]) == (400, "2 of 252")
+    assert (status, text[:8]) == (400, "2 of 552")
     assert request(f"{one}/read?db=large") == (200, lines)
 
 

@@ -5,15 +5,16 @@ import re
 import sqlite3
 import threading
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.errors import NodeBusy, NotAcknowledged
 from etcdmeta.node import DataPoint, Row
 from etcdmeta.node.rows import FIRST_KEY
-from etcdmeta.reference.batches import BatchWriter
+from etcdmeta.reference.batches import BATCH_POINTS, BatchWriter
 from etcdmeta.reference.storage import Storage
 from tests.benchmarks.load import START, Clients, Target
 
@@ -122,3 +123,12 @@ def test_large_bodies_wait_unparsed_and_in_order_while_small_ones_pass():
 
     asyncio.run(asyncio.wait_for(scenario(), TIMEOUT))
     assert len(parsers) == 2
+
+
+def test_a_busy_node_gets_no_further_batch_of_a_request_that_must_be_repeated():
+    points = [DataPoint(1, "m", {}, {"v": "1"})] * (3 * BATCH_POINTS)
+    busy = NotAcknowledged.from_failures([(points[:BATCH_POINTS], NodeBusy("busy"))], BATCH_POINTS)
+    node = SimpleNamespace(store=Mock(), write_async=AsyncMock(side_effect=[None, busy, None]))
+    with pytest.raises(NotAcknowledged, match=r"24,?000 of 36,?000"):
+        asyncio.run(BatchWriter(node).write("metrics", "", lambda: iter(points), 1, body_bytes=10**6))
+    assert node.write_async.await_count == 2
