@@ -100,19 +100,19 @@ def is_full(folder: Path) -> bool:
 
 
 def _read_shortage(folder: Path, margin: int = 1) -> str:
-    """What the file system lacks by its own numbers; empty if nothing. Raises OSError.
+    """What the file system says that it lacks; empty if nothing. Raises OSError.
 
     Some file systems have no limit for blocks or for inodes, and give 0 as their total.
     """
     disk = os.statvfs(folder)
-    free_blocks = disk.f_bfree if os.geteuid() == 0 else disk.f_bavail  # root may use the reserved blocks
-    min_bytes = min(_MIN_FREE_BYTES, _MAX_SHARE_OF_DISK * disk.f_blocks * disk.f_frsize)
-    min_inodes = min(_MIN_FREE_INODES, _MAX_SHARE_OF_DISK * disk.f_files)
-    if free_blocks * disk.f_frsize < margin * min_bytes:
-        return "no space left"
-    if disk.f_favail < margin * min_inodes:
-        return "no inodes left"
-    return ""
+    min_bytes = margin * min(_MIN_FREE_BYTES, _MAX_SHARE_OF_DISK * disk.f_blocks * disk.f_frsize)
+    min_inodes = margin * min(_MIN_FREE_INODES, _MAX_SHARE_OF_DISK * disk.f_files)
+    if disk.f_bavail * disk.f_frsize < min_bytes:
+        # Root may use the reserved blocks of ext4, but not those of Btrfs. Only a write tells them apart.
+        may_have_reserve = os.geteuid() == 0 and disk.f_bfree * disk.f_frsize >= min_bytes
+        if not may_have_reserve or _probe(folder):
+            return "no space left"
+    return "no inodes left" if disk.f_favail < min_inodes else ""
 
 
 def _probe(folder: Path) -> str:

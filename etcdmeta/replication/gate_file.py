@@ -112,11 +112,14 @@ class GateFile:
             _overwrite(self.path, _add_checksum(json.dumps(fields, separators=(",", ":"))))
 
     def _unusable(self, error: OSError) -> ConfigurationInvalid:
+        remedy = "check the path and its permissions"
+        if is_out_of_space(error):
+            remedy = "free a little space on that disk: delete another file or a snapshot, or enlarge the disk"
         return ConfigurationInvalid(
             f"cannot use the gate's file {self.path}: {error.strerror}",
             value=str(self.path),
             rule="it is a file in a writable folder, on the disk that has the shards",
-            remedy="check the path, its permissions and the free space",
+            remedy=remedy,
         )
 
 
