@@ -70,7 +70,7 @@ class Front:
         body = await self._bodies.receive(request)
         parse_body = partial(parse, body, precision, now=time.time_ns())
         with self._node.admit_write(len(body)):
-            await self._writer.write(database, policy, parse_body, min_copies)
+            await self._writer.write(database, policy, parse_body, min_copies, body_bytes=len(body))
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def read(self, request: web.Request) -> web.StreamResponse:
