@@ -280,7 +280,7 @@ class Transport(ABC):
             channel.channel.close()
         for stream in tuple(self.streams):
             if stream.endpoint == endpoint:
-                stream.abort()
+                stream.give_up()
 
     def watched_endpoints(self) -> set[str]:
         """The servers at which a watch is open."""
@@ -382,6 +382,7 @@ class GrpcWatchStream(ABC):
         self._transport = transport
         self._lock = threading.Lock()
         self._cancelled = False
+        self._is_given_up = False
         self._call: Any = None
         transport.streams.add(self)
 
@@ -400,10 +401,14 @@ class GrpcWatchStream(ABC):
     def cancel(self) -> None:
         """Ends the iteration, without an error. May be called from any thread, and repeatedly."""
         self._cancelled = True
-        self.abort()
+        self._end_call()
 
-    def abort(self) -> None:
-        """Ends the gRPC call. Unless the watch was cancelled, the iteration raises `Unavailable`."""
+    def give_up(self) -> None:
+        """Ends the iteration with `Unavailable`, because the server is silent. May be called from any thread."""
+        self._is_given_up = True
+        self._end_call()
+
+    def _end_call(self) -> None:
         with self._lock:
             call = self._call
         if call is not None:

@@ -14,6 +14,7 @@ Changes in etcd (see `FakeEtcd`)::
 Inputs of the follower::
 
     start | close | inconsistency
+    overdue                     a caller waits for a change that the watch has not delivered
     endpoints b c               these are etcd's members now
     wait 3                      3 seconds pass, followed by a tick
     list                        the complete answer to the follower's list, in one page
@@ -125,6 +126,9 @@ class CaseRunner:
 
     def _inconsistency(self, _: list[str], _late: bool) -> None:
         self.send(messages.InconsistencyFound("a compare failed, but no record differs"))
+
+    def _overdue(self, _: list[str], _late: bool) -> None:
+        self.send(messages.WatchLate())
 
     def _endpoints(self, arguments: list[str], _late: bool) -> None:
         self.send(messages.EndpointsChanged(arguments))

@@ -18,6 +18,7 @@ from etcdmeta.testing.stores import serve_agent
 from tests.node.nodes import NOW, TIMEOUT, Site, make_points, times
 
 NEVER = 3600
+PING_OPTIONS = ("grpc.keepalive_time_ms", "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms")
 USER = {"user": "root", "password": "secret"}
 
 
@@ -81,7 +82,7 @@ def etcd(cluster_and_login, etcd_prefix, monkeypatch):
     def monitor_never(self, config, *others):
         monitor(self, replace(config, probe_after_silence=NEVER, probe_timeout=NEVER), *others)
 
-    options = dict(channels._CHANNEL_OPTIONS) | {"grpc.keepalive_time_ms": 1000 * NEVER}
+    options = dict(channels._CHANNEL_OPTIONS) | dict.fromkeys(PING_OPTIONS, 1000 * NEVER)
     monkeypatch.setattr(channels, "_CHANNEL_OPTIONS", tuple(options.items()))
     monkeypatch.setattr(MemberConnection, "__init__", connect_to_first)
     monkeypatch.setattr(WatchMonitor, "__init__", monitor_never)
@@ -168,6 +169,7 @@ def test_nodes_read_and_write_and_nobody_is_marked(etcd, role, tmp_path, monkeyp
     nodes = site.start_nodes(3, config=etcd.login)
     database = site.create_database(replicas=3)
     fences = [node.fence() for node in nodes]
+    assert {node.store.freshness().endpoint for node in nodes} == {etcd.endpoints[0]}
     etcd.freeze()
 
     # The first write creates a group, of which the gates of the others cannot hear from the frozen member.

@@ -81,7 +81,8 @@ class EtcdWatchStream(GrpcWatchStream):
             is_answering = False
             raise
         finally:
-            if not is_answering:
+            # The watchdog gives up only a member that is silent without a token, too. A sign-in would cost time.
+            if not is_answering and not self._is_given_up:
                 self._etcd.doubt_token()
 
     def _open(self, stub: Any) -> Any:

@@ -125,6 +125,11 @@
   inputs: [wait 3, read fails, wait 0.5, read fails, wait 0.5, read fails]
   actions: [read a generation, read a generation, read a generation, cancel, stale Unavailable]
 
+- name: callers that wait for a late watch cause a probe at once, but only one at a time and two per second
+  given: {history: [init], endpoints: [a, b], after: [follow]}
+  inputs: [wait 0.5, overdue, overdue, read, overdue, wait 0.5, overdue]
+  actions: [read a generation, read a generation]
+
 - name: an answered probe resets the number of failed ones
   given: {history: [init], endpoints: [a, b], after: [follow]}
   inputs: [wait 3, read fails, wait 0.5, read fails, wait 0.5, read, wait 3, read fails, wait 0.5, read fails]
