@@ -243,7 +243,7 @@ class DatabaseNode(Agent):
         await self._start_serving(shards, certificates)
 
     async def _wait_until_seen_as_live(self) -> None:
-        """Until its own cache shows that the node is live, a read would leave out its shards."""
+        """Until its own cache shows that the node is live, it would take itself for down, and begin no catch-up."""
         if self.fence() is not None:  # otherwise it starts without etcd
             with suppress(WaitTimedOut):
                 await run_in_daemon_thread(self.store.wait_for, lambda snapshot: snapshot.is_live(self.node_id))

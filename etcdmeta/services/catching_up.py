@@ -6,8 +6,9 @@ import asyncio
 import logging
 import random
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.replication import BeginCatchUp
@@ -24,13 +25,21 @@ log = logging.getLogger(__name__)
 
 FIRST_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 60.0
-"""Limits of the pause between the beginnings of two tries at one shard."""
+"""Limits of the pause between two tries at one shard."""
 FORGET_SECONDS = 60.0
 """The pause starts over when a shard has needed no try for this long."""
 LOG_PAUSE_SECONDS = 10.0
 """The least time between two lines with the same reason, because shards can begin to wait one by one."""
 _CHECK_SECONDS = 0.5
 _ANNOUNCE_SECONDS = 30.0
+
+
+class _Tries(NamedTuple):
+    """The recent tries at one shard. ``seen_attempt``: the owner's attempt whose failure the node has seen last."""
+
+    number: int
+    next_at: float
+    seen_attempt: int
 
 
 class CatchingUp:
@@ -65,8 +74,7 @@ class CatchingUp:
         self._commit = commit
         self._at_once = at_once
         self._monotonic = monotonic
-        self._tries: dict[int, tuple[int, float]] = {}
-        """By shard: the number of tries, and the earliest time of the next."""
+        self._tries: dict[int, _Tries] = {}
         self._turn = (0, 0.0)
         """The shard that was tried last although it keeps failing, and the earliest time for the next such try."""
         self._announce_at = 0.0
@@ -102,36 +110,47 @@ class CatchingUp:
         node_reason = why_node_waits(snapshot, self._node_id, is_busy=is_busy)
         if node_reason is not None and node_reason is self._node_reason:
             return None  # a busy node is asked at each report of progress, and can have 100,000 waiting shards
-        self._tries = {shard_id: tries for shard_id, tries in self._tries.items() if now < tries[1] + FORGET_SECONDS}
+        self._tries = {i: tries for i, tries in self._tries.items() if now < tries.next_at + FORGET_SECONDS}
         waiting = [copy for copy in self.failed.find_all() if copy.is_catch_up]
+        self._pause_after_new_failures(waiting, now)
         failing = {copy.shard.id for copy in waiting if copy.owner(self._node_id).keeps_failing}
         is_turn_taken = self._turn[0] in failing | running and now < self._turn[1]
         damaged, being_written, reasons = self._damaged_shards(), self._count_writes(), {}
         for copy in sorted(waiting, key=lambda c: (1, c.since) if c.shard.id in failing else (0, -c.group.start)):
             shard_id = copy.shard.id
-            _, next_try = self._tries.get(shard_id, (0, now))
+            tries = self._tries.get(shard_id, _Tries(0, now, copy.attempt))
             local = LocalFacts(
                 is_busy=is_busy,
                 has_damaged_parts=shard_id in damaged,
                 is_others_turn=is_turn_taken and shard_id in failing,
-                is_pausing=now < next_try or shard_id in being_written,
+                is_pausing=now < tries.next_at or shard_id in being_written,
             )
             reason = why_no_catch_up(snapshot, copy.shard, copy.owner(self._node_id), local)
             if reason is None:
-                self._count_try(shard_id, now, keeps_failing=shard_id in failing)
+                self._count_try(shard_id, tries, now, keeps_failing=shard_id in failing)
                 return BeginCatchUp(shard_id=shard_id, source=_choose_source(snapshot, copy), target=self._node_id)
             reasons[shard_id] = reason
         self._node_reason = node_reason if reasons else None
         self._log.note(reasons, now)
         return None
 
-    def _count_try(self, shard_id: int, now: float, *, keeps_failing: bool) -> None:
-        count, _ = self._tries.get(shard_id, (0, now))
-        jitter = random.uniform(0.5, 1)
-        delay = backoff_delay(count + 1, jitter, first=FIRST_DELAY_SECONDS, maximum=MAX_DELAY_SECONDS)
-        self._tries[shard_id] = count + 1, now + delay
+    def _pause_after_new_failures(self, waiting: Iterable[RequestedCopy], now: float) -> None:
+        """The pause counts from the failure. A slow owner that rejoined at once would stall every write again."""
+        for copy in waiting:
+            tries = self._tries.get(copy.shard.id)
+            if tries is not None and tries.seen_attempt != copy.attempt:
+                next_at = now + max(FIRST_DELAY_SECONDS, _choose_pause(tries.number))
+                self._tries[copy.shard.id] = _Tries(tries.number, next_at, copy.attempt)
+
+    def _count_try(self, shard_id: int, tries: _Tries, now: float, *, keeps_failing: bool) -> None:
+        number = tries.number + 1
+        self._tries[shard_id] = _Tries(number, now + _choose_pause(number), tries.seen_attempt)
         if keeps_failing:
             self._turn = shard_id, now + MAX_DELAY_SECONDS / 2
+
+
+def _choose_pause(tries: int) -> float:
+    return backoff_delay(tries, random.uniform(0.5, 1), first=FIRST_DELAY_SECONDS, maximum=MAX_DELAY_SECONDS)
 
 
 def _choose_source(snapshot: Snapshot, copy: RequestedCopy) -> int:

@@ -15,6 +15,13 @@ def _patient_routers():
 
 
 @pytest.fixture(scope="module", autouse=True)
+def _no_busy_owners():
+    """No write waits at an owner here, so a verification need not allow it a whole timeout to arrive."""
+    with patch("etcdmeta.node.sharing.SETTLE_SECONDS", 3.0):
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
 def _restore_log_level():
     """Each command restores the level that it has found, so two that overlap may leave theirs to later tests."""
     logger = logging.getLogger("etcdmeta")

@@ -23,7 +23,9 @@ from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import make_destination
 from etcdmeta.services import healing, pace, stalls
+from etcdmeta.services.catching_up import CatchingUp
 from etcdmeta.services.copy_progress import ProgressReporter
+from etcdmeta.services.copy_requests import RequestedCopies
 from tests.node.nodes import PAGE_ROWS, TIMEOUT, MemoryStorage, Site, make_points, times
 from tests.services.sharing_nodes import Cluster
 from tests.store.worlds import wait_until
@@ -215,6 +217,21 @@ def test_no_catch_up_begins_while_a_write_is_stuck_in_the_gate(cluster, caplog):
         wait_until(lambda: NoCatchUp.PAUSE in caplog.text, "the shard waits")
         assert cluster.store.read_consistent().shard(shard).last_attempt == 0
     wait_until_all_serve(cluster, shard)
+
+
+def test_an_owner_that_is_marked_again_does_not_rejoin_at_once(cluster):
+    shard, (one, two), seconds = cluster.create_shard(), cluster.nodes.values(), [0.0]
+
+    def find_next_after_mark(attempt):
+        commit_marks(cluster.store, one.id, [Mark(shard, attempt, two.id)], "missed writes", lambda: None)
+        return service.find_next()
+
+    service = CatchingUp(cluster.store, one.id, RequestedCopies(cluster.store, one.id), None, 2, lambda: seconds[0])
+    cluster.store.execute(find_next_after_mark(attempt=0))
+    seconds[0] += 2
+    assert find_next_after_mark(attempt=1) is None
+    seconds[0] += 1
+    assert service.find_next() is not None
 
 
 def test_a_verification_that_hangs_lets_the_next_shard_begin(cluster, monkeypatch):
