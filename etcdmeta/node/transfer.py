@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Coroutine, Sequence
 from contextlib import aclosing
 from dataclasses import replace
@@ -96,9 +97,11 @@ class RowTransfer(ShardTransfer):
         end = self._shards.make_scan_end(job.shard.id)
         async with aclosing(self._describe_own_rows(job)) as comparisons:
             async for comparison in comparisons:
-                yield comparison
                 if comparison.to_end:
+                    for part in self._with_end_first(job, comparison):
+                        yield part
                     return
+                yield comparison
                 if end.time == MAX_TIME:
                     await self._shards.narrow(end)
                     if end.time < MAX_TIME:
@@ -106,13 +109,24 @@ class RowTransfer(ShardTransfer):
                 if comparison.digests[-1].last.time >= end.time:
                     return
 
+    def _with_end_first(self, job: CopyJob, last: Comparison) -> list[Comparison]:
+        """Otherwise the source would also send all rows that are written while it sends the earlier ranges."""
+        may_grow = self._shards.stored_at(job.shard.id) > -math.inf
+        if not (may_grow and last.digests):
+            return [last]
+        return [Comparison(last.digests[-1].last, (), to_end=True), last._replace(to_end=False)]
+
     async def _describe_own_rows(self, job: CopyJob) -> AsyncGenerator[Comparison, None]:
         """From the first key to the last. Each comparison is computed while the source works on the previous one."""
         upcoming = asyncio.ensure_future(self._describe_part(job, FIRST_KEY))
         try:
             while not (comparison := await upcoming).to_end:
-                upcoming = asyncio.ensure_future(self._describe_part(job, comparison.digests[-1].last))
+                after, stored_at = comparison.digests[-1].last, self._shards.stored_at(job.shard.id)
+                upcoming = asyncio.ensure_future(self._describe_part(job, after))
                 yield comparison
+                if (await upcoming).to_end and self._shards.stored_at(job.shard.id) != stored_at:
+                    # The shard may have grown meanwhile, and the source would send all new rows again.
+                    upcoming = asyncio.ensure_future(self._describe_part(job, after))
             yield comparison
         finally:
             upcoming.cancel()

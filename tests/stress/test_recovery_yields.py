@@ -126,31 +126,36 @@ def site(etcd_cluster, tmp_path_factory):
         yield site
 
 
-def test_a_catch_up_ends_although_writes_append_faster(site, monkeypatch):
+@pytest.mark.parametrize("old_rows", [4, 12, 20])
+def test_a_catch_up_ends_although_writes_append_faster(site, monkeypatch, old_rows):
     monkeypatch.setattr("etcdmeta.node.transfer.RANGE_ROWS", 2)
     monkeypatch.setattr("etcdmeta.node.transfer._RANGES_PER_REQUEST", 4)
-    shard = site.create_shard(replicas=2, points=20)
+    shard = site.create_shard(replicas=2, points=old_rows)
     source, target = shard.owners
     site.store.fail_owner(shard.id, target.node_id, "away")
     source.store.read_consistent()
-    source.write(shard.database, [*make_points(1, first=19, value="2"), *make_points(1, first=90)], timeout=TIMEOUT)
+    source.write(shard.database, [*make_points(old_rows, value="2"), *make_points(1, first=90)], timeout=TIMEOUT)
     firsts = itertools.count(100, 30)
 
     async def append(*_):
         await source.write_async(shard.database, make_points(30, first=next(firsts)), timeout=TIMEOUT)
 
     monkeypatch.setattr(ProgressReporter, "report", append)
+    monkeypatch.setattr(target.storage, "merge", merge := Mock(wraps=target.storage.merge))
     site.store.begin_copy(shard.id, source.node_id, target.node_id)
     shard.wait_until_all_serve()
     assert target.storage.rows[shard.id] == source.storage.rows[shard.id]
+    stored = [row for call in merge.call_args_list for row in call.args[1]]
+    assert len(stored) - len(set(stored)) < 30  # the copy does not bring the new rows a second time
 
 
 def test_a_busy_owner_is_no_finding(site, monkeypatch):
     shard = site.create_shard(replicas=2, points=3)
     first, second = shard.owners
     second.storage.rows[shard.id].popitem()
-    refusals = [errors.NodeBusy("busy")]
+    refusals = [errors.NodeBusy("busy") for _ in range(3)]
     monkeypatch.setattr("etcdmeta.node.sharing.SETTLE_SECONDS", 0)
+    monkeypatch.setattr("etcdmeta.node.sharing._MAX_BUSY_PAUSE_SECONDS", 0.01)
     monkeypatch.setattr(WriteQueue, "find_refusal", lambda _: refusals.pop() if refusals else None)
     assert admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT).is_complete
     assert (refusals, second.storage.rows[shard.id]) == ([], first.storage.rows[shard.id])
