@@ -21,8 +21,11 @@ def find_returning_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
     Empty as soon as one node has been live for `RETURN_TIME`: it proves that etcd could be reached for that long.
     """
     reports = {node.id: snapshot.liveness(node.id) for node in snapshot.nodes()}
-    if not all(_has_just_returned(report, now) for report in reports.values() if report is not None):
+    live = [report for report in reports.values() if report is not None]
+    if not all(_has_just_returned(report, now) for report in live):
         return frozenset()
+    if not live and not all(node.reports_liveness for node in snapshot.nodes()):
+        return frozenset()  # the nodes without an agent have lost nothing, so there is no sign of a common cause
     return frozenset(node.id for node in snapshot.nodes() if reports[node.id] is None and _has_just_lapsed(node, now))
 
 
