@@ -9,6 +9,7 @@ from typing import NamedTuple
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.rows import Row
 from etcdmeta.node.shards import LocalShards
+from etcdmeta.node.turns import Purpose
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication import Admission, Gate, Ticket
 
@@ -40,10 +41,10 @@ class GuardedShards:
             await self._shards.merge(shard_id, rows)
 
     def read(self, ticket: Ticket, start: int, end: int) -> Pages:
-        return self._scan(self._gate.read, ticket, start, end)
+        return self._scan(self._gate.read, ticket, start, end, Purpose.READ)
 
     def export(self, ticket: Ticket, start: int, end: int) -> Pages:
-        return self._scan(self._gate.export, ticket, start, end)
+        return self._scan(self._gate.export, ticket, start, end, Purpose.BACKGROUND)
 
     def read_differences(self, ticket: Ticket, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
         """The asker may delete its own rows after this, so an equal digest must stand for rows that are intact."""
@@ -70,8 +71,10 @@ class GuardedShards:
                 async for page in pages:
                     yield page
 
-    async def _scan(self, ask_gate: Callable[[Ticket], Admission], ticket: Ticket, start: int, end: int) -> Pages:
-        async with ask_gate(ticket) as shard_id, aclosing(self._shards.pages(shard_id, start, end)) as pages:
+    async def _scan(
+        self, ask_gate: Callable[[Ticket], Admission], ticket: Ticket, start: int, end: int, purpose: Purpose
+    ) -> Pages:
+        async with ask_gate(ticket) as shard_id, aclosing(self._shards.pages(shard_id, start, end, purpose)) as pages:
             async for page in pages:
                 yield page
 

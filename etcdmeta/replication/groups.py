@@ -10,7 +10,7 @@ from etcdmeta.errors import CommandTooLarge, PointsRefused
 from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.times import format_time
+from etcdmeta.model.times import format_time, to_time
 from etcdmeta.store import MetaStore
 
 GROUPS_PER_COMMIT = 32
@@ -42,6 +42,7 @@ def create_groups(store: MetaStore, missing: Sequence[MissingGroup], timeout: Ca
 
 def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup) -> None:
     """Raises `InvalidTime` and `PointsRefused`."""
+    to_time(missing.at)  # it refuses seconds that were taken for nanoseconds
     if is_beyond_retention(snapshot, missing):
         policy = snapshot.policy(missing.database, missing.policy).name
         raise PointsRefused(

@@ -22,7 +22,6 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from etcdmeta.errors import InvalidInput, NodeBusy
 from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import Point
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.backlog import Backlog, Entry
@@ -90,8 +89,16 @@ class Send(Generic[P]):
 
 
 class _Silence(NamedTuple):
+    """``shard_id``: of the send at which the node was silent. ``snapshot``: by which that was routed."""
+
     until: float
+    shard_id: int
     snapshot: Snapshot
+
+    def has_copied_since(self, node_id: int, shard_id: int, now: Snapshot) -> bool:
+        before, shard = self.snapshot.find_shard(shard_id), now.find_shard(shard_id)
+        owner = None if shard is None else shard.owner(node_id)
+        return owner is not None and owner.attempt > (0 if before is None else before.last_attempt)
 
 
 @dataclass(slots=True)
@@ -231,24 +238,23 @@ class SendMonitor:
 
     # --- Nodes that have fallen silent
 
-    def on_silence(self, node_id: int, snapshot: Snapshot) -> None:
+    def on_silence(self, send: Send[P], snapshot: Snapshot) -> None:
         """The node was silent at one send. If it was so at all, the next writes do not wait for it."""
         with self._lock:
-            node, now = self._nodes[node_id], self._monotonic()
+            node, now = self._nodes[send.to.node_id], self._monotonic()
             if node.progress.at + self.timeout <= now:
-                node.silence = _Silence(now + SILENCE_SECONDS, snapshot)
+                node.silence = _Silence(now + SILENCE_SECONDS, send.to.ticket.shard_id, snapshot)
 
-    def is_silent(self, shard_id: int, owner: ShardOwner) -> bool:
-        """Whether the owner's node has just been silent, and has not begun to copy this shard since."""
+    def is_silent(self, node_id: int, shard_id: int, snapshot: Snapshot) -> bool:
+        """Whether the node has just been silent, and has not begun to copy that shard or this one since."""
         with self._lock:
-            node = self._nodes[owner.node_id]
+            node = self._nodes[node_id]
             if node.silence is not None and node.silence.until < self._monotonic():
                 node.silence = None
             silence = node.silence
         if silence is None:
             return False
-        shard = silence.snapshot.find_shard(shard_id)
-        return owner.attempt <= (0 if shard is None else shard.last_attempt)
+        return not any(silence.has_copied_since(node_id, each, snapshot) for each in (silence.shard_id, shard_id))
 
 
 class SendMisused(Exception):

@@ -135,14 +135,15 @@ class Write(Generic[P]):
 
         A lapsed lease does not show that: the node may only have lost its connection to etcd.
         """
-        present = tuple(
-            owner
-            for owner in owners
-            if not self._snapshot.database_problem(owner.node_id) and not self._monitor.is_silent(route.shard.id, owner)
-        )
+        present = tuple(owner for owner in owners if not self._is_absent(owner.node_id, route.shard.id))
         if len(present) == len(owners) or not self._are_enough(present):
             return owners
         return present if self._store.freshness().state is FollowerState.LIVE else owners
+
+    def _is_absent(self, node_id: int, shard_id: int) -> bool:
+        if self._snapshot.database_problem(node_id):
+            return True
+        return self._monitor.is_silent(node_id, shard_id, self._snapshot)
 
     def _are_enough(self, owners: Iterable[ShardOwner]) -> bool:
         return sum(owner.serves for owner in owners) >= self._min_copies
@@ -231,7 +232,7 @@ class Write(Generic[P]):
         if isinstance(send.error, errors.StaleRoute) and send.to not in part.checked:
             return ""
         if self._monitor.is_silent_at(send):
-            self._monitor.on_silence(owner.node_id, self._snapshot)
+            self._monitor.on_silence(send, self._snapshot)
             return "stores nothing" if send.refusals else "no answer"
         if send.error is None:
             return "far behind" if self._monitor.is_overdue(send) else ""

@@ -9,7 +9,7 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.replication import remote_error
 from etcdmeta.replication.write import Write
-from tests.replication.database import TIMEOUT
+from tests.replication.database import NOW, TIMEOUT, WEEK
 
 pytestmark = pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
 ALL_ACTIVE = {1: "active", 2: "active"}
@@ -81,6 +81,26 @@ def test_write_stops_waiting_for_an_owner_that_has_left_the_route(db):
     db.resources.callback(end.set)
     db.write(router)
     db.check()
+
+
+def test_silent_node_that_has_caught_up_gets_the_writes_of_other_shards(db, monkeypatch):
+    monkeypatch.setattr("etcdmeta.replication.sends.SILENCE_SECONDS", TIMEOUT)
+    _, two = db.create(nodes=2, replicas=2)
+    is_back, sent_to = threading.Event(), set()
+
+    def send(to, points):
+        if to.node_id == 2 and not is_back.is_set():
+            raise errors.NodeBusy("busy")
+        sent_to.add((to.node_id, to.ticket.shard_id))
+        db.send(to, points)
+
+    router = db.make_router(send=send, send_timeout=1)
+    db.write(router)
+    two.start()
+    db.wait_until_all_serve()
+    is_back.set()
+    db.write(router, at=NOW - WEEK)
+    assert (2, 2) in sent_to
 
 
 def test_refusal_of_a_busy_owner_marks_nobody(db):
