@@ -58,7 +58,8 @@ class Stage:
     @contextmanager
     def sparing(self, node):
         """Like `holding`, and neither its cache nor its disk is delayed. So no router has a reason to mark it."""
-        with self.holding(node), self.link[node], self.disk[node]:
+        # The disk comes first, so that other lanes can stop the node during the long wait for it.
+        with self.disk[node], self.holding(node), self.link[node]:
             yield
 
     def wait_until(self, condition, failure, pause=_POLL_SECONDS):
