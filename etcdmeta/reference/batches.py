@@ -25,8 +25,13 @@ MAX_ROWS_BYTES = 250_000_000
 """Of one request. Each row repeats its series, so a small body could otherwise fill a disk."""
 _MAX_POINT_BYTES = 4_000_000
 """Of the rows of one point. The longest series fits several times."""
-_MAX_PARSED_BYTES = 5_000_000
-"""A queue parses no further batch while the rows that it has parsed, and that are still in use, have this size."""
+_MAX_PARSED_BYTES = 500_000
+"""Of the rows that a queue has parsed, and that are still in use.
+
+More would only wait at the owners, and delay the mark of a dead one: a peer must have stored the same rows first.
+"""
+_MIN_PARSED_BATCHES = 3
+"""So many may be in use whatever their size, so that the node parses while it waits for disks."""
 _SMALL_BODY_BYTES = 20_000
 _ROW_OVERHEAD_BYTES = 60
 
@@ -50,22 +55,25 @@ class _ParserQueue:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="etcdmeta-parser")
         self._turn = asyncio.Lock()
         self._parsed_bytes = 0
+        self._parsed_batches = 0
         self._batch_was_released = asyncio.Event()
 
     @asynccontextmanager
     async def next_batch(self, batches: Iterator[_Batch]) -> AsyncIterator[_Batch]:
         """Waits for room first. The batch is emptied after the block."""
         async with self._turn:
-            while self._parsed_bytes >= _MAX_PARSED_BYTES:
+            while self._parsed_bytes >= _MAX_PARSED_BYTES and self._parsed_batches >= _MIN_PARSED_BATCHES:
                 self._batch_was_released.clear()
                 await self._batch_was_released.wait()
             batch = await asyncio.wrap_future(self._thread.submit(next, batches))
             self._parsed_bytes += batch.size
+            self._parsed_batches += 1
         try:
             yield batch
         finally:
             batch.points.clear()  # the caller and the iterator still refer to it while they wait for their next turn
             self._parsed_bytes -= batch.size
+            self._parsed_batches -= 1
             self._batch_was_released.set()
 
 

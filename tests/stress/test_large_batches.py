@@ -113,10 +113,10 @@ def test_large_bodies_wait_unparsed_and_in_order_while_small_ones_pass():
         large = [f"large {number}" for number in range(6)]
         small = [f"small {number}" for number in range(50)]
         requests = [start(name, half_a_batch, 2_500_000) for name in large]
-        assert [await arrivals.get() for _ in range(2)] == large[:2]
+        assert [await arrivals.get() for _ in range(3)] == large[:3]
         requests += [start(name, [DataPoint(1, "m", {}, {"v": "1"})], 10) for name in small]
         assert [await arrivals.get() for _ in small] == small
-        assert parsed == large[:2] + small
+        assert parsed == large[:3] + small
         disk_answers.set()
         await asyncio.gather(*requests)
         assert [name for name in written if name in large] == large
