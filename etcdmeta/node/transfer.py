@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Coroutine, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from etcdmeta.errors import NodeBusy
 from etcdmeta.model.kept_files import find_owner
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.digests import RANGE_ROWS, Comparison
@@ -25,6 +26,7 @@ from etcdmeta.store import MetaStore
 
 T = TypeVar("T")
 
+BUSY_PAUSE_SECONDS = 0.5
 _RANGES_PER_REQUEST = 64
 
 
@@ -77,16 +79,25 @@ class RowTransfer(ShardTransfer):
         try:
             async with aclosing(self._plan_comparisons(job)) as comparisons:
                 async for comparison in comparisons:
-                    with blaming_source():
-                        async with self._peers.export_differences(source, comparison) as differences:
-                            async for rows in differences.pages:
-                                yield rows
+                    async with aclosing(self._fetch_differences(source, comparison)) as pages:
+                        async for rows in pages:
+                            yield rows
                     yield []
         except CannotCompare:
             with blaming_source():
                 async with aclosing(self._peers.export(source)) as pages:
                     async for rows in pages:
                         yield rows
+
+    async def _fetch_differences(self, source: Destination, comparison: Comparison) -> Pages:
+        """A source is busy while it stores the writes that it has admitted before the copy. That only delays it."""
+        while True:
+            with blaming_source(), suppress(NodeBusy):
+                async with self._peers.export_differences(source, comparison) as differences:
+                    async for rows in differences.pages:
+                        yield rows
+                return
+            await asyncio.sleep(BUSY_PAUSE_SECONDS)
 
     async def _plan_comparisons(self, job: CopyJob) -> AsyncGenerator[Comparison, None]:
         """Together, the comparisons cover all keys.

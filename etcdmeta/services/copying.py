@@ -303,7 +303,11 @@ class Copying:
             return False
         if copy.source in find_returning_nodes(snapshot, self._clock.now()):
             return True
-        return self._fence is not None and self._fence() is None
+        if self._fence is None:
+            return False
+        # The node can have its new lease while its cache is still replaying how the old ones lapsed.
+        fence = self._fence()
+        return fence is None or snapshot.revision < fence.create_revision
 
     def _on_copy_ended(self, key: CopyKey, task: asyncio.Task[None]) -> None:
         del self._running[key]

@@ -17,6 +17,7 @@ from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row, slices, storage_calls
 from etcdmeta.node.digests import Comparison
+from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.rows import FIRST_KEY
 from etcdmeta.node.shards import LocalShards
 from etcdmeta.node.write_queue import WriteQueue
@@ -147,6 +148,23 @@ def test_a_catch_up_ends_although_writes_append_faster(site, monkeypatch, old_ro
     assert target.storage.rows[shard.id] == source.storage.rows[shard.id]
     stored = [row for call in merge.call_args_list for row in call.args[1]]
     assert len(stored) - len(set(stored)) < 30  # the copy does not bring the new rows a second time
+
+
+def test_a_busy_source_only_delays_a_copy(site, monkeypatch):
+    shard = site.create_shard(replicas=1, points=3)
+    (source,), (target,) = shard.owners, shard.others
+    refusals, export = [errors.NodeBusy("busy")], GuardedShards.export_differences
+
+    def export_unless_busy(*arguments):
+        if refusals:
+            raise refusals.pop()
+        return export(*arguments)
+
+    monkeypatch.setattr("etcdmeta.node.transfer.BUSY_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(GuardedShards, "export_differences", export_unless_busy)
+    site.store.begin_copy(shard.id, source.node_id, target.node_id)
+    site.store.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status != "copying")
+    assert (refusals, shard.record().last_attempt, set(shard.statuses().values())) == ([], 1, {"active"})
 
 
 def test_a_busy_owner_is_no_finding(site, monkeypatch):
