@@ -6,16 +6,18 @@ store nothing, and then to write it.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
 
 from etcdmeta.agent.threads import run_in_daemon_thread
-from etcdmeta.errors import InvalidTime, NotAcknowledged, NotFound, PointsRefused
+from etcdmeta.errors import InvalidTime, NodeBusy, NotAcknowledged, NotFound, PointsRefused
 from etcdmeta.node import DatabaseNode, DataPoint
+from etcdmeta.replication.backlog import MAX_WAIT_SECONDS
 
 BATCH_BYTES = 5_000_000
 """Of rows, as `_estimate_row` counts them. The usual request of 5,000 lines fits, also with ten fields in each."""
@@ -32,6 +34,8 @@ More would only wait at the owners, and delay the mark of a dead one: a peer mus
 """
 _MIN_PARSED_BATCHES = 3
 """So many may be in use whatever their size, so that the node parses while it waits for disks."""
+_MAX_AHEAD_AFTER_WAIT = 3
+"""A request that is so close to its turn is not refused. So a few clients with very large bodies are all served."""
 _SMALL_BODY_BYTES = 20_000
 _ROW_OVERHEAD_BYTES = 60
 
@@ -53,15 +57,16 @@ class _ParserQueue:
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="etcdmeta-parser")
-        self._turn = asyncio.Lock()
+        self._line: deque[asyncio.Event] = deque()
+        """The first one has the turn, and its event is set."""
         self._parsed_bytes = 0
         self._parsed_batches = 0
         self._batch_was_released = asyncio.Event()
 
     @asynccontextmanager
-    async def next_batch(self, batches: Iterator[_Batch]) -> AsyncIterator[_Batch]:
-        """Waits for room first. The batch is emptied after the block."""
-        async with self._turn:
+    async def next_batch(self, batches: Iterator[_Batch], *, may_refuse: bool = False) -> AsyncIterator[_Batch]:
+        """Waits for room first. The batch is emptied after the block. ``may_refuse``: it may raise `NodeBusy`."""
+        async with self._take_turn(may_refuse=may_refuse):
             while self._parsed_bytes >= _MAX_PARSED_BYTES and self._parsed_batches >= _MIN_PARSED_BATCHES:
                 self._batch_was_released.clear()
                 await self._batch_was_released.wait()
@@ -75,6 +80,35 @@ class _ParserQueue:
             self._parsed_bytes -= batch.size
             self._parsed_batches -= 1
             self._batch_was_released.set()
+
+    @asynccontextmanager
+    async def _take_turn(self, *, may_refuse: bool) -> AsyncIterator[None]:
+        turn = asyncio.Event()
+        self._line.append(turn)
+        self._line[0].set()
+        try:
+            if may_refuse:
+                await self._require_turn_soon(turn)
+            await turn.wait()
+            yield
+        finally:
+            self._line.remove(turn)
+            if self._line:
+                self._line[0].set()
+
+    async def _require_turn_soon(self, turn: asyncio.Event) -> None:
+        """The node admits a whole burst, because it cannot know yet how long these requests will take."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(MAX_WAIT_SECONDS):
+                await turn.wait()
+        ahead = self._line.index(turn)
+        if ahead > _MAX_AHEAD_AFTER_WAIT:
+            raise NodeBusy(
+                f"the node is busy: after {MAX_WAIT_SECONDS:g} s, {ahead:,} writes are still ahead of this one",
+                value=ahead,
+                rule="a node takes only as many writes as it can store in time",
+                remedy="write the points again in a second; if this lasts, see `etcdmeta help stress`",
+            )
 
 
 @dataclass
@@ -112,13 +146,15 @@ class BatchWriter:
     ) -> None:
         """``parse_body`` returns the same points at each call. Raises its errors, and those of `DatabaseNode.write`.
 
+        Raises `NodeBusy` if the body has waited too long; nothing is stored then.
         ``body_bytes`` chooses the queue. A body of unknown size counts as large.
         """
         await self._check_policy_exists(database, policy)
         queue = self._small_bodies if body_bytes <= _SMALL_BODY_BYTES else self._large_bodies
         request = _Request(database, policy, min_copies)
         batches = _split(parse_body())
-        async with queue.next_batch(batches) as first:
+        # Only now does a refusal waste no work.
+        async with queue.next_batch(batches, may_refuse=True) as first:
             request.total = len(first.points)
             if first.is_last:
                 await self._write_batch(request, first)

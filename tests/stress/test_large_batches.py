@@ -87,7 +87,8 @@ def test_sqlite_needs_the_interpreter_lock_for_many_rows_at_a_time(tmp_path, mon
     assert len(steps) < 100
 
 
-def test_large_bodies_wait_unparsed_and_in_order_while_small_ones_pass():
+def test_large_bodies_wait_unparsed_and_in_order_while_small_ones_pass(monkeypatch):
+    monkeypatch.setattr("etcdmeta.reference.batches.MAX_WAIT_SECONDS", TIMEOUT)
     parsed, parsers, written = [], set(), []
     half_a_batch = [DataPoint(1, "m" * 2_500_000, {}, {"v": "1"})]
 
@@ -132,3 +133,37 @@ def test_a_busy_node_gets_no_further_batch_of_a_request_that_must_be_repeated():
     with pytest.raises(NotAcknowledged, match=r"24,?000 of 36,?000"):
         asyncio.run(BatchWriter(node).write("metrics", "", lambda: iter(points), 1, body_bytes=10**6))
     assert node.write_async.await_count == 2
+
+
+def test_the_end_of_a_burst_is_refused_unparsed_when_it_has_waited_too_long(monkeypatch):
+    parsed = []
+
+    async def scenario():
+        disk_answers, arrivals = asyncio.Event(), asyncio.Queue()
+
+        async def write_async(database, _points, **_):
+            arrivals.put_nowait(database)
+            await disk_answers.wait()
+
+        def start(number):
+            def parse_body():
+                parsed.append(number)
+                yield DataPoint(1, "m" * 500_000, {}, {"v": "1"})
+
+            return asyncio.create_task(writer.write("metrics", "", parse_body, 1, 500_000))
+
+        writer = BatchWriter(SimpleNamespace(store=Mock(), write_async=write_async))
+        at_the_disk = [start(number) for number in range(3)]
+        for _ in at_the_disk:
+            await arrivals.get()
+        monkeypatch.setattr("etcdmeta.reference.batches.MAX_WAIT_SECONDS", 0)
+        close_to_their_turn = [start(number) for number in range(3, 7)]
+        for refused in [start(number) for number in range(7, 10)]:
+            with pytest.raises(NodeBusy, match="4 writes are still ahead"):
+                await refused
+        disk_answers.set()
+        await asyncio.gather(*at_the_disk, *close_to_their_turn)
+        await start(10)
+
+    asyncio.run(asyncio.wait_for(scenario(), TIMEOUT))
+    assert parsed == [*range(7), 10]
