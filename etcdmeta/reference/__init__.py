@@ -4,7 +4,8 @@
 
 - `storage` keeps one SQLite file for each shard, by the `schema`. `statements` moves its rows, `digests` speeds up
   copies, and `damage` and `sqlite_pages` deal with damaged files.
-- `front` serves ``/write`` and ``/read`` to clients. It uses `line_protocol`, and writes in `batches`.
+- `front` serves ``/write`` and ``/read`` to clients. It uses `line_protocol`, and writes in `batches`, which
+  wait in a `parser_queue`.
 
 `main` runs the same program on another storage.
 """

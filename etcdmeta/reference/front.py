@@ -70,7 +70,9 @@ class Front:
         body = await self._bodies.receive(request)
         parse_body = partial(parse, body, precision, now=time.time_ns())
         with self._node.admit_write(len(body)):
-            await self._writer.write(database, policy, parse_body, min_copies, body_bytes=len(body))
+            await self._writer.write(
+                database, policy, parse_body, min_copies, body_bytes=len(body), has_left=partial(_has_left, request)
+            )
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def read(self, request: web.Request) -> web.StreamResponse:
@@ -98,6 +100,10 @@ def _get_database(request: web.Request) -> str:
     if not database:
         raise InvalidInput("database is required", remedy="add ?db=NAME")
     return database
+
+
+def _has_left(request: web.Request) -> bool:
+    return request.transport is None or request.transport.is_closing()
 
 
 def _get_min_copies(request: web.Request) -> int:
