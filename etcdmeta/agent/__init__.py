@@ -14,9 +14,10 @@ if TYPE_CHECKING:
     from etcdmeta.agent.config import AgentConfig
     from etcdmeta.agent.limits import Limits
     from etcdmeta.agent.tls import ServerTls
+    from etcdmeta.model.entities import StorageProblemKind
 
 
-__all__ = ["Agent", "AgentConfig", "Limits", "Rules", "ServerTls"]
+__all__ = ["Agent", "AgentConfig", "Limits", "Rules", "ServerTls", "StorageProblemKind"]
 
 # Imported when they are first used, because gRPC and the store take long to import.
 _MODULES = {
@@ -25,6 +26,7 @@ _MODULES = {
     "Limits": "limits",
     "Rules": "authorization",
     "ServerTls": "tls",
+    "StorageProblemKind": "agent",
 }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Generic
 
 from etcdmeta import errors
@@ -46,11 +47,11 @@ class Part(Generic[P]):
         if not isinstance(self.route, Route):
             return
         serving = (self.sends.get(owner.node_id) for owner in self.route.write_set if owner.serves)
-        times = sorted(send.stored_at for send in serving if send is not None)
-        needed = math.ceil(min_copies)
-        enough_at = times[needed - 1] if needed <= len(times) else math.inf
+        stored = sorted((send for send in serving if send and send.is_stored), key=lambda send: send.stored_at)
+        decisive = next(islice(stored, math.ceil(min_copies) - 1, None), None)
         for send in self.sends.values():
-            send.behind_since = max(enough_at, send.queued_at)
+            send.behind_since = math.inf if decisive is None else max(decisive.stored_at, send.queued_at)
+            send.peer_pause = 0.0 if decisive is None else decisive.longest_pause
 
     def is_outdated(self, snapshot: Snapshot) -> bool:
         """Whether the snapshot would route the points in another way."""

@@ -3,7 +3,8 @@
 Being slow is no fault, because all owners may be. So a send's clock begins only when the other owners have stored the
 same points. From then on its owner is
 
-- *silent* if it stores nothing for the send timeout, whatever it answers;
+- *silent* if it stores nothing for the send timeout, whatever it answers. It gets up to twice that time if the peer
+  has itself paused for about as long;
 - *far behind* if the send takes that long, and the owner needs `FAR_BEHIND_FACTOR` times as long as its peers for the
   writes that it stores meanwhile.
 """
@@ -34,6 +35,8 @@ DEFAULT_SENDS_PER_NODE = 8
 SILENCE_SECONDS = 10.0
 """How long a node counts as silent without another try."""
 FAR_BEHIND_FACTOR = 10
+_PAUSE_MARGIN = 1.5
+"""An owner may pause this much longer between two writes than its peer did."""
 MAX_SENDS_PER_NODE = 10_000
 """With so many unanswered sends to a node, new writes are refused."""
 
@@ -61,6 +64,10 @@ class Send(Generic[P]):
     stored_at: float = math.inf
     behind_since: float = math.inf
     """When enough other owners had stored the points."""
+    longest_pause: float = 0.0
+    """The longest time in which the owner has stored nothing while this send was running."""
+    peer_pause: float = 0.0
+    """The ``longest_pause`` of the other owner that has made this one fall behind."""
     error: BaseException | None = None
     refusals: int = 0
     """How often the owner has answered that it is busy. That is not the final answer."""
@@ -112,12 +119,19 @@ class _Node:
     last_report: int | None = None
     silence: _Silence | None = None
 
+    def advance(self, progress: Progress) -> None:
+        for send in self.calls:
+            send.longest_pause = max(send.longest_pause, progress.at - max(send.started_at, self.progress.at))
+        self.progress = progress
+        self.silence = None
+
 
 class SendMonitor:
     """What all writes of a router know about the answers of nodes. Any thread may use it."""
 
     def __init__(self, timeout: float, monotonic: Callable[[], float] = time.monotonic) -> None:
         self.timeout = check_positive("send_timeout", timeout)
+        self.waiting_sends = 0
         self._monotonic = monotonic
         self._lock = threading.Lock()
         self._nodes: defaultdict[int, _Node] = defaultdict(
@@ -137,6 +151,7 @@ class SendMonitor:
             for send in sends:
                 node = self._nodes[send.to.node_id]
                 node.waiting[send] = node.backlog.add()
+                self.waiting_sends += 1
                 send.progress_when_queued = node.progress
 
     def abandon(self, sends: Iterable[Send[P]]) -> None:
@@ -171,6 +186,7 @@ class SendMonitor:
         node = self._nodes[send.to.node_id]
         if (entry := node.waiting.pop(send, None)) is not None:
             node.backlog.remove(entry, is_finished=send.is_stored)
+            self.waiting_sends -= 1
 
     def on_return(self, send: Send[P], result: object) -> None:
         """Only None counts as stored. A result may be a coroutine that never ran, or an answer that nobody checked."""
@@ -181,8 +197,7 @@ class SendMonitor:
             node, now = self._nodes[send.to.node_id], self._monotonic()
             send.stored_at = now
             peer_seconds = min(send.behind_since, now) - send.queued_at
-            node.progress = node.progress._replace(at=now, peer_seconds=node.progress.peer_seconds + peer_seconds)
-            node.silence = None
+            node.advance(node.progress._replace(at=now, peer_seconds=node.progress.peer_seconds + peer_seconds))
             for other in node.calls:
                 # A call that is overtaken by much later ones is lost, or its shard hangs.
                 if send.started_at < other.started_at + self.timeout:
@@ -192,11 +207,10 @@ class SendMonitor:
         """See `Router.note_progress`."""
         with self._lock:
             node = self._nodes[to.node_id]
-            if node.last_report is not None and stored != node.last_report:
+            if stored != node.last_report:
                 # The count begins again when the node restarts.
-                reported = node.progress.reported + max(0, stored - node.last_report)
-                node.progress = node.progress._replace(at=self._monotonic(), reported=reported)
-                node.silence = None
+                more = 1 if node.last_report is None else max(1, stored - node.last_report)
+                node.advance(node.progress._replace(at=self._monotonic(), reported=node.progress.reported + more))
             node.last_report = stored
             for send in node.calls:
                 if send.to is to:
@@ -205,7 +219,12 @@ class SendMonitor:
     # --- Who is at fault
 
     def excuse(self, sends: Iterable[Send[P]], seconds: float) -> None:
-        """The router itself was held up for the last ``seconds``. They do not count against the owners."""
+        """The router itself was held up for the last ``seconds``. A long time does not count against the owners.
+
+        Short ones do, or a router that is always a little late would never mark an owner.
+        """
+        if seconds < self.timeout / 2:
+            return
         now = self._monotonic()
         for send in sends:
             send.excused_seconds += max(0.0, min(seconds, now - send.behind_since))
@@ -216,7 +235,12 @@ class SendMonitor:
         return self.is_silent_at(send) or self._is_far_behind(send)
 
     def is_silent_at(self, send: Send[P]) -> bool:
-        return not send.is_answered and self._monotonic() - self._silent_since(send) >= self.timeout
+        return not send.is_answered and self._monotonic() >= self.silent_from(send)
+
+    def silent_from(self, send: Send[P]) -> float:
+        """When the owner will count as silent, unless it stores something before."""
+        patience = min(max(self.timeout, _PAUSE_MARGIN * send.peer_pause), 2 * self.timeout)
+        return self._silent_since(send) + patience
 
     def _silent_since(self, send: Send[P]) -> float:
         return max(send.behind_since, self._find_progress(send).at, send.excused_until)
@@ -229,7 +253,7 @@ class SendMonitor:
         for_this_router = now.peer_seconds - before.peer_seconds
         # Of the writes of other routers only the number is known, so each is taken to be like this one.
         for_all_routers = (now.reported - before.reported) * (send.behind_since - send.queued_at)
-        return lag > FAR_BEHIND_FACTOR * max(for_this_router, for_all_routers)
+        return lag > FAR_BEHIND_FACTOR * max(for_this_router, for_all_routers, send.peer_pause)
 
     def _find_progress(self, send: Send[P]) -> Progress:
         with self._lock:

@@ -35,7 +35,8 @@ _MAX_CALL_SECONDS = 30.0
 _MAX_WAIT_SHARE = 0.7
 """A write is refused at once if it would spend more of its timeout behind other writes."""
 _LOOK_SECONDS = 0.1
-"""How often a write that waits looks at its sends."""
+_LOOK_SECONDS_PER_SEND = 0.002
+"""How often a write that waits looks at its sends. With many writes it is rarer, or the looks would fill a core."""
 _MIN_ROUND_SECONDS = 0.5
 """So long a round waits for all its answers, so that one commit can have the marks of many shards."""
 
@@ -169,20 +170,25 @@ class Write(Generic[P]):
             return 0.0
         for part in self._open_parts():
             part.note_who_is_behind(self._min_copies)
-        if now - self._next_look_at > _LOOK_SECONDS:
-            # This process was held up, so answers may be waiting that it has not read.
-            self._monitor.excuse(unanswered, now - self._next_look_at)
+        # If this process was held up, answers may be waiting that it has not read.
+        self._monitor.excuse(unanswered, now - self._next_look_at)
         if all(map(self._monitor.is_overdue, unanswered)):
             return 0.0
         if self._needs_new_round(now - self._round_began_at):
             return 0.0
-        self._next_look_at = min(now + _LOOK_SECONDS, self.deadline)
+        first_silence = min(map(self._monitor.silent_from, unanswered))
+        pause = min(self._monitor.waiting_sends * _LOOK_SECONDS_PER_SEND, self._monitor.timeout, first_silence - now)
+        self._next_look_at = min(now + max(pause, _LOOK_SECONDS), self.deadline)
         return self._next_look_at - now
 
     def _needs_new_round(self, round_seconds: float) -> bool:
         if round_seconds < _LOOK_SECONDS:
             return False
-        parts, latest = [part for part in self._open_parts() if not part.is_stored], self._store.latest()
+        try:
+            latest = self._store.latest()
+        except EtcdMetaError:
+            return True  # the next round reports it
+        parts = [part for part in self._open_parts() if not part.is_stored]
         if any(part.is_outdated(latest) for part in parts):
             return True
         return round_seconds >= _MIN_ROUND_SECONDS and not all(map(self._only_waits, parts))

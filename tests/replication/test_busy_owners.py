@@ -8,6 +8,7 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.replication import remote_error
+from etcdmeta.replication.sends import SendMonitor
 from etcdmeta.replication.write import Write
 from tests.replication.database import NOW, TIMEOUT, WEEK
 
@@ -45,6 +46,15 @@ def test_running_send_is_awaited_and_not_repeated(db, has_waited):
     db.write(db.make_router(send=send, send_timeout=0.1))
     assert len(calls) == 1
     db.check()
+
+
+def test_many_waiting_writes_look_at_their_sends_less_often(db):
+    db.create(nodes=1, replicas=1)
+    monitor = SendMonitor(2.0)
+    writes = [Write(db.store, monitor, "metrics", "", db.new_points(), 1, TIMEOUT) for _ in range(500)]
+    for write in writes:
+        write.begin_round()
+    assert sum(1 / write.seconds_to_wait() for write in writes) < 1000
 
 
 def test_running_send_outlasts_the_rounds_of_a_failing_owner(db):

@@ -93,6 +93,36 @@ def test_send_that_later_ones_keep_overtaking_becomes_overdue():
     assert owner.monitor.is_overdue(lost)
 
 
+def test_first_report_is_progress():
+    owner = Owner()
+    send = owner.send(peers_need=0.5)
+    owner.now = 1.5
+    owner.monitor.on_report(send.to, 50)
+    assert not owner.is_overdue_at(3.4, send)
+
+
+@pytest.mark.parametrize(("peers_pause", "overdue_after"), [(0.25, 2), (2.5, 3.75), (6, 4)])
+def test_owner_may_pause_about_as_long_as_its_peer_did(peers_pause, overdue_after):
+    peer, owner = Owner(), Owner()
+    earlier, same = peer.send(), peer.send()
+    peer.now = peers_pause
+    peer.store(earlier)
+    peer.store(same)
+    send = owner.send(peers_need=peers_pause)
+    send.peer_pause = same.longest_pause
+    assert not owner.is_overdue_at(peers_pause + overdue_after - 0.01, send)
+    assert owner.is_overdue_at(peers_pause + overdue_after, send)
+
+
+def test_router_that_is_always_a_little_late_still_marks():
+    owner = Owner()
+    send = owner.send(peers_need=0)
+    for _ in range(4):
+        owner.now += 0.5
+        owner.monitor.excuse([send], 0.4)
+    assert owner.monitor.is_overdue(send)
+
+
 def test_pause_of_the_router_does_not_count_against_the_owner():
     owner = Owner()
     send = owner.send(peers_need=0)
