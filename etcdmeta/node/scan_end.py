@@ -15,6 +15,8 @@ class ScanEnd:
 
     Reads, copies and verifications need no others. ``find_newest_time`` returns the greatest time that this process has
     stored in the shard.
+
+    Writes of times before that one are not recognised. So a row from the future lets a scan follow the writes up to it.
     """
 
     def __init__(self, checked: CheckedStorage, shard_id: int, end: int, find_newest_time: Callable[[], int]) -> None:

@@ -28,6 +28,8 @@ from etcdmeta.store.cache_file import sync_folder
 PAGE_ROWS = 2000
 LONG_CALL_SECONDS = 300.0
 """The extra time for calls that may work on a whole shard at once: a drop, and a step of a salvage."""
+MAX_COMPARISON_SECONDS = 8.0
+"""The asker gets no answer before a comparison has ended, and gives up after 15 s of silence."""
 MIN_LOOK_SECONDS = 10.0
 _SHARDS_PER_SECOND = 1000
 """With many shards, a listing may take longer, and the search for vanished files pauses for longer."""
@@ -173,15 +175,18 @@ class LocalShards:
         return digests
 
     async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
-        """See `CheckedStorage.find_differences`."""
+        """See `CheckedStorage.find_differences`. Ranges for which no time is left count as different."""
+        deadline = time.monotonic() + MAX_COMPARISON_SECONDS
         differing: list[int] = []
         slices = RangeSlices(len(comparison.digests))
         for part in slices:
             ranges = Comparison(comparison.start_of(part.start), comparison.digests[part])
             find = partial(self._checked.find_differences, shard_id, ranges, checks_rows=checks_rows)
-            # The asker gets no answer before the last slice, and would take a long pause before each for silence.
             call = _make_background_scan(shard_id)._replace(is_continued=part.start > 0)
             differing += [part.start + index for index in await self._calls.run(call, slices.timed(find))]
+            if time.monotonic() >= deadline:
+                differing += range(part.stop, len(comparison.digests))
+                break
         return [*differing, len(comparison.digests)] if comparison.to_end else differing
 
     # --- Removing
@@ -220,7 +225,7 @@ class LocalShards:
             self._newest_times.pop(shard_id, None)
             self._stored_at.pop(shard_id, None)
 
-        await self._calls.run(Call("drop", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS), drop)
+        await self._calls.run(Call("drop", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS, ends_at_hang=True), drop)
 
     # --- The files as a whole
 
@@ -251,8 +256,9 @@ class LocalShards:
         """Errors are in the log, and damage is reported."""
         with suppress(ShardUnavailable):
             for shard_id in sorted(await self._list(find), reverse=True):
+                call = Call("scan", shard_id, Purpose.BACKGROUND, ends_at_hang=True)
                 with suppress(ShardUnavailable):
-                    await self._calls.run(_make_background_scan(shard_id), partial(self._check, shard_id))
+                    await self._calls.run(call, partial(self._check, shard_id))
 
     def _check(self, shard_id: int) -> None:
         if shard_id not in self._salvages:  # between two steps of a salvage, the files are incomplete

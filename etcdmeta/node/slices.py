@@ -9,6 +9,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 SLICE_SECONDS = 0.1
+_MAX_SLICE_SECONDS = 0.8
 _MIN_RANGES = 4
 _MAX_GROWTH = 16
 
@@ -16,12 +17,14 @@ _MAX_GROWTH = 16
 class RangeSlices:
     """Yields slices that cover ``count`` ranges, and one empty slice if there are none.
 
-    The first one is small. Each further one should take about `SLICE_SECONDS`, if the work for each is `timed`.
+    The first one is small. If the work for each is `timed`, the second one takes about `SLICE_SECONDS`, and each
+    further one twice as long, up to a limit. So a disk that is slow for any call does not need many of them.
     """
 
     def __init__(self, count: int) -> None:
         self._count = count
         self._size = _MIN_RANGES
+        self._seconds = SLICE_SECONDS
 
     def __iter__(self) -> Iterator[slice]:
         start = 0
@@ -39,8 +42,9 @@ class RangeSlices:
             began = time.monotonic()
             result = work()
             seconds = time.monotonic() - began
-            growth = _MAX_GROWTH if seconds * _MAX_GROWTH < SLICE_SECONDS else SLICE_SECONDS / seconds
+            growth = _MAX_GROWTH if seconds * _MAX_GROWTH < self._seconds else self._seconds / seconds
             self._size = max(_MIN_RANGES, int(self._size * growth))
+            self._seconds = min(2 * self._seconds, _MAX_SLICE_SECONDS)
             return result
 
         return run

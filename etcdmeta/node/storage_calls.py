@@ -37,7 +37,7 @@ class StorageCalls:
         self._on_failure = on_failure
         self._threads = StorageThreads(MAX_THREADS)
         self._turns = Turns(MAX_THREADS)
-        self._hangs = HangWatch(reports)
+        self._hangs = HangWatch(reports, on_stuck=lambda: self._turns.refuse(self._find_refusal))
         self._running: set[asyncio.Future[Any]] = set()
         self._is_closed = False
         self._last_background_seconds = 0.0
@@ -86,13 +86,13 @@ class StorageCalls:
 
     def _find_refusal(self, shard_id: int | None) -> ShardUnavailable | None:
         """Why a call would wait for an unlimited time."""
-        hanging = self._hangs.hanging
+        stuck = self._hangs.stuck
         if self._is_closed:
             return _stopping()
-        if shard_id in hanging:
-            return _hanging(hanging[shard_id])
-        if len(hanging) >= MAX_THREADS:
-            return _hanging(next(iter(hanging.values())))
+        if shard_id in stuck:
+            return _hanging(stuck[shard_id])
+        if len(stuck) >= MAX_THREADS:
+            return _hanging(next(iter(stuck.values())))
         return None
 
     def _start(self, call: Call, work: Callable[[], T]) -> WatchedCall:
@@ -104,7 +104,6 @@ class StorageCalls:
             raise ShardUnavailable("the node cannot start a thread for its storage", remedy=remedy) from error
         self._running.add(result)
         watched = self._hangs.watch(call, result)
-        watched.hung.add_done_callback(lambda _: self._turns.refuse(self._find_refusal))
         result.add_done_callback(partial(self._on_return, call, time.monotonic()))
         return watched
 
@@ -144,10 +143,10 @@ class StorageCalls:
 
 
 async def _wait_for(watched: WatchedCall) -> None:
-    """Returns when the call has returned or hangs. A cancellation takes effect only then, too."""
+    """A cancellation takes effect only when the call has returned or hangs."""
     return_or_hang = (watched.result, watched.hung)
-    # A write may still be acknowledged after a hang, and its router decides how long that is worth waiting for.
-    awaited = (watched.result,) if watched.call.purpose is Purpose.WRITE else return_or_hang
+    # The call may only be slow, and would be so at each try. Routers, readers and jobs decide how long they wait.
+    awaited = return_or_hang if watched.call.ends_at_hang else (watched.result,)
     try:
         await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
     except asyncio.CancelledError:

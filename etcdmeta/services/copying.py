@@ -190,6 +190,7 @@ class Copying:
                 self._count_writes,
             )
         self._running: dict[CopyKey, asyncio.Task[None]] = {}
+        self._source_checks: dict[CopyKey, asyncio.Task[None]] = {}
         self._reserved: set[int] = set()
         """The shards whose files are being deleted or merged."""
         self._last_reports: dict[CopyKey, float] = {}
@@ -261,7 +262,7 @@ class Copying:
                     if part.done():
                         part.result()
         finally:
-            tasks = [*parts, *self._running.values()]
+            tasks = [*parts, *self._running.values(), *self._source_checks.values()]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -281,22 +282,34 @@ class Copying:
             if running is None and len(self._running) < self._at_once and not self._is_shard_busy(copy.shard.id):
                 task = self._running[key] = asyncio.ensure_future(self._run_copy(copy))
                 task.add_done_callback(partial(self._on_copy_ended, key))
-            elif running is not None and key not in self._reporting_result and self._must_change(snapshot, copy):
-                _cancel_once(running)  # then it starts again, and `_run_copy` cancels the copy or changes its source
+            elif running is not None and key not in self._reporting_result and key not in self._source_checks:
+                self._restart_if_outdated(snapshot, copy, running)
 
     def _is_shard_busy(self, shard_id: int) -> bool:
         """Whether an earlier attempt has not ended yet, or the shard's files are being deleted."""
         return shard_id in self._reserved or any(key[0] == shard_id for key in self._running)
 
-    def _must_change(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
-        return is_useless(snapshot, copy, self._node_id) or self._find_other_source(snapshot, copy) != 0
+    def _restart_if_outdated(self, snapshot: Snapshot, copy: RequestedCopy, running: asyncio.Task[None]) -> None:
+        """A cancelled task starts again. Then `_run_copy` cancels the copy or changes its source."""
 
-    def _find_other_source(self, snapshot: Snapshot, copy: RequestedCopy) -> int:
+        async def check_source() -> None:
+            try:
+                if await self._find_other_source(snapshot, copy) and copy.key not in self._reporting_result:
+                    _cancel_once(running)
+            finally:
+                del self._source_checks[copy.key]
+
+        if is_useless(snapshot, copy, self._node_id):
+            _cancel_once(running)
+        elif replacement_source(snapshot, copy, self._node_id):
+            self._source_checks[copy.key] = asyncio.ensure_future(check_source())
+
+    async def _find_other_source(self, snapshot: Snapshot, copy: RequestedCopy) -> int:
         """0 if the copy keeps its source."""
         other_source = replacement_source(snapshot, copy, self._node_id)
-        return 0 if other_source and self._may_source_return(snapshot, copy) else other_source
+        return 0 if other_source and await self._may_source_return(snapshot, copy) else other_source
 
-    def _may_source_return(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
+    async def _may_source_return(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
         """A lapsed lease says nothing about the source while this node, or all nodes, are just returning to etcd."""
         source = copy.shard.owner(copy.source)
         if source is None or not source.has_intact_copy or snapshot.storage_hangs(copy.source):
@@ -306,7 +319,7 @@ class Copying:
         if self._fence is None:
             return False
         # The node can have its new lease while its cache is still replaying how the old ones lapsed.
-        fence = self._fence()
+        fence = await asyncio.to_thread(self._fence)
         return fence is None or snapshot.revision < fence.create_revision
 
     def _on_copy_ended(self, key: CopyKey, task: asyncio.Task[None]) -> None:
@@ -327,7 +340,7 @@ class Copying:
             log.info("node %d is being emptied, so it cancels the copy of shard %d", self._node_id, shard_id)
             await self._commit(CancelCopy(shard_id=shard_id, node_id=self._node_id, attempt=attempt))
             return
-        other_source = self._find_other_source(snapshot, copy)
+        other_source = await self._find_other_source(snapshot, copy)
         if other_source:
             self._reporting_result.add(copy.key)
             await self._change_source(copy, other_source)

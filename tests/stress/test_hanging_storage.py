@@ -27,6 +27,7 @@ ROW = Row(1, "cpu", "load", 1, "1")
 @pytest.fixture(autouse=True)
 def _quick_ticks(monkeypatch):
     monkeypatch.setattr(hangs, "TICK_SECONDS", 0.01)
+    monkeypatch.setattr(hangs, "REFUSAL_SECONDS", 0)
 
 
 # --- In a cluster
@@ -155,6 +156,37 @@ def test_nothing_piles_up_behind_calls_that_hang(storage, monkeypatch):
 
     run(storage, scenario)
     assert storage.times(1) == [ROW.time]
+
+
+def test_a_stall_that_ends_soon_fails_no_call(storage, monkeypatch):
+    """All disks may stall at once, and a refused write would mark the one that recovers last."""
+    monkeypatch.setattr(hangs, "HANG_SECONDS", 0)
+    monkeypatch.setattr(hangs, "REFUSAL_SECONDS", TIMEOUT)
+
+    async def scenario(shards, reports):
+        with storage.hold("scan"):
+            calls = asyncio.gather(read(shards, 1), shards.merge(1, [ROW]))
+            assert "scan()" in await reports.get()
+        await calls
+
+    run(storage, scenario)
+
+
+def test_a_page_that_is_always_slow_is_read_and_reported_once(storage, monkeypatch):
+    monkeypatch.setattr(hangs, "HANG_SECONDS", 0.1)
+    monkeypatch.setattr(hangs, "_RECENT_CALLS", 0)  # as if many quick scans had followed
+
+    async def scenario(shards, reports):
+        with storage.hold("scan"):
+            reading = asyncio.create_task(read(shards, 1))
+            assert "scan()" in await reports.get()
+        assert (await reading, await reports.get()) == ([], None)
+        with storage.hold("scan"), storage.hold("merge"):
+            calls = asyncio.gather(read(shards, 1), shards.merge(2, [ROW]))
+            assert "merge()" in await reports.get()
+        await calls
+
+    run(storage, scenario)
 
 
 def test_a_long_drop_is_no_hang(storage, monkeypatch):

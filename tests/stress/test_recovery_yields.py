@@ -27,6 +27,7 @@ from etcdmeta.services import healing, pace, stalls
 from etcdmeta.services.catching_up import CatchingUp
 from etcdmeta.services.copy_progress import ProgressReporter
 from etcdmeta.services.copy_requests import RequestedCopies
+from etcdmeta.services.copying import Copying
 from tests.node.nodes import PAGE_ROWS, TIMEOUT, MemoryStorage, Site, make_points, times
 from tests.services.sharing_nodes import Cluster
 from tests.store.worlds import wait_until
@@ -105,6 +106,7 @@ def test_a_scan_ends_although_writes_append_faster(run, method):
 
 def test_writes_pass_within_a_slow_comparison(run, monkeypatch):
     monkeypatch.setattr(slices, "SLICE_SECONDS", 0)
+    monkeypatch.setattr("etcdmeta.node.shards.MAX_COMPARISON_SECONDS", TIMEOUT)
 
     async def scenario(shards, _storage):
         await shards.merge(1, make_rows(59))
@@ -113,6 +115,9 @@ def test_writes_pass_within_a_slow_comparison(run, monkeypatch):
         comparing = shards.find_differences(1, Comparison(FIRST_KEY, digests, to_end=True), checks_rows=False)
         differing, _ = await asyncio.gather(comparing, shards.merge(1, make_rows(1, first=50, version=2)))
         assert differing == [25, 30]
+
+        monkeypatch.setattr("etcdmeta.node.shards.MAX_COMPARISON_SECONDS", 0)  # the asker must not wait for too long
+        assert await shards.find_differences(1, Comparison(FIRST_KEY, digests), checks_rows=False) == [*range(4, 30)]
 
     run(scenario)
 
@@ -255,6 +260,33 @@ def test_an_owner_that_is_marked_again_does_not_rejoin_at_once(cluster):
     assert find_next_after_mark(attempt=1) is None
     seconds[0] += 1
     assert service.find_next() is not None
+
+
+def test_a_fence_that_blocks_does_not_stop_a_running_copy(cluster):
+    shard, (one, two) = cluster.create_shard(), cluster.nodes.values()
+    target = cluster.add_node()
+    is_copying, is_asked, has_continued = threading.Event(), threading.Event(), threading.Event()
+
+    def fence():
+        if is_copying.is_set():
+            is_asked.set()
+            has_continued.wait(2 * TIMEOUT)
+
+    async def copy(_job):
+        is_copying.set()
+        await asyncio.to_thread(is_asked.wait, TIMEOUT)
+        has_continued.set()
+
+    for node in (two, one):
+        cluster.set_live(node, True)
+    copying = Copying(cluster.store, target.id, Mock(copy=copy, shards=target.shards), gate=target.gate, fence=fence)
+    cluster.store.begin_copy(shard, one.id, target.id)
+    cluster.resources.callback(copying.stop)
+    copying.start()
+    assert is_copying.wait(TIMEOUT)
+    cluster.set_live(one, False)
+    assert has_continued.wait(TIMEOUT)
+    assert is_asked.is_set()
 
 
 def test_a_verification_that_hangs_lets_the_next_shard_begin(cluster, monkeypatch):
