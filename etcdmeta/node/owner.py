@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, S
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from typing import NamedTuple
 
+from etcdmeta.errors import NodeBusy, WaitTimedOut
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.rows import Row
 from etcdmeta.node.shards import LocalShards
@@ -50,9 +51,14 @@ class GuardedShards:
         """The asker may delete its own rows after this, so an equal digest must stand for rows that are intact."""
         return self._compare(self._gate.read, ticket, comparison, checks_rows=True)
 
-    def export_differences(self, ticket: Ticket, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
-        """Only the rows that are sent need to be intact."""
-        return self._compare(self._gate.export, ticket, comparison, checks_rows=False)
+    @asynccontextmanager
+    async def export_differences(self, ticket: Ticket, comparison: Comparison) -> AsyncIterator[Differences]:
+        """Only the rows that are sent need to be intact. Raises `NodeBusy` while older writes are still waiting."""
+        try:
+            async with self._compare(self._gate.export, ticket, comparison, checks_rows=False) as differences:
+                yield differences
+        except WaitTimedOut as error:
+            raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
 
     @asynccontextmanager
     async def _compare(

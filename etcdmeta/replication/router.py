@@ -34,8 +34,8 @@ class Router(Generic[P]):
     should be at least that of a write, because an owner is marked for a timeout like for any other error.
 
     - ``local_node``: the id of the node on which this process runs. Reads prefer it.
-    - ``send_timeout``: an owner is marked if it stores nothing for so many seconds after its peers have stored a write,
-      or is that late and far slower than they are. While all owners are slow, a write waits until its own timeout.
+    - ``send_timeout``: an owner is marked if it stores nothing for so many seconds while its peers do, or is that
+      late and far slower than they are. While all owners are slow, a write waits until its own timeout.
     - ``sends_per_node``: how many sends to one node run at the same time.
 
     Close the router, or use it in ``with``.

@@ -1,11 +1,11 @@
 """The sends of a router, and which owners are at fault for those that have no answer yet.
 
-Being slow is no fault, because all owners may be. So a send's clock begins only when the other owners have stored the
-same points. From then on its owner is
+Being slow is no fault, because all owners may be. So nobody is at fault before the other owners have stored the same
+points. From then on the owner is
 
-- *silent* if it stores nothing for the send timeout, whatever it answers. It gets up to twice that time if the peer
-  has itself paused for about as long;
-- *far behind* if the send takes that long, and the owner needs `FAR_BEHIND_FACTOR` times as long as its peers for the
+- *silent* if it has stored nothing for the send timeout, whatever it answers. If the peer has paused, too, that time
+  begins only with the peer's answer, and can be up to twice as long;
+- *far behind* if it is late by the send timeout, and needs `FAR_BEHIND_FACTOR` times as long as its peers for the
   writes that it stores meanwhile.
 """
 
@@ -35,6 +35,8 @@ DEFAULT_SENDS_PER_NODE = 8
 SILENCE_SECONDS = 10.0
 """How long a node counts as silent without another try."""
 FAR_BEHIND_FACTOR = 10
+_STEADY_PAUSE_SHARE = 0.25
+"""A peer stores steadily if it never pauses for this much of the send timeout."""
 _PAUSE_MARGIN = 1.5
 """An owner may pause this much longer between two writes than its peer did."""
 MAX_SENDS_PER_NODE = 10_000
@@ -228,7 +230,7 @@ class SendMonitor:
         now = self._monotonic()
         for send in sends:
             send.excused_seconds += max(0.0, min(seconds, now - send.behind_since))
-            send.excused_until = min(now, self._silent_since(send) + seconds)
+            send.excused_until = min(now, max(send.behind_since, self._idle_since(send)) + seconds)
 
     def is_overdue(self, send: Send[P]) -> bool:
         """Whether the send has no answer, and its owner is silent or far behind."""
@@ -239,11 +241,15 @@ class SendMonitor:
 
     def silent_from(self, send: Send[P]) -> float:
         """When the owner will count as silent, unless it stores something before."""
+        idle_since = self._idle_since(send)
+        if send.peer_pause < self.timeout * _STEADY_PAUSE_SHARE:
+            # The peer has stored other writes all the time, so the wait in its queue counts, too.
+            return max(send.behind_since, idle_since + self.timeout)
         patience = min(max(self.timeout, _PAUSE_MARGIN * send.peer_pause), 2 * self.timeout)
-        return self._silent_since(send) + patience
+        return max(send.behind_since, idle_since) + patience
 
-    def _silent_since(self, send: Send[P]) -> float:
-        return max(send.behind_since, self._find_progress(send).at, send.excused_until)
+    def _idle_since(self, send: Send[P]) -> float:
+        return max(send.queued_at, self._find_progress(send).at, send.excused_until)
 
     def _is_far_behind(self, send: Send[P]) -> bool:
         lag = self._monotonic() - send.behind_since - send.excused_seconds

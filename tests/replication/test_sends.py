@@ -20,7 +20,7 @@ class Owner:
     def send(self, *, peers_need=None):
         send = Send(Destination(1, "db-1:8088", Ticket(1, 1, 1, 1, 0, 0)), [], self.now)
         if peers_need is not None:
-            send.behind_since = self.now + peers_need
+            send.behind_since, send.peer_pause = self.now + peers_need, peers_need
         self.monitor.add([send])
         self._calls[send] = ExitStack()
         self._calls[send].enter_context(self.monitor.calling(send))
@@ -47,11 +47,20 @@ def test_nobody_is_overdue_while_no_peer_has_stored_the_points():
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_owner_that_stores_nothing_is_overdue_one_timeout_after_its_peers(is_refused):
     owner = Owner()
-    send = owner.send(peers_need=3)
+    send = owner.send(peers_need=1)
     if is_refused:
         owner.refuse(send)
-    assert not owner.is_overdue_at(4.9, send)
-    assert owner.is_overdue_at(5, send)
+    assert not owner.is_overdue_at(2.9, send)
+    assert owner.is_overdue_at(3, send)
+
+
+@pytest.mark.parametrize(("peers_queue", "overdue_at"), [(0.5, 2), (1.5, 2), (3, 3)])
+def test_dead_owner_gains_no_time_from_the_queue_of_a_steady_peer(peers_queue, overdue_at):
+    owner = Owner()
+    send = owner.send(peers_need=peers_queue)
+    send.peer_pause = 0.25
+    assert not owner.is_overdue_at(overdue_at - 0.1, send)
+    assert owner.is_overdue_at(overdue_at, send)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +110,7 @@ def test_first_report_is_progress():
     assert not owner.is_overdue_at(3.4, send)
 
 
-@pytest.mark.parametrize(("peers_pause", "overdue_after"), [(0.25, 2), (2.5, 3.75), (6, 4)])
+@pytest.mark.parametrize(("peers_pause", "overdue_after"), [(1, 2), (2.5, 3.75), (6, 4)])
 def test_owner_may_pause_about_as_long_as_its_peer_did(peers_pause, overdue_after):
     peer, owner = Owner(), Owner()
     earlier, same = peer.send(), peer.send()
