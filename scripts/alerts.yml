@@ -178,6 +178,14 @@ groups:
         annotations:
           summary: "the database is down on {{ $value }} nodes whose agents run"
           description: "`etcdmeta node list` shows the nodes, and `etcdmeta node show` why the check fails."
+      - alert: EtcdmetaNodeBusy
+        expr: increase(etcdmeta_busy_answers_total[2m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing writes, because the cluster has too much load"
+          description: "Clients must send them again. Add a node, or send less: `etcdmeta help stress`."
       # Both problems can end for a moment and return, so a gap of one scrape does not restart the wait.
       - alert: EtcdmetaStorageHangs
         expr: max by (job, node) (last_over_time(etcdmeta_storage_hangs[90s]))

@@ -19,6 +19,7 @@ from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.access import PortAccess, check_own_certificate
+from etcdmeta.node.busy_answers import BusyAnswers
 from etcdmeta.node.calls import LoopCalls, make_stopping_error
 from etcdmeta.node.full_disk import FullDiskWatch
 from etcdmeta.node.owner import GuardedShards, Pages
@@ -261,7 +262,7 @@ class DatabaseNode(Agent):
         elif not is_loopback(host):
             log.warning("INSECURE: everybody who can connect to %s can read and write all points", config.host)
         routes = () if self._own_routes is None else self._own_routes(self)
-        server = NodeServer(self._wait_for_shards, routes, certificates, access)
+        server = NodeServer(self._wait_for_shards, routes, certificates, access, BusyAnswers(self._metrics.registry))
         await server.start(host, port)
         self._parts.push_async_callback(server.stop)
         return certificates

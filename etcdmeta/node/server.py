@@ -21,6 +21,7 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, N
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import wire
 from etcdmeta.node.access import PortAccess
+from etcdmeta.node.busy_answers import BusyAnswers
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
 from etcdmeta.node.rows import Row
 from etcdmeta.node.write_queue import LOOK_SECONDS, Reports, WriteQueue
@@ -53,7 +54,9 @@ class NodeServer:
         routes: Iterable[web.AbstractRouteDef],
         certificates: ServerCertificates | None,
         access: PortAccess | None,
+        busy_answers: BusyAnswers,
     ) -> None:
+        self._busy_answers = busy_answers
         self._wait_for_shards = wait_for_shards
         self._certificates = certificates
         self._access = access
@@ -116,6 +119,8 @@ class NodeServer:
             if _has_begun_answer(request):  # a second answer would become a part of the first one
                 log.warning("the answer to %s is cut off: %s", request.rel_url.raw_path, error.message)
                 _reset_connection(request)
+            if wire.is_busy(error) and not _is_for_nodes(request):
+                self._busy_answers.count(error)
             return wire.encode_error(error)
         except BaseException:  # also a cancellation, when the node stops
             if _has_begun_answer(request):
@@ -124,9 +129,7 @@ class NodeServer:
 
     def _check_access(self, request: web.Request) -> None:
         if self._access is not None:
-            # By the route, because a path can be spelled in several ways.
-            resource = request.match_info.route.resource
-            self._access.check(request, is_for_nodes=resource is not None and resource.canonical in _NODE_PATHS)
+            self._access.check(request, is_for_nodes=_is_for_nodes(request))
 
     async def _write(self, request: web.Request) -> web.StreamResponse:
         ticket = _get_ticket(request)
@@ -158,6 +161,12 @@ class NodeServer:
         shards = await self._wait_for_shards()
         async with shards.export_differences(ticket, comparison) as differences:
             return await _stream_differences(request, differences)
+
+
+def _is_for_nodes(request: web.Request) -> bool:
+    """Decides by the route, because a path can be spelled in several ways."""
+    resource = request.match_info.route.resource
+    return resource is not None and resource.canonical in _NODE_PATHS
 
 
 async def _wait_for_room(request: web.Request, writes: WriteQueue) -> None:

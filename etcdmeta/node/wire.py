@@ -170,12 +170,13 @@ def encode_error(error: errors.EtcdMetaError, status: HTTPStatus | None = None) 
     if status is None:
         status = next((code for kind, code in _STATUSES if isinstance(cause, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
     headers = {REASON_HEADER: error.reason}
-    if _is_busy(error):
+    if is_busy(error):
         headers = {REASON_HEADER: errors.NodeBusy.reason, "Retry-After": str(_RETRY_AFTER_SECONDS)}
     return web.json_response({"error": str(error)}, status=status, headers=headers)
 
 
-def _is_busy(error: errors.EtcdMetaError) -> bool:
+def is_busy(error: errors.EtcdMetaError) -> bool:
+    """Whether the answer tells its receiver to pause."""
     if isinstance(error, errors.NotAcknowledged):
         return any(isinstance(cause, errors.NodeBusy) for _, cause in error.failures)
     return isinstance(error, errors.NodeBusy)

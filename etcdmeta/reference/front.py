@@ -167,7 +167,7 @@ async def _collect_chunk(texts: AsyncIterator[str]) -> str:
 def _offer_cache(error: EtcdMetaError) -> EtcdMetaError:
     """Returns a copy, because the store may raise the same object to other callers."""
     offer = copy.copy(error)
-    offer.remedy = _CACHE_REMEDY if error.remedy is None else f"{error.remedy}; {_CACHE_REMEDY}"
+    offer.remedy = _CACHE_REMEDY if error.remedy is None else f"{_CACHE_REMEDY}; {error.remedy}"
     return offer
 
 

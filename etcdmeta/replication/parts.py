@@ -14,7 +14,7 @@ from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import MissingGroup, Route
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.marks import format_reason
-from etcdmeta.replication.sends import P, Send, SendMisused
+from etcdmeta.replication.sends import P, Send, SendMisused, SendMonitor
 from etcdmeta.replication.tickets import Destination
 
 
@@ -82,14 +82,14 @@ class Part(Generic[P]):
                 )
         return None
 
-    def explain_missing(self, route: Route, missing: Sequence[ShardOwner]) -> EtcdMetaError:
+    def explain_missing(self, route: Route, missing: Sequence[ShardOwner], monitor: SendMonitor) -> EtcdMetaError:
         """Why the points are not acknowledged. An owner that has failed explains more than one that is slow."""
         sends = [self.sends[owner.node_id] for owner in missing if owner.node_id in self.sends]
         for send in sends:
             if send.error is not None:
                 return _not_stored(route, send.to.node_id, format_reason(send.error))
         for send in sends:
-            if send.refusals:
+            if monitor.is_owner_busy(send):
                 return errors.NodeBusy(
                     f"node {send.to.node_id} is too busy to store the points of shard {route.shard.id}",
                     value=send.to.node_id,

@@ -248,6 +248,11 @@ class SendMonitor:
         patience = min(max(self.timeout, _PAUSE_MARGIN * send.peer_pause), 2 * self.timeout)
         return max(send.behind_since, idle_since) + patience
 
+    def is_owner_busy(self, send: Send[P]) -> bool:
+        """Whether the owner has said so, or has lately stored other writes while this one was waiting."""
+        lately = max(send.queued_at, self._monotonic() - 2 * self.timeout)
+        return send.refusals > 0 or self._find_progress(send).at > lately
+
     def _idle_since(self, send: Send[P]) -> float:
         return max(send.queued_at, self._find_progress(send).at, send.excused_until)
 

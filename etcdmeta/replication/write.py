@@ -221,7 +221,7 @@ class Write(Generic[P]):
         elif (refusal := part.find_final_refusal()) is not None:
             part.cause, part.is_final = refusal, True
         elif part.cause is None or time.monotonic() < self.deadline:  # a round that was cut short explains nothing
-            part.cause = part.explain_missing(route, missing)
+            part.cause = part.explain_missing(route, missing, self._monitor)
             for owner in missing if has_enough else ():
                 if why := self._why_mark(part, owner):
                     stored_on = next(other.node_id for other in stored if other.serves)

@@ -89,6 +89,7 @@ CASES = {
     ),
     "DatabaseDown": lasting("nodes_down cause=database", 1, "nodes_down cause=maintenance: 1"),
     "StorageHangs": (4, *returning("storage_hangs node=2")),
+    "NodeBusy": (12, ["busy_answers_total: 0+5x12"], ["busy_answers_total: 0 50 99x10"]),
     "DiskFull": (4, *returning("disk_full node=2")),
     "ShardsUnavailable": lasting("shards health=unavailable", 1, "shards health=degraded: 9"),
     "ShardsDegraded": lasting("troubled_shards trouble=too-few-copies", 30),

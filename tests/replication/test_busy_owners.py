@@ -148,6 +148,24 @@ def test_owner_that_only_refuses_is_marked_if_its_peer_stores(db, busy):
     db.check()
 
 
+@pytest.mark.long
+def test_write_that_times_out_behind_others_is_told_that_the_owner_is_busy(db):
+    db.create(nodes=1, replicas=1)
+    late, end, others = db.new_points(), threading.Event(), []
+
+    def send(to, points):
+        if points == late:
+            others.append(pool.submit(db.write, router))
+            end.wait(TIMEOUT)
+        db.send(to, points)
+
+    router = db.make_router(send=send)
+    with ThreadPoolExecutor() as pool, pytest.raises(errors.NotAcknowledged) as raised:
+        router.write("metrics", "", late, timeout=2)
+    end.set()
+    assert (type(raised.value.__cause__), others[0].result()) == (errors.NodeBusy, None)
+
+
 def test_write_beyond_the_backlog_is_refused_without_a_send(db, monkeypatch):
     db.create(nodes=1, replicas=1)
     monkeypatch.setattr("etcdmeta.replication.sends.MAX_SENDS_PER_NODE", 1)

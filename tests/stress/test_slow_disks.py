@@ -8,6 +8,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 from queue import SimpleQueue
 from unittest.mock import patch
+from urllib.request import urlopen
 
 import pytest
 from aiohttp import web
@@ -195,9 +196,9 @@ def test_accepted_write_without_a_result_is_not_stored(site, body, monkeypatch):
 @pytest.mark.parametrize(
     "limit", ["etcdmeta.node.node._MAX_REQUEST_BYTES", "etcdmeta.replication.sends.MAX_SENDS_PER_NODE"]
 )
-def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkeypatch):
+def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkeypatch, caplog):
     monkeypatch.setattr(limit, 1)
-    (node,) = site.start_nodes(1, routes=make_routes)
+    (node,) = site.start_nodes(1, routes=make_routes, config={"metrics_listen": "127.0.0.1:0"})
     shard = site.create_shard(replicas=1, points=1)
 
     def write(number):
@@ -211,6 +212,9 @@ def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkey
     assert "node 1 is busy" in json.loads(body)["error"]
     assert (first.result()[0].status, write(3)[0].status) == (204, 204)
     assert node.storage.times(shard.id) == [NOW, NOW + 1, NOW + 3]
+    assert "writes are refused (1 since the start)" in caplog.text
+    with urlopen(f"http://127.0.0.1:{node.metrics_port}/metrics", timeout=TIMEOUT) as metrics:
+        assert b"etcdmeta_busy_answers_total 1.0" in metrics.read()
 
 
 def test_bodies_that_are_arriving_are_bounded(site, monkeypatch):
