@@ -20,6 +20,7 @@ from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.damage import CountStart
 from etcdmeta.consensus.local import LocalStrategy
 from etcdmeta.errors import DatabaseNotFound, EtcdMetaError
+from etcdmeta.node.busy_answers import BusyAnswers
 from etcdmeta.services.base import ServiceNote
 from etcdmeta.services.runner import ServiceStatus
 from etcdmeta.store import MetaStore
@@ -138,6 +139,7 @@ def test_alert_rules_and_dashboard_use_existing_metrics(measured_store: tuple[Me
     store, metrics = measured_store
     store.create_database("metrics")
     store.execute(CountStart(node_id=store.add_node("db-9:8088").id, starts=1))  # only such a node has repaired rows
+    BusyAnswers(metrics.registry)  # as a database node does
     existing = {name for name, _ in samples(metrics)}
     existing |= {family.name for family in metrics.registry.collect() if not family.samples}
     used = [(where, name) for where, expression in expressions() for name in names_in(expression)]
