@@ -147,6 +147,7 @@ def test_alert_rules_and_dashboard_use_existing_metrics(measured_store: tuple[Me
     assert [(where, name) for where, name in used if name not in existing] == []
     own_metrics = {name for name in existing if name.startswith("etcdmeta_")}
     derived = {"etcdmeta_command_seconds_sum", "etcdmeta_command_seconds_created", "etcdmeta_commands_created"}
+    derived.add("etcdmeta_busy_answers_created")
     unused = own_metrics - {name for _, name in used} - derived - {"etcdmeta_revision", "etcdmeta_generation"}
     assert unused == set(), "every metric should be in the dashboard or in a rule"
 
