@@ -52,7 +52,8 @@ def test_a_hanging_node_is_named_and_drained_without_its_help(site, run, monkeyp
             site.store.wait_for(lambda now: now.storage_hangs(hanging.node_id))
         site.store.wait_for(lambda now: list(now.all_storage_problems()) == [hanging.node_id])
 
-        assert "scan() has not returned" in run(f"node show {hanging.node_id}").out
+        unwrapped = " ".join(run(f"node show {hanging.node_id}").out.split())
+        assert "a call of scan() has not returned" in unwrapped
         assert run(f"node ok-to-stop {partner.node_id}").code != 0
         assert follow_health(run, f"storage hangs: n{hanging.node_id}") == [f"node drain {hanging.node_id}"]
         assert shard.statuses() == {partner.node_id: "active", spare.node_id: "active"}
