@@ -25,7 +25,8 @@ def find_returning_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
     if not all(_has_just_returned(report, now) for report in live):
         return frozenset()
     if not live and not all(node.reports_liveness for node in snapshot.nodes()):
-        return frozenset()  # the nodes without an agent have lost nothing, so there is no sign of a common cause
+        # Some nodes have no agent, and so no lease. That the others are down does not point to an outage of etcd.
+        return frozenset()
     return frozenset(node.id for node in snapshot.nodes() if reports[node.id] is None and _has_just_lapsed(node, now))
 
 
