@@ -67,6 +67,8 @@ x-agent: &agent
   environment:
     ETCDMETA_ENDPOINTS: etcd-1:2379,etcd-2:2379,etcd-3:2379
     ETCDMETA_CLUSTER: ${ETCDMETA_CLUSTER:-default}
+    # All nodes share this machine's disk. If that were nearly full, no plan would find a target.
+    ETCDMETA_DISK_REPORT: "off"
   depends_on:
     etcd-1: {condition: service_healthy}
     etcd-2: {condition: service_healthy}

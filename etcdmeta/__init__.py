@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from etcdmeta import errors
     from etcdmeta.cache.changes import Change, Lagged
     from etcdmeta.model.durations import Duration
-    from etcdmeta.model.routing import MissingGroup, Route, point_hash
+    from etcdmeta.model.routing import MissingGroup, Route, point_hash, series_key
     from etcdmeta.model.snapshot import Position, Snapshot
     from etcdmeta.store import Freshness, HistoryEntry, MetaStore, Outcome, new_operation_id
     from etcdmeta.store.async_store import AsyncMetaStore
@@ -47,6 +47,7 @@ __all__ = [
     "errors",
     "new_operation_id",
     "point_hash",
+    "series_key",
 ]
 
 _MODULES = {
@@ -65,6 +66,7 @@ _MODULES = {
     "Snapshot": "etcdmeta.model.snapshot",
     "new_operation_id": "etcdmeta.store",
     "point_hash": "etcdmeta.model.routing",
+    "series_key": "etcdmeta.model.routing",
 }
 
 

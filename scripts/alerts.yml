@@ -203,6 +203,32 @@ groups:
         annotations:
           summary: "the disk of node {{ $labels.node }} is full"
           description: "It serves reads, and stores no points. `etcdmeta node show {{ $labels.node }}` shows how to free space."
+      # Only the worst of the three alerts about a node's disk fires. A short dip below a watermark does not count.
+      - alert: EtcdmetaDiskNearlyFull
+        expr: >-
+          max by (job, node) (max_over_time(etcdmeta_disk_watermarks[3m])) == 2
+          unless on (job, node) last_over_time(etcdmeta_disk_full[90s])
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the disk of node {{ $labels.node }} is above the high watermark"
+          description: "It still stores points. `etcdmeta health` shows what relieves it."
+      # The prediction needs an hour of samples and a disk that is half full, or each copy of a shard would raise it.
+      - alert: EtcdmetaDiskFilling
+        expr: >-
+          (max by (job, node) (max_over_time(etcdmeta_disk_watermarks[3m])) == 1
+          or max by (job, node) (predict_linear(etcdmeta_disk_used_bytes[6h], 12 * 3600) > etcdmeta_disk_size_bytes
+          and etcdmeta_disk_used_bytes > etcdmeta_disk_size_bytes / 2
+          and etcdmeta_disk_used_bytes offset 1h))
+          unless on (job, node) max_over_time(etcdmeta_disk_watermarks[3m]) == 2
+          unless on (job, node) last_over_time(etcdmeta_disk_full[90s])
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the disk of node {{ $labels.node }} is above the low watermark, or will be full within 12 hours"
+          description: "`etcdmeta node list` shows all disks. Add a node, lower this one's weight, or shorten a retention policy."
       - alert: EtcdmetaShardsUnavailable
         expr: max by (job) (etcdmeta_shards{health="unavailable"}) > 0
         for: 1m

@@ -30,9 +30,11 @@ PUBLIC_NAMES = {
     "errors",
     "new_operation_id",
     "point_hash",
+    "series_key",
 }
 TESTING_NAMES = {"LocalCluster", "LocalStrategy", "Proxy", "Seen", "local_store"}
 FIXTURES = {
+    "_etcdmeta_no_disk_reports",
     "etcd_binaries",
     "etcd_cluster",
     "etcd_cluster_factory",

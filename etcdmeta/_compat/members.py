@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from etcdmeta.embedded.member import START_TIMEOUT_SECONDS
 from etcdmeta.errors import Refused
 from etcdmeta.model.entities import FrozenMapping
+from etcdmeta.model.shard_index import ShardIndex, nodes_of
 from etcdmeta.placement import plan_repair
 from etcdmeta.store.command_methods import proposal_command
 
@@ -138,3 +140,15 @@ def detach(self: Cluster) -> tuple[int, ...]:
     self._resources.pop_all()
     self.close()
     return pids
+
+
+# --- ShardIndex
+
+
+def count_owners(self: ShardIndex) -> Counter[int]:
+    counts: Counter[int] = Counter()
+    for (_, _, is_deleted), patterns in self.sections.items():
+        for pattern, refs in () if is_deleted else patterns.items():
+            for node_id in nodes_of(pattern):
+                counts[node_id] += len(refs)
+    return counts

@@ -204,6 +204,7 @@ MEMBERS: dict[str, dict[str, Successor]] = {
         "with_shard": ("members:with_shard", "model_copy"),
     },
     "model.plans:MovePlan": {"removes_subjects": "will_remove_subjects"},
+    "model.shard_index:ShardIndex": {"count_owners": ("members:count_owners", "Snapshot.owner_counts")},
     "model.snapshot:DatabaseView": {"policy_name_revision": ("members:policy_name_revision", "find_policy")},
     "model.snapshot:PolicyView": {"group_at_or_before": ("members:group_at_or_before", "group_at or groups")},
     "model.snapshot:Snapshot": {

@@ -31,6 +31,7 @@ from etcdmeta.agent.certificate_expiry import find_expiries, read_file
 from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port
 from etcdmeta.agent.database_check import DatabaseMonitor, DatabaseState
 from etcdmeta.agent.datadir import DataDirectory
+from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE, DiskMonitor, WatchedDisk, is_disk_report_on
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.http.auth import Authenticator
@@ -69,6 +70,8 @@ STOP_TIMEOUT_SECONDS = 10.0
 MAX_RETRY_DELAY_SECONDS = 5.0
 ATTEMPT_TIMEOUT_SECONDS = 5.0
 """Timeout of one attempt to reach etcd or another agent during the start."""
+FIRST_LOOK_TIMEOUT_SECONDS = 1.0
+"""How long the start waits for the usage of the disk, so that the first liveness record has it."""
 CHECK_INTERVAL_SECONDS = 0.25
 """How often the agent looks in its own memory whether etcd has lost data."""
 DRAIN_TIMEOUT_SECONDS = 2.0
@@ -111,6 +114,8 @@ class Agent:
         self._directory: DataDirectory | None = None
         self._gate_file: Path | None = None
         """A subclass that has shards sets it. While that file exists, the agent does not join as a new node."""
+        self._disk = None if config.disk is None else WatchedDisk(Path(config.disk), has_all_shards=True)
+        """A subclass that has shards may set it, if the configuration does not."""
         self._membership: NodeMembership | None = None
         self._incident_files: IncidentFiles | None = None
         self._certificates: ServerCertificates | None = None
@@ -293,6 +298,9 @@ class Agent:
 
     async def _start(self) -> None:
         config = self.config
+        if not is_disk_report_on() and self._disk is not None:
+            log.info("the usage of the disk is not reported, because %s is off", DISK_REPORT_VARIABLE)
+            self._disk = None
         self._create_task(self.health.run())
         if config.tls is not None:
             self._load_certificates()
@@ -449,6 +457,7 @@ class Agent:
                 monitor = DatabaseMonitor(config.database_check, config.ttl, self._on_database_state)
                 self._create_task(monitor.run())
                 await monitor.wait_for_first_check()
+            await self._start_disk_monitor()
             heartbeat = self._info.heartbeat = Heartbeat(
                 store,
                 node_id,
@@ -460,6 +469,7 @@ class Agent:
                 on_refused=self._on_identity_refused,
                 database=lambda: self._info.database,
                 storage_problems=self._info.storage_problems.current,
+                disk=self._info.disk_usage,
             )
             heartbeat.start()
             self._create_task(self._stay_member(membership))
@@ -469,6 +479,15 @@ class Agent:
             services = [SERVICE_CLASSES[name]() for name in self._service_names]
             self._info.services = ServiceRunner(store, services, holder=f"agent {self.address}", node_id=self.node_id)
             self._info.services.start()
+
+    async def _start_disk_monitor(self) -> None:
+        if self._disk is None:
+            return
+        monitor = self._info.disk_monitor = DiskMonitor(
+            self._disk, self.node_id, self.store.latest, self._wake_heartbeat
+        )
+        monitor.start()
+        await run_in_daemon_thread(monitor.wait_for_first_look, FIRST_LOOK_TIMEOUT_SECONDS)
 
     def _certificate_expiries(self) -> dict[str, float]:
         served = (None, None) if self._certificates is None else self._certificates.expiries()
@@ -525,12 +544,15 @@ class Agent:
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
     async def _stay_member(self, membership: NodeMembership) -> None:
-        """Joins again if the node's record or address is lost. The agent outlasts a refusal: an operator can help."""
+        """Joins again if the node's record, address or weight is missing.
+
+        The agent outlasts a refusal, because an operator can help.
+        """
         last_reason = ""
         while True:
             await asyncio.sleep(MAX_RETRY_DELAY_SECONDS if last_reason else CHECK_INTERVAL_SECONDS)
             try:
-                if membership.is_forgotten(snapshot := self.store.latest()) or membership.has_lost_address(snapshot):
+                if membership.must_join_again(self.store.latest()):
                     await run_in_daemon_thread(membership.join_again, self.store, ATTEMPT_TIMEOUT_SECONDS)
                 last_reason = ""
             except EtcdMetaError as error:
@@ -574,6 +596,8 @@ class Agent:
         self._stop_requested.set()
         for task in self._tasks:
             task.cancel()
+        if self._info.disk_monitor is not None:
+            self._info.disk_monitor.close()
         # At the same time, because each of them can use up its timeout if etcd is unreachable.
         steps: list[Coroutine[Any, Any, None]] = []
         if self._server is not None:

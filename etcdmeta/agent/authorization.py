@@ -84,7 +84,7 @@ class Right(Enum):
 METHOD_RIGHTS: Mapping[str, Right] = {
     **dict.fromkeys(("Fetch", "Watch", "Read", "Status"), Right.READ),
     **dict.fromkeys(("Execute", "Conclude", "VerifyPassword", "PruneLedger"), Right.EXECUTE),
-    **dict.fromkeys(("Join", "Leave", "Lease", "Advise"), Right.JOIN),
+    **dict.fromkeys(("Join", "JoinWithWeight", "Leave", "Lease", "Advise"), Right.JOIN),
     **dict.fromkeys(("WatchShardMap", "CurrentVersion"), Right.READ),
     **dict.fromkeys(("AcquireLease", "ReleaseLease", "CreateGroup", "MarkOwner"), Right.EXECUTE),
     **dict.fromkeys(("CreateFloor", "WatchTasks", "ReportProgress", "FinishTask", "ReportDamage"), Right.EXECUTE),

@@ -9,6 +9,7 @@ from prometheus_client.core import Metric
 
 from etcdmeta.agent.etcd_usage import EtcdUsage
 from etcdmeta.agent.metric_families import counter, gauge
+from etcdmeta.model.disks import level_of
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.health import Health
@@ -32,6 +33,8 @@ def trouble_metrics(view: StatusView) -> Iterator[Metric]:
         "storage_hangs", "1: the node's storage hangs.", _nodes_with(snapshot, StorageProblemKind.HANGS), "node"
     )
     yield gauge("disk_full", "1: the node's disk is full.", _nodes_with(snapshot, StorageProblemKind.FULL), "node")
+    text = "1: the node's disk is above the low watermark. 2: it is above the high one."
+    yield gauge("disk_watermarks", text, _count_watermarks(snapshot), "node")
     ends = {str(node.id): node.maintenance_until / 1e9 for node in snapshot.nodes() if node.is_in_maintenance(now)}
     yield gauge("maintenance_end_timestamp_seconds", "End of each running maintenance period.", ends, "node")
     blocked = find_blocked_plans(snapshot, now)
@@ -63,6 +66,11 @@ def _nodes_with(snapshot: Snapshot, kind: StorageProblemKind) -> dict[str, int]:
     return {str(node.id): 1 for node in snapshot.nodes() if snapshot.storage_problem(node.id, kind)}
 
 
+def _count_watermarks(snapshot: Snapshot) -> dict[str, int]:
+    """A node whose disk is below both, or unknown, has no sample."""
+    return {str(node.id): int(level) for node in snapshot.nodes() if (level := level_of(snapshot.disk_usage(node.id)))}
+
+
 def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:
     """What is unknown has no sample."""
     member, kept = usage
@@ -80,7 +88,7 @@ def shard_metrics(view: StatusView) -> Iterator[Metric]:
     shards = {str(health): view.summary.by_health.get(health, 0) for health in Health}
     yield gauge("shards", "Shards by health; all are unknown while the agent's data is too old.", shards, "health")
     owners = dict.fromkeys(map(str, OWNER_SYMBOLS), 0)
-    for status, number in view.statuses.counted():
+    for status, number in view.statuses.kinds():
         for owner in status.owners:
             owners["unknown" if status.health is Health.UNKNOWN else owner.condition] += number
     yield gauge("owners", "Owners of shards by their status, or by that of their node.", owners, "condition")

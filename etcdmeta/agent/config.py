@@ -13,7 +13,8 @@ from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
-from etcdmeta.errors import ConfigurationInvalid, InvalidAddress
+from etcdmeta.commands.node import check_weight
+from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, InvalidInput
 from etcdmeta.model.names import check_node_address, is_loopback
 from etcdmeta.services.base import ClusterService
 from etcdmeta.services.downtime import DowntimeService
@@ -103,6 +104,11 @@ class AgentConfig:
     False. While it fails, the node is down; see `etcdmeta.agent.database_check`."""
     login_grace: float = DEFAULT_GRACE_SECONDS
     """Seconds without contact to etcd during which users who have logged in at the HTTP port keep their access."""
+    weight: float | None = None
+    """The node's share of the shards is in proportion to it. It is applied when it has changed since the last start,
+    so a weight that an operator has set stays. None: the node keeps its weight, and a new one has 1."""
+    disk: Path | None = None
+    """The directory with the database's shards. The agent reports how full its disk is. None: that is unknown."""
 
     def __post_init__(self) -> None:
         check_grace(self.login_grace)
@@ -116,6 +122,11 @@ class AgentConfig:
             )
         if self.data_dir is not None:
             self._check_node()
+        for flag, value in (("--weight", self.weight), ("--disk", self.disk)):
+            if value is not None:
+                self._require_node(flag)
+        if self.weight is not None:
+            self._check_weight()
         if self.data_url is not None and not _DATA_URL.fullmatch(self.data_url):
             raise ConfigurationInvalid(
                 "invalid value for --data-url",  # which is not shown, because it may contain a password
@@ -169,9 +180,18 @@ class AgentConfig:
                 rule="an http or https URL without credentials and parameters; in Python also a function",
                 remedy="for example http://127.0.0.1:8086/ping",
             )
+        self._require_node("--database-check")
+
+    def _check_weight(self) -> None:
+        try:
+            check_weight(self.weight)
+        except InvalidInput as error:
+            raise ConfigurationInvalid(error.message, value=error.value, rule=error.rule, remedy=error.remedy) from None
+
+    def _require_node(self, flag: str) -> None:
         if self.data_dir is None:
             raise ConfigurationInvalid(
-                "--database-check has no effect: the agent does not belong to a database node",
+                f"{flag} has no effect: the agent does not belong to a database node",
                 remedy="add --data-dir and --host",
             )
 

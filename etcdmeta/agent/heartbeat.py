@@ -11,6 +11,7 @@ Rules ("Leases and clocks" in schemas/README.md):
 - While the check of the database fails, the process keeps the key and says so in its value. The key must stay: it keeps
   a second process out, and it is the fence of a database that commits while it starts.
 - A problem of the node's storage is in the value, too, but the node stays live: a full disk can still be read.
+- How soon a new value is written depends on the change and the cluster's size: `etcdmeta.model.liveness_reports`.
 - After a process has died, its node is down after one TTL at the earliest and two TTLs at the latest. The lease lasts
   one renewal interval longer than the TTL, because a process can die just before it renews. It takes longer only if
   etcd elects a new leader meanwhile, because a new leader restarts all leases.
@@ -42,7 +43,8 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import NEVER_CURRENT, Liveness, StorageProblem
+from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, StorageProblem
+from etcdmeta.model.liveness_reports import Urgency, agents_take_turns, time_until_turn, urgency_of_change
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.model.times import format_time
@@ -62,7 +64,7 @@ MAX_TTL_SECONDS = 3600.0
 LEASE_EXPIRY_GRACE_SECONDS = 3.0
 """Time that etcd may need to delete the keys of an expired lease. It checks twice a second; the rest is a margin."""
 MAX_UPDATE_INTERVAL_SECONDS = 300.0
-"""A node writes its record at least this often, even without changes, because the record contains the node's clock."""
+"""After this time a routine report is due even without changes, because the record contains the node's clock."""
 STOP_TIMEOUT_SECONDS = 3.0
 
 
@@ -89,6 +91,7 @@ class Heartbeat:
         monotonic: Callable[[], float] = time.monotonic,
         database: Callable[[], DatabaseState] = DatabaseState,
         storage_problems: Callable[[], tuple[StorageProblem, ...]] = tuple,
+        disk: Callable[[], DiskUsage | None] = lambda: None,
     ) -> None:
         """Arguments:
 
@@ -99,6 +102,7 @@ class Heartbeat:
         - ``clock``, ``monotonic``: replaced by tests.
         - ``database``: returns the state of the node's database, without waiting. Call `wake` when it changes.
         - ``storage_problems``: the same for the problems of the node's storage.
+        - ``disk``: the same for the usage of its disk. Each new result costs a write.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -136,10 +140,12 @@ class Heartbeat:
         self._monotonic = monotonic
         self._database = database
         self._storage_problems = storage_problems
+        self._disk = disk
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._stored_record: Liveness | None = None  # value of the key; None: not known
         self._stored_at = 0.0
+        self._turn_at: float | None = None  # for the routine report that is waiting
         # Start of the wait for another holder, and etcd's raft term at that time.
         self._waiting_since: tuple[float, int] | None = None
         self._key_was_present = False  # in the last snapshot, under whichever process
@@ -271,7 +277,8 @@ class Heartbeat:
         found = self.key.acquire(encode_record(record))
         if found is not None:
             return self._wait_for_holder(found, asked_at)
-        self._live_since, self._stored_record, self._stored_at = since, record, asked_at
+        self._live_since = since
+        self._note_stored(record, asked_at)
         self._waiting_since = None
         self._interruptions.record_live(since)
         log.info("node %d is live as %s, lease %x", self._node_id, self._host, self.key.lease_id)
@@ -307,20 +314,42 @@ class Heartbeat:
         if not self.key.renew():
             return self._mark_lost("its lease has expired")
         record = self._build_record(self._live_since, self._interruptions.interruptions())
-        needs_update = self._needs_update(record)
-        update_due = self._stored_at + self._ttl / 2
-        if self._stored_record is None or not self._stored_record.has_same_problems(record):
-            update_due = self._stored_at  # routing depends on it
+        update_due = self._schedule_update(record)
         # In an etcd that was emptied, revisions start again: no snapshot is newer than the key that is lost.
         is_in_doubt = self._key_disappeared or self._snapshot_shows_other_holder()
-        if (needs_update and self._monotonic() >= update_due) or is_in_doubt:
+        if self._monotonic() >= update_due or is_in_doubt:
             self._stored_record, self._key_disappeared = None, False
             if not self.key.write(encode_record(record)):
                 return self._mark_lost("its key was deleted from etcd, or another process holds it")
-            self._stored_record, self._stored_at = record, self._monotonic()
-            needs_update = False
-        next_step = min(self.key.next_renewal, update_due) if needs_update else self.key.next_renewal
-        return next_step - self._monotonic()
+            self._note_stored(record, self._monotonic())
+            update_due = math.inf
+        return min(self.key.next_renewal, update_due) - self._monotonic()
+
+    def _note_stored(self, record: Liveness, stored_at: float) -> None:
+        self._stored_record, self._stored_at, self._turn_at = record, stored_at, None
+
+    def _schedule_update(self, record: Liveness) -> float:
+        """Returns when ``record`` must be written, by ``monotonic``. Infinite if the stored one will do."""
+        stored = self._stored_record
+        if stored is None:
+            return self._stored_at
+        is_unchanged = record.model_copy(update={"clock": stored.clock}) == stored
+        if is_unchanged and self._monotonic() < self._stored_at + MAX_UPDATE_INTERVAL_SECONDS:
+            return math.inf
+        urgency = urgency_of_change(stored, record)
+        if urgency is Urgency.AT_ONCE:
+            return self._stored_at
+        earliest = self._stored_at + self._ttl / 2
+        live_node_ids = self._store.latest().tables.liveness
+        if urgency is Urgency.SOON or not agents_take_turns(live_node_ids):
+            return earliest
+        # The turn is chosen once. Otherwise a late step would miss it, and nodes that come and go would move it.
+        if self._turn_at is None:
+            now = self._monotonic()
+            pause = max(0.0, earliest - now)
+            wait = time_until_turn(live_node_ids, self._node_id, self._clock.now() + round(pause * SECOND))
+            self._turn_at = now + pause + wait / SECOND
+        return self._turn_at
 
     def _end_downtime(self) -> bool:
         """Resets `Node.down_since` if the node is back. Returns whether etcd was asked.
@@ -345,13 +374,6 @@ class Heartbeat:
         self._live_since = 0
         log.warning("node %d is not live any more: %s; trying again", self._node_id, reason)
         return 0.0
-
-    def _needs_update(self, record: Liveness) -> bool:
-        """Whether the stored record is too old, or differs from ``record`` in more than the clock."""
-        stored = self._stored_record
-        if stored is None or self._monotonic() >= self._stored_at + MAX_UPDATE_INTERVAL_SECONDS:
-            return True
-        return record.model_copy(update={"clock": stored.clock}) != stored
 
     def _snapshot_shows_other_holder(self) -> bool:
         """Whether the store's snapshot is newer than the key and shows another holder, or none.
@@ -389,6 +411,7 @@ class Heartbeat:
             database_problem=database.problem,
             database_down_since=database.down_since,
             storage_problems=self._storage_problems(),
+            disk=self._disk(),
         )
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.datadir import DataDirectory, NodeIdentity, save_identity
 from etcdmeta.agent.heartbeat import LEASE_EXPIRY_GRACE_SECONDS, MAX_TTL_SECONDS, lease_seconds
-from etcdmeta.agent.join import join_node
+from etcdmeta.agent.join import join_node, join_through_agents
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.sources import connect_agents
 from etcdmeta.commands.join import placeholder_host
@@ -62,8 +62,8 @@ def is_retryable(error: EtcdMetaError) -> bool:
 class NodeMembership:
     """Joins the cluster with the identity in a data directory, and saves the result there.
 
-    All attempts use the same operation id, so that the node joins only once even if an answer was lost. The methods
-    block, and only one may run at a time.
+    All attempts of a join use the same operation id, so that the node joins only once even if an answer was lost. The
+    methods block, and only one may run at a time.
     """
 
     def __init__(self, config: AgentConfig, directory: DataDirectory, gate_file: Path | None = None) -> None:
@@ -98,6 +98,7 @@ class NodeMembership:
             and is_same_address(node.host, self._config.host)
             and node.reports_liveness
             and self._has_labels(node, is_read_only=cluster.read_only)
+            and not self._must_record_weight(node, snapshot)
             and hmac.compare_digest(node.identity_hash, identity.secret_hash)
         )
 
@@ -105,6 +106,25 @@ class NodeMembership:
         """Older releases do not record the agent's labels. That alone must not keep a node down while none can join."""
         labels = dict(self._config.labels)
         return labels in ({}, dict(node.agent_labels)) or (is_read_only and labels.items() <= node.labels.items())
+
+    def _must_record_weight(self, node: Node, snapshot: Snapshot) -> bool:
+        """Whether the setting has changed, and can be stored now. A weight alone must not keep a node down."""
+        is_read_only = snapshot.cluster is None or snapshot.cluster.read_only or snapshot.has_unaccepted_restore
+        return self._config.weight != node.agent_weight and not is_read_only
+
+    def must_join_again(self, snapshot: Snapshot) -> bool:
+        """Whether the node's record lacks something that `join_again` adds."""
+        return self._is_record_lost(snapshot) or self._is_weight_pending(snapshot)
+
+    def _is_record_lost(self, snapshot: Snapshot) -> bool:
+        return self.is_forgotten(snapshot) or self.has_lost_address(snapshot)
+
+    def _is_weight_pending(self, snapshot: Snapshot) -> bool:
+        """That happens after a restore, a start in a read-only cluster, or a return through an older agent."""
+        node = snapshot.find_node(self.identity.node_id)
+        if self._config.weight is None or node is None or node.state == NodeState.REMOVED:
+            return False
+        return self._must_record_weight(node, snapshot)
 
     def has_lost_address(self, snapshot: Snapshot) -> bool:
         """Whether another node has taken this one's address while it was cut off."""
@@ -120,15 +140,19 @@ class NodeMembership:
         return not snapshot.has_unaccepted_restore and (node is None or not node.identity_hash)
 
     def join_again(self, store: MetaStore, timeout: float) -> None:
-        """Like `join`, as a new operation."""
+        """Like `join`, as a new operation. Raises `UnsupportedVersion` if it is for a weight that would be ignored."""
         self._operation_id = new_operation_id()
-        self.join(store, timeout)
+        self._join(store, timeout, is_for_weight=not self._is_record_lost(store.latest()))
 
     def join(self, store: MetaStore | None, timeout: float) -> pb.JoinResponse:
         """Joins with the agent's store or, before there is one, through the agents in the configuration.
 
-        Raises the errors of `join_node`, and `Unavailable` if no agent answers.
+        Raises the errors of `join_node`, and `Unavailable` if no agent answers. An older agent cannot give a new node
+        its weight, which raises `UnsupportedVersion`. A node that returns through one gets it later, from `join_again`.
         """
+        return self._join(store, timeout, is_for_weight=not self.identity.node_id)
+
+    def _join(self, store: MetaStore | None, timeout: float, *, is_for_weight: bool) -> pb.JoinResponse:
         config = self._config
         for warning in find_label_warnings(config.labels):
             log.warning("%s", warning)
@@ -141,14 +165,18 @@ class NodeMembership:
             cluster_id=self.identity.cluster_id,
             operation_id=self._operation_id,
             delegate=config.delegate or store is not None,  # with a store, the answer need not contain etcd's addresses
+            weight=config.weight,
         )
         try:
-            response = self._send(request, store, timeout)
+            response = self._send(request, store, timeout, needs_weight=is_for_weight and config.weight is not None)
         except NodeAlreadyRunning:
             raise  # the identity was accepted
         except (NodeIdentityRefused, WrongCluster) as refusal:
             raise self._name_identity_file(refusal) from None
         self._live_elsewhere_since = None
+        if request.node_id:
+            # An older agent may have ignored the weight. The join that adds it is another operation.
+            self._operation_id = new_operation_id()
         identity = NodeIdentity(self.identity.secret, response.node_id, response.cluster_id, config.cluster)
         if identity != self.identity:
             save_identity(self._directory.identity_file, identity)
@@ -162,15 +190,16 @@ class NodeMembership:
         )
         return response
 
-    def _send(self, request: pb.JoinRequest, store: MetaStore | None, timeout: float) -> pb.JoinResponse:
+    def _send(
+        self, request: pb.JoinRequest, store: MetaStore | None, timeout: float, *, needs_weight: bool
+    ) -> pb.JoinResponse:
         if store is not None:
-            return join_node(store, request, timeout=timeout)
+            return join_node(store, request, needs_weight=needs_weight, timeout=timeout)
         agents = connect_agents(self._config, self._config.join)
         try:
-            response: pb.JoinResponse = agents.call("Join", request, deadline=time.monotonic() + timeout)
+            return join_through_agents(agents, request, needs_weight=needs_weight, deadline=time.monotonic() + timeout)
         finally:
             agents.close()
-        return response
 
     # --- failed attempts
 

@@ -128,6 +128,7 @@ class AgentMetrics(Collector):
         yield counter("bytes_sent", "Size of messages sent to clients, before encryption.", info.bytes_sent)
         if info.store is not None and status.state != FollowerState.CLOSED:
             yield from self._cache_metrics(info.store, status)
+        yield from _own_node_metrics(info)
         if info.heartbeat is not None:
             yield gauge("live", "1: this node holds its liveness lease.", status.live_revision > 0)
             yield counter("lease_renewals", "Renewals of this node's lease.", info.heartbeat.key.renewals)
@@ -186,6 +187,22 @@ class AgentMetrics(Collector):
             yield gauge("epoch_generation", text, {str(snapshot.cluster.epoch): snapshot.generation}, "epoch")
         if snapshot.cluster is not None and age <= MAX_CACHE_AGE_SECONDS:
             yield from trouble_metrics(view)
+
+
+def _own_node_metrics(info: AgentInfo) -> Iterator[Metric]:
+    """If every agent exported these for every node, the number of series would grow with the square of the nodes."""
+    disk, snapshot = info.disk_usage(), info.snapshot()
+    node = None if snapshot is None else snapshot.find_node(info.node_id)
+
+    def own_gauge(name: str, text: str, value: float | None) -> Metric:
+        return gauge(name, text, {} if value is None else {str(info.node_id): value}, "node")
+
+    yield own_gauge("node_weight", "Weight of the agent's node.", node.weight if node else None)
+    yield own_gauge("disk_used_bytes", "Used space of the disk with its shards.", disk.used_bytes if disk else None)
+    text = "Size of that disk, without the free space that only root may use."
+    yield own_gauge("disk_size_bytes", text, disk.total_bytes if disk else None)
+    text = "The part of the used space that the database's files take."
+    yield own_gauge("disk_database_bytes", text, disk.database_bytes if disk else None)
 
 
 def _service_metrics(services: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:

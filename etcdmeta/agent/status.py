@@ -10,12 +10,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from etcdmeta.agent.database_check import DatabaseState
+from etcdmeta.agent.disk_monitor import DiskMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.sources import PEERS_ENDPOINT, FallbackStrategy
 from etcdmeta.agent.storage_problems import StorageProblems
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.errors import EtcdMetaError, StoreClosed
+from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.services.runner import ServiceRunner, ServiceStatus
@@ -49,6 +51,7 @@ class AgentInfo:
     """Size of all messages sent to clients, before encryption."""
     database: DatabaseState = field(default_factory=DatabaseState)
     storage_problems: StorageProblems = field(default_factory=StorageProblems)
+    disk_monitor: DiskMonitor | None = None
 
     @property
     def name(self) -> str:
@@ -58,6 +61,10 @@ class AgentInfo:
     def fence(self) -> Fence | None:
         """The fence for what this node commits, or None if the node may have lost its liveness key."""
         return None if self.heartbeat is None else self.heartbeat.key.fence()
+
+    def disk_usage(self) -> DiskUsage | None:
+        """What this node reports about its disk, even while etcd is unreachable. None if the usage is unknown."""
+        return None if self.disk_monitor is None else self.disk_monitor.usage()
 
     def snapshot(self) -> Snapshot | None:
         """The current snapshot, or None if there is none or it is older than the maximum age."""

@@ -49,6 +49,7 @@ from etcdmeta.model.entities import (
     User,
 )
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
+from etcdmeta.model.shares import MAX_SHARDS_PER_GROUP, MAX_WEIGHT, MIN_WEIGHT, weight_of
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.times import parse_typed_time
 from etcdmeta.quoting import escape_json
@@ -93,6 +94,12 @@ def _refuse_zero(value: Any, info: ValidationInfo) -> Any:
     return value
 
 
+def _refuse_boolean(value: Any) -> Any:
+    if isinstance(value, bool):
+        raise ValueError("write a number")
+    return value
+
+
 Name = Annotated[
     str,
     BeforeValidator(_name_from_json),
@@ -113,6 +120,8 @@ Name = Annotated[
 ]
 _Time = Annotated[Time, BeforeValidator(_time_from_json)]
 _EventTime = Annotated[_Time, BeforeValidator(_refuse_zero)]
+_Weight = Annotated[float, Field(ge=MIN_WEIGHT, le=MAX_WEIGHT, allow_inf_nan=False), BeforeValidator(_refuse_boolean)]
+_ShardCount = Annotated[int, Field(ge=0, le=MAX_SHARDS_PER_GROUP), BeforeValidator(_refuse_boolean)]
 _T = TypeVar("_T")
 _List = Annotated[list[_T], FailFast()]
 """Without it, pydantic keeps an error of a kilobyte for each invalid item."""
@@ -186,7 +195,11 @@ class DocumentSubscription:
 
 @dataclass(slots=True, config=Item.model_config)
 class DocumentPolicy:
-    """A retention policy. ``duration`` 0s: data is kept forever."""
+    """A retention policy. ``duration`` 0s: data is kept forever.
+
+    ``shardsPerGroup``: the number of shards in new groups. If it is missing or 0, they have as many as the nodes and
+    their weights need.
+    """
 
     id: Id
     name: Name
@@ -197,6 +210,7 @@ class DocumentPolicy:
     replicas: Annotated[int, Field(ge=1)]
     subscriptions: _List[DocumentSubscription] = field(default_factory=list)
     groups: _List[DocumentGroup] = field(default_factory=list)
+    shards_per_group: _ShardCount = 0
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -220,13 +234,19 @@ class DocumentDatabase:
 
 @dataclass(slots=True, config=Item.model_config)
 class DocumentNode:
-    """``state``: joined, draining, removing or removed."""
+    """``state``: joined, draining, removing or removed.
+
+    ``weight``: the node's share of the shards is in proportion to it; missing if it is 1. ``agentWeight``: the weight
+    in the settings of its agent, if they have one. The agent sets ``weight`` only when that setting changes.
+    """
 
     id: Id
     host: str
     state: str = "joined"
     labels: Mapping[str, str] = field(default_factory=dict)
     joined_at: _Time | None = None
+    weight: _Weight = 1.0
+    agent_weight: _Weight | None = None
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -281,9 +301,12 @@ def _common_fields(*models: Any) -> Set[str]:
 
 # --- Writing
 
-_NO_DAMAGE: Final = re.compile(r',\n +"damage": "",\n +"damageAccepted": false')
-"""These keys are left out, so that older releases find nothing unknown in the document of an intact cluster. No value
-can match, because JSON escapes its line breaks. A serializer in Python would be called for each of 300,000 owners."""
+_UNUSED_KEYS: Final = re.compile(
+    r',\n +"(?:damage": "",\n +"damageAccepted": false|weight": 1\.0\b|agentWeight": null|shardsPerGroup": 0)'
+)
+"""These keys are left out, so that older releases find nothing unknown in the document of a cluster that does not use
+them. No value can match, because JSON escapes its line breaks. A serializer in Python would be called for each of
+300,000 owners."""
 
 
 def write_document(metadata: ClusterMetadata) -> bytes:
@@ -295,12 +318,24 @@ def write_document(metadata: ClusterMetadata) -> bytes:
         cluster_id=snapshot.cluster.cluster_id if snapshot.cluster else 0,
         generation=snapshot.generation,
         counters=dict(sorted(metadata.max_ids.items())),
-        nodes=[_convert(n, DocumentNode, joined_at=n.joined_at or None) for n in snapshot.nodes(include_removed=True)],
+        nodes=[_node_to_document(node) for node in snapshot.nodes(include_removed=True)],
         databases=[_database_to_document(view) for view in snapshot.databases()],
         users=[_user_to_document(snapshot, user, metadata.password_hashes) for user in snapshot.users()],
     )
-    text = _NO_DAMAGE.sub("", document.model_dump_json(by_alias=True, indent=1))
+    text = _UNUSED_KEYS.sub("", document.model_dump_json(by_alias=True, indent=1))
     return escape_json(text).encode() + b"\n"
+
+
+def _node_to_document(node: Node) -> DocumentNode:
+    """Another program may have stored any numbers. The document has those in effect, so that it can be imported."""
+    is_setting = node.agent_weight is not None and MIN_WEIGHT <= node.agent_weight <= MAX_WEIGHT
+    return _convert(
+        node,
+        DocumentNode,
+        joined_at=node.joined_at or None,
+        weight=weight_of(node),
+        agent_weight=node.agent_weight if is_setting else None,
+    )
 
 
 def _database_to_document(view: DatabaseView) -> DocumentDatabase:
@@ -320,6 +355,7 @@ def _policy_to_document(view: PolicyView) -> DocumentPolicy:
         duration_ns=int(view.duration),
         shard_group_duration=view.group_duration,
         shard_group_duration_ns=int(view.group_duration),
+        shards_per_group=min(view.shards_per_group, MAX_SHARDS_PER_GROUP),
         subscriptions=[_convert(subscription, DocumentSubscription) for subscription in view.subscriptions()],
         groups=[
             _convert(group, DocumentGroup, shards=[_shard_to_document(shard) for shard in group.shards])

@@ -210,7 +210,7 @@ def _find_later_nodes(snapshot: Snapshot, known: Sequence[Snapshot], running: It
     """Records for the nodes that joined after the snapshot, from the newest known one and from their liveness.
 
     With them, a merge waits for the files of these nodes, and agents of older releases can return. An agent adds what
-    its liveness lacks, identity and labels, when it joins again.
+    its liveness lacks, identity, labels and weight, when it joins again.
     """
     newest = max(known, key=lambda other: other.generation, default=snapshot)
     candidates = {live.node_id: Node(id=live.node_id, host=live.host, reports_liveness=True) for live in running}

@@ -16,11 +16,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from etcdmeta.cache.changes import Change, RowChange
+from etcdmeta.model.owner_counts import OwnerCounts, PolicyKey
 from etcdmeta.model.persistentmap import PersistentMap
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import DatabaseTable, GenerationRecord, PolicyChildRow, PolicyTable, Row, Tables
@@ -106,15 +107,26 @@ def _apply_event(builder: TablesBuilder, event: RawEvent, prefix_length: int) ->
 # --- Changing tables record by record
 
 
+class _GroupValues(NamedTuple):
+    """Encoded shard groups whose owners no longer count, and those whose owners count from now on."""
+
+    removed: list[bytes]
+    added: list[bytes]
+
+
 class TablesBuilder:
     """Applies changes to a copy of some `Tables`. `finish` returns it for a new snapshot.
 
-    ``owner_counts``: the number of owners per node, which the builder keeps up to date; None if it is not known.
+    ``owner_counts``: the number of owners per node, which `finish` brings up to date; None if it is not known.
     """
 
     def __init__(self, tables: Tables, owner_counts: Mapping[int, int] | None = None) -> None:
+        self._original = tables
         self._tables = tables.copy()
-        self.owner_counts = owner_counts
+        self.owner_counts = owner_counts if isinstance(owner_counts, OwnerCounts) else None
+        self._owner_changes: defaultdict[PolicyKey, _GroupValues] = defaultdict(lambda: _GroupValues([], []))
+        self._changed_policies: set[tuple[Any, Any]] = set()
+        """Those whose own record, or that of their database, was written or removed."""
         self._index_changes: defaultdict[tuple[Any, Any, str], tuple[list[Entry], list[Entry]]] = defaultdict(
             lambda: ([], [])
         )
@@ -138,6 +150,8 @@ class TablesBuilder:
             setattr(policy, name, getattr(policy, name).update(removed, added))
             self._replace_policy(database, policy_id, policy)
             self._replace_database(database_id, database)
+        if self.owner_counts is not None and (self._owner_changes or self._changed_policies):
+            self.owner_counts = self._update_owner_counts(self.owner_counts)
         return self._tables
 
     def put(self, key: bytes, ref: RecordRef, row: Row, version: int) -> Any:
@@ -214,6 +228,7 @@ class TablesBuilder:
         database = self._copy_database(ids[0])
         if kind is RecordKind.DATABASE:
             before, database.info = database.info, row
+            self._changed_policies.update((ids[0], policy_id) for policy_id in database.policies)
         elif kind in DATABASE_TABLES:
             name = DATABASE_TABLES[kind]
             before, changed = _with_row(getattr(database, name), ids[1], row)
@@ -222,6 +237,7 @@ class TablesBuilder:
             policy = self._copy_policy(database, ids[1])
             if kind is RecordKind.POLICY:
                 before, policy.info = policy.info, row
+                self._changed_policies.add((ids[0], ids[1]))
             else:
                 before, policy.subscriptions = _with_row(policy.subscriptions, ids[2], row)
             self._replace_policy(database, ids[1], policy)
@@ -285,9 +301,8 @@ class TablesBuilder:
                 self._remove_shard(shard_id, new.id)
         if old is None or old[:-1] != new[:-1]:  # a field other than shard_ids, which the indexes do not contain
             self.index_group(database_id, policy_id, old, new)
-        if self.owner_counts is not None:
-            counted_before = None if before is None or (old is not None and old.is_deleted) else before[0]
-            self._update_owner_counts(counted_before, None if new.is_deleted else row[0])
+        counted_before = None if before is None or (old is not None and old.is_deleted) else before[0]
+        self._note_owners((database_id, policy_id), counted_before, None if new.is_deleted else row[0])
         return before
 
     def _remove_group(self, ids: tuple[int | str, ...]) -> PolicyChildRow | None:
@@ -304,30 +319,35 @@ class TablesBuilder:
         for shard_id in old.shard_ids:
             self._remove_shard(shard_id, group_id)
         self.index_group(database_id, policy_id, old, None)
-        if self.owner_counts is not None:
-            self._update_owner_counts(None if old.is_deleted else before[0], None)
+        self._note_owners((before[3], before[4]), None if old.is_deleted else before[0], None)
         return before
 
     def _remove_shard(self, shard_id: int, group_id: int) -> None:
         if self._tables.shards.get(shard_id) == group_id:
             self._tables.shards = self._tables.shards.remove(shard_id)
 
-    def _update_owner_counts(self, old: bytes | None, new: bytes | None) -> None:
+    # --- counts of owners
+
+    def _note_owners(self, policy: PolicyKey, old: bytes | None, new: bytes | None) -> None:
         """Takes the values of one group before and after a change; None if it does not exist or is deleted."""
-        removed = [] if old is None else _owners_of(old)
-        added = [] if new is None else _owners_of(new)
-        if removed == added:
+        if self.owner_counts is None:
             return
-        counts = dict(self.owner_counts or {})
-        for owners, step in ((removed, -1), (added, 1)):
-            for node_id in owners:
-                counts[node_id] = counts.get(node_id, 0) + step
-        self.owner_counts = counts
+        changes = self._owner_changes[policy]
+        if old is not None:
+            changes.removed.append(old)
+        if new is not None:
+            changes.added.append(new)
 
-
-def _owners_of(group: bytes) -> list[int]:
-    """The node id of each owner of each shard."""
-    return [node_id for _, owners in _DECODER.group_placements(group) for node_id in owners]
+    def _update_owner_counts(self, counts: OwnerCounts) -> OwnerCounts:
+        for policy in self._owner_changes.keys() | self._changed_policies:
+            existed = self._original.policy(*policy) is not None
+            exists = self._tables.policy(*policy) is not None
+            if existed != exists:  # its groups appear or disappear with it
+                counts = counts.recounted(policy, self._tables, _DECODER)
+            elif exists and (changes := self._owner_changes.get(policy)):
+                added, removed = _DECODER.count_owners(changes.added), _DECODER.count_owners(changes.removed)
+                counts = counts.changed(policy, added=added, removed=removed)
+        return counts
 
 
 def decode_group_at(ref: RecordRef, value: bytes) -> GroupSummary:

@@ -33,6 +33,7 @@ The node takes the options and the configuration file of `etcdmeta agent run`, i
   --data-dir  has the folders agent and shards
   --host      is also where the node listens, for /write, /read and other nodes
   --listen    is a free port on loopback by default
+  --disk      is the folder shards by default
   --data-url  is the node itself by default
   --join      as a flag implies --delegate, unless --user, --services or
               --auto-repair is given
@@ -81,6 +82,7 @@ def run_node_program(
             agent_options = replace(agent_options, data_dir=str(find_agent_directory(folder)), data_url=data_url)
             config = configure_agent(session, agent_options)
             storage = _open_storage(make_storage, folder / "shards")
+            config = replace(config, disk=config.disk or storage.folder)
             # The configuration has the default services already, unless --services none was given.
             node = DatabaseNode(
                 config,

@@ -15,6 +15,7 @@ from etcdmeta.commands.node import (
     DrainNode,
     FinishNodeRemoval,
     LabelNode,
+    SetNodeWeight,
     UndrainNode,
     UpdateNode,
 )

@@ -26,7 +26,7 @@ class CreateDatabase(Command):
     """Creates a database and its default retention policy.
 
     Options that are None have defaults: the policy is called ``autogen``, keeps data forever and has one replica, and
-    the length of its shard groups follows from its duration.
+    the length of its shard groups follows from its duration. For ``shards_per_group``, see `CreatePolicy`.
 
     If the database exists, nothing changes. If an option differs from the existing default policy, the command fails.
 
@@ -34,7 +34,7 @@ class CreateDatabase(Command):
     Writes: ``name/db/E``, ``db/D/info``, ``rp/P/info``, ``db/D/name/E`` of the policy.
     Result: ``database_id``, ``policy_id``.
     Errors: `DatabaseExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`, `IncompatibleDurations`,
-    `RecordUnreadable`.
+    `InvalidInput` (shards per group), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE DATABASE … WITH.
     """
 
@@ -45,6 +45,7 @@ class CreateDatabase(Command):
     duration: Duration | None = None
     replicas: int | None = None
     group_duration: Duration | None = None
+    shards_per_group: int | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_name(self.name, "database")
@@ -54,6 +55,7 @@ class CreateDatabase(Command):
             FOREVER if self.duration is None else self.duration,
             DEFAULT_REPLICAS if self.replicas is None else self.replicas,
             self.group_duration,
+            self.shards_per_group or 0,
         )
         name_key = keys.database_name(self.name)
         existing = context.snapshot.find_database(self.name)
@@ -95,7 +97,7 @@ class CreateDatabase(Command):
     def _describe_differences(self, policy: PolicyView | None) -> list[str]:
         """Lists what the existing default policy has instead of the requested options."""
         if policy is None:
-            options = (self.policy, self.duration, self.replicas, self.group_duration)
+            options = (self.policy, self.duration, self.replicas, self.group_duration, self.shards_per_group)
             return [] if all(option is None for option in options) else ["no default policy"]
         differences = []
         if self.policy is not None and self.policy != policy.name:
@@ -109,6 +111,8 @@ class CreateDatabase(Command):
             and normalise_group_duration(self.group_duration, policy.duration) != policy.group_duration
         ):
             differences.append(f"shard group duration {policy.group_duration.influxql()}")
+        if self.shards_per_group is not None and self.shards_per_group != policy.shards_per_group:
+            differences.append(f"shards per group {policy.shards_per_group or 'auto'}")
         return differences
 
 

@@ -21,10 +21,11 @@ from etcdmeta.errors import NodesRequired
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.returning import find_returning_nodes
+from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import MIN_TIME, check_time, format_time
-from etcdmeta.placement.new_groups import choose_group_owners, shards_per_group, usable_nodes, without_failing_nodes
+from etcdmeta.placement.new_groups import choose_group_owners, nodes_with_room, usable_nodes, without_failing_nodes
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
@@ -184,23 +185,8 @@ def add_group(
         earliest = max(free.compare_from - policy.group_duration, MIN_TIME)
         span = keys.groups_starting_between(database_id, policy.id, earliest, free.end)
         require_readable_range(snapshot, *span, _cannot_create(policy))
-    nodes = snapshot.nodes()
-    zones = {node.id: node.zone() for node in nodes if node.takes_shards}
-    failing = {node.id for node in nodes if node.copies_failed_at}
-    if not zones:
-        raise NodesRequired(
-            _cannot_create(policy),
-            value=0,
-            rule="a shard group needs at least one node that is joined and not draining",
-            remedy="add a node; `etcdmeta node join --help` shows how",
-        )
-    # Liveness is only a preference, so it is not compared (I3).
-    down = {node for node in zones if snapshot.is_live(node) is False} - find_returning_nodes(snapshot, context.now)
-    zones = usable_nodes(zones, down, policy.replicas, load)
-    zones = usable_nodes(zones, snapshot.all_storage_problems().keys(), policy.replicas, load)
-    zones = without_failing_nodes(zones, failing, policy.replicas)
-    ids = context.ids.take(group=1, shard=shards_per_group(len(zones), policy.replicas))
-    owners = choose_group_owners(zones, policy.replicas, snapshot.generation, load)
+    owners = _choose_owners(context, policy, load)
+    ids = context.ids.take(group=1, shard=len(owners))
     fields: dict[str, Any] = {
         "id": ids["group"][0],
         "database_id": database_id,
@@ -223,6 +209,32 @@ def add_group(
     builder.require_unchanged_range(*span, snapshot.revision)
     builder.put(group_key(group), encode_record(group))
     return group
+
+
+def _choose_owners(context: CommandContext, policy: PolicyView, load: Mapping[int, int]) -> tuple[tuple[int, ...], ...]:
+    """Liveness and disks are only preferences, so they are not compared (I3). Raises `NodesRequired`."""
+    snapshot, replicas = context.snapshot, policy.replicas
+    nodes = [node for node in snapshot.nodes() if node.takes_shards]
+    if not nodes:
+        raise NodesRequired(
+            _cannot_create(policy),
+            value=0,
+            rule="a shard group needs at least one node that is joined and not draining",
+            remedy="add a node; `etcdmeta node join --help` shows how",
+        )
+    zones = {node.id: node.zone() for node in nodes}
+    weights = {node.id: weight_of(node) for node in nodes}
+    down = {node for node in zones if snapshot.is_live(node) is False} - find_returning_nodes(snapshot, context.now)
+    troubled = {node for node in zones if snapshot.storage_problems(node)}
+    disks = {node: disk for node in zones if (disk := snapshot.disk_usage(node))}
+    failing = {node.id for node in nodes if node.copies_failed_at}
+
+    relative_load = {node: load.get(node, 0) / weights[node] for node in zones}
+    zones = usable_nodes(zones, down, replicas, relative_load)
+    zones = usable_nodes(zones, troubled, replicas, relative_load)
+    zones = nodes_with_room(zones, disks, replicas)
+    zones = without_failing_nodes(zones, failing, replicas)
+    return choose_group_owners(zones, replicas, snapshot.generation, load, weights, policy.shards_per_group)
 
 
 def require_nodes_unchanged(builder: TransactionBuilder, snapshot: Snapshot, node_ids: set[int]) -> None:

@@ -33,12 +33,14 @@ from pydantic import Field
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.node import (
+    Weight,
     add_node,
     change_host,
     check_labels,
     claim_identity,
     exclude_other_spellings,
     find_node_by_identity,
+    format_weight,
     state_notices,
 )
 from etcdmeta.errors import InvalidInput, NodeAlreadyRunning, NodeExists, NodeIdentityRefused, NodeRemoved, WrongCluster
@@ -69,6 +71,8 @@ class JoinNode(Command):
     - ``identity_hash``: SHA-256 of the secret in the node's data directory.
     - ``node_id``, ``expected_cluster_id``: what the data directory says; 0 if the node has never joined.
     - ``cluster_id``, ``epoch``: candidates, in case the node is the first one of the cluster (see `InitCluster`).
+    - ``weight``: that of the agent's settings. It is applied only if it has changed since the last join, so a weight
+      that an operator has set stays. If None, the node keeps its weight, and a new one has 1.
 
     Compares:
 
@@ -83,7 +87,7 @@ class JoinNode(Command):
     Writes: ``node/N``; if they are new also ``name/host/E``, ``name/identity/H`` and ``cluster``; ``node/M``.
     Result: ``node_id``, ``cluster_id``, and ``known``: False for a new node.
     Errors: `WrongCluster`, `NodeIdentityRefused`, `NodeRemoved`, `NodeAlreadyRunning`, `NodeExists`, `RecordUnreadable`
-    (a node), `InvalidAddress`, `InvalidInput` (labels, hash), `PrefixNotEmpty`.
+    (a node), `InvalidAddress`, `InvalidInput` (labels, hash, weight), `PrefixNotEmpty`.
     """
 
     NAME: ClassVar[str] = "join node"
@@ -98,6 +102,7 @@ class JoinNode(Command):
     expected_cluster_id: int = 0
     cluster_id: int
     epoch: int
+    weight: Weight | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
@@ -198,6 +203,8 @@ class JoinNode(Command):
             return unchanged(f"node {node.id} at {self.host} is back", result, state_notices(node))
         builder.update(keys.node(node.id), node, **update)
         changed = [f"new {what}" for field, what in (("host", "address"), ("labels", "labels")) if field in update]
+        if "weight" in update:
+            changed.append(f"weight {format_weight(update['weight'])}")
         summary = f"node {node.id} at {self.host} is back" + (f", with {' and '.join(changed)}" if changed else "")
         summary += "" if other is None else f"; node {other.id}, which is down, had this address"
         return builder.build(summary, result, notices=state_notices(node))
@@ -279,6 +286,8 @@ class JoinNode(Command):
             identity_hash=self.identity_hash,
             reports_liveness=True,
             joined_at=context.now,
+            weight=self.weight or 1.0,
+            agent_weight=self.weight,
         )
 
     def _changed_fields(self, node: Node, context: CommandContext) -> dict[str, Any]:
@@ -292,6 +301,10 @@ class JoinNode(Command):
             check_labels(labels)
             if labels != dict(node.labels):
                 update["labels"] = labels
+        if self.weight != node.agent_weight:
+            update["agent_weight"] = self.weight
+            if self.weight is not None and self.weight != node.weight:
+                update["weight"] = self.weight
         if not node.reports_liveness:
             update |= {"reports_liveness": True, "joined_at": context.now}
         return update

@@ -1,4 +1,4 @@
-"""Commands for database nodes: add, update, label, drain and remove them.
+"""Commands for database nodes: add, update, label, weight, drain and remove them.
 
 A node with an agent joins with `etcdmeta.commands.join`.
 """
@@ -8,9 +8,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 from itertools import starmap
-from typing import Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from etcdmeta.commands.base import (
     Command,
@@ -30,6 +30,7 @@ from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.labels import format_label_change, show_label
 from etcdmeta.model.names import canonical_address, check_node_address, is_same_address
 from etcdmeta.model.plans import PlanState
+from etcdmeta.model.shares import MAX_WEIGHT, MIN_WEIGHT
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.quoting import quote_arguments
@@ -44,18 +45,40 @@ MAX_SHARDS_LISTED = 10
 MAX_LABELS_LISTED = 8
 
 
+def check_weight(weight: object) -> float:
+    """Returns the weight of a node as a float. Raises `InvalidInput`."""
+    remedy = "give the node's size in relation to the others, such as 0.5 or 2"
+    if isinstance(weight, (int, float)) and not isinstance(weight, bool):
+        if MIN_WEIGHT <= weight <= MAX_WEIGHT:
+            return float(weight)
+        if weight == 0:
+            remedy = "to place no shards on a node, drain it; see `etcdmeta node drain --help`"
+    shown = repr(weight)[:60]
+    raise InvalidInput(
+        f"invalid weight: {shown}",
+        value=shown,
+        rule=f"a weight is a number from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}",
+        remedy=remedy,
+    )
+
+
+Weight = Annotated[float, BeforeValidator(check_weight)]
+"""A field of a command. The check comes first, because pydantic would turn True and text into a number."""
+
+
 class AddNode(Command):
     """Adds a database node under its address. No two nodes have the same address.
 
     If a node with this address exists, nothing changes, and the result has its id. So a node can run this command each
-    time it starts. The command fails if the existing node has other labels, unless ``labels`` is empty. It also fails
-    if both have an identity and these differ, because then another machine uses the address now.
+    time it starts. The command fails if the existing node has other labels, unless ``labels`` is empty, or another
+    weight, unless ``weight`` is None. It also fails if both have an identity and these differ, because then another
+    machine uses the address now. Without ``weight``, a new node has the weight 1.
 
     Compares: ``create(name/host/E)=0``, ``create(node/N)=0``; with an identity, that no other node has it; if there is
     no cluster, the compares of `InitCluster`.
     Writes: ``name/host/E``, ``node/N``; with an identity ``name/identity/H``; if there is no cluster ``cluster``.
     Result: ``node_id``, ``cluster_id``.
-    Errors: `InvalidAddress`, `InvalidInput` (labels), `NodeExists`, `PrefixNotEmpty`.
+    Errors: `InvalidAddress`, `InvalidInput` (labels, weight), `NodeExists`, `PrefixNotEmpty`.
     """
 
     NAME: ClassVar[str] = "add node"
@@ -67,6 +90,7 @@ class AddNode(Command):
     identity_hash: bytes = Field(default=b"", repr=False)
     cluster_id: int
     epoch: int
+    weight: Weight | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_node_address(self.host)
@@ -83,11 +107,13 @@ class AddNode(Command):
                 rule="no two nodes have the same identity",
                 remedy="if the node moved, start its agent, which registers the new address",
             )
-        node = Node(id=0, host=self.host, labels=self.labels, identity_hash=self.identity_hash)
+        node = Node(
+            id=0, host=self.host, labels=self.labels, identity_hash=self.identity_hash, weight=self.weight or 1.0
+        )
         return add_node(context, node, self.cluster_id, self.epoch)
 
     def _check_existing(self, node: Node, snapshot: Snapshot) -> PreparedTransaction:
-        """Raises `NodeExists` if the existing node has another identity or other labels."""
+        """Raises `NodeExists` if the existing node has another identity, other labels or another weight."""
         if self.identity_hash and node.identity_hash and self.identity_hash != node.identity_hash:
             raise NodeExists(
                 f"{self.host} is already registered as node {node.id}, with another data directory",
@@ -104,6 +130,14 @@ class AddNode(Command):
                 rule="joining again changes nothing, so the labels must match the existing ones",
                 remedy="join without labels, or change them: "
                 f"`etcdmeta node label {node.id} {quote_arguments(*changes)}`",
+            )
+        if self.weight is not None and self.weight != node.weight:
+            raise NodeExists(
+                f"{self.host} is already registered as node {node.id}, with weight {format_weight(node.weight)}",
+                value=node.weight,
+                rule="joining again changes nothing, so the weight must match the existing one",
+                remedy="join without a weight, or change it: "
+                f"`etcdmeta node weight {node.id} {format_weight(self.weight)}`",
             )
         cluster_id = 0 if snapshot.cluster is None else snapshot.cluster.cluster_id
         return unchanged(
@@ -277,6 +311,40 @@ def check_labels(labels: Mapping[str, str]) -> None:
                     value=text,
                     rule=f"printable, at most {MAX_LABEL_BYTES} bytes; a name is not empty and does not contain =",
                 )
+
+
+# --- Weights
+
+
+class SetNodeWeight(Command):
+    """Sets the weight of a node. Its share of the shards is in proportion to that.
+
+    New shard groups and later plans follow the weight. Changing it does not move any shard by itself.
+
+    Compares: ``mod(node/N)``.
+    Writes: ``node/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound` (also for a removed node), `InvalidInput`.
+    """
+
+    NAME: ClassVar[str] = "set node weight"
+
+    node_id: int
+    weight: Weight
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        node = get_unremoved_node(context.snapshot, self.node_id)
+        result = {"node_id": node.id}
+        before, after = format_weight(node.weight), format_weight(self.weight)
+        if self.weight == node.weight:
+            return unchanged(f"node {node.id} already has weight {after}", result)
+        builder = TransactionBuilder().update(keys.node(node.id), node, weight=self.weight)
+        return builder.build(f"node {node.id} ({node.host}) has weight {after} instead of {before}", result)
+
+
+def format_weight(weight: float) -> str:
+    """Returns ``2`` or ``0.5``, with all digits, so that the text means the same weight in a command."""
+    return repr(weight).removesuffix(".0")
 
 
 # --- Drain: a draining node gets no new shards. A plan moves the shards that it has (`etcdmeta.commands.plan`).
@@ -504,8 +572,9 @@ def add_node(context: CommandContext, node: Node, cluster_id: int, epoch: int, *
     exclude_other_spellings(builder, snapshot, node.id, node.host)
     if node.identity_hash:
         claim_identity(builder, node.identity_hash, node.id)
+    weight = "" if node.weight == 1 else f", with weight {format_weight(node.weight)}"
     return builder.build(
-        f"node {node.id} joined as {node.host}", {"node_id": node.id, "cluster_id": cluster_id, **result}
+        f"node {node.id} joined as {node.host}{weight}", {"node_id": node.id, "cluster_id": cluster_id, **result}
     )
 
 

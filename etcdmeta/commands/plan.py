@@ -29,6 +29,7 @@ from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import delete_node_reports, finish_node_removal, record_failed_copies, set_node_state
 from etcdmeta.commands.shard import ShardEdit, begin_copy, change_status, remove_owner
 from etcdmeta.errors import InvalidInput, MoveBlocked, NodeUnavailable, PlanConflict
+from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.entities import Node
 from etcdmeta.model.moves import (
     SETTLED_MOVE_STATES,
@@ -151,6 +152,7 @@ class CreatePlan(Command):
             before=_parse_owner_counts(self.before),
             after=_parse_owner_counts(self.after),
             undoes=self.undoes,
+            relieved=_measure_full_nodes(snapshot) if self.kind == PlanKind.REBALANCE else {},
         )
         if is_complete:
             plan = _propose(plan, moves, context.now)
@@ -269,6 +271,18 @@ def _check_pages(moves: Sequence[Move], begin: int, total: int) -> bool:
             f"{MAX_PAGES_PER_STEP} pages at once",
         )
     return left == 0
+
+
+def _measure_full_nodes(snapshot: Snapshot) -> dict[int, int]:
+    """Returns the size of the database on each node above the high watermark, by node id.
+
+    Only the preferences of later plans depend on it, so the transaction does not compare it (I3).
+    """
+    return {
+        node.id: disk.bytes_counted_as_shards
+        for node in snapshot.nodes()
+        if (disk := snapshot.disk_usage(node.id)) and level_of(disk) is DiskLevel.ABOVE_HIGH
+    }
 
 
 def _count_pages(moves: int) -> int:

@@ -8,8 +8,9 @@ from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction,
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import RetentionPolicy
-from etcdmeta.model.names import check_name, format_policy
+from etcdmeta.model.names import check_name, format_policy, pluralize
 from etcdmeta.model.retention import check_durations, normalise_group_duration
+from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.records import keys
@@ -25,11 +26,14 @@ class CreatePolicy(Command):
     If the same policy exists, nothing changes. If a policy with this name but other settings exists, the command fails.
     It also fails if the policy exists and ``default`` is set, but another policy is the default.
 
+    ``shards_per_group``: the number of shards in each new group; 0 leaves it to placement. None means 0 for a new
+    policy, and matches any number in an existing one, because InfluxQL and older programs cannot name it.
+
     Compares: ``create(db/D/name/E)=0``, ``create(db/D/info)``; for a default policy ``mod(db/D/info)`` instead.
     Writes: ``db/D/name/E``, ``rp/P/info``; for a default policy also ``db/D/info``.
     Result: ``database_id``, ``policy_id``.
     Errors: `DatabaseNotFound`, `PolicyExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`,
-    `IncompatibleDurations`, `RecordUnreadable`.
+    `IncompatibleDurations`, `InvalidInput` (shards per group), `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE RETENTION POLICY.
     """
 
@@ -41,9 +45,10 @@ class CreatePolicy(Command):
     replicas: int
     group_duration: Duration | None = None
     default: bool = False
+    shards_per_group: int | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        policy = new_policy(self.name, self.duration, self.replicas, self.group_duration)
+        policy = new_policy(self.name, self.duration, self.replicas, self.group_duration, self.shards_per_group or 0)
         database = context.snapshot.database(self.database)
         name_key = keys.policy_name(database.id, self.name)
         existing = database.find_policy(self.name)
@@ -68,7 +73,8 @@ class CreatePolicy(Command):
 
     def _check_existing(self, existing: PolicyView, policy: RetentionPolicy) -> PreparedTransaction:
         """Raises `PolicyExists` if the existing policy is not what this command asks for."""
-        if _settings(existing.record) != _settings(policy):
+        has_other_shards = self.shards_per_group not in (None, existing.shards_per_group)
+        if has_other_shards or _settings(existing.record) != _settings(policy):
             raise PolicyExists(
                 f"policy {describe_policy(existing.record)} already exists in database {self.database!r}",
                 value=self.name,
@@ -92,7 +98,8 @@ class AlterPolicy(Command):
     """Changes settings of a retention policy, or renames it. Fields that are None stay as they are.
 
     Existing shard groups do not change. A default policy that is renamed stays the default. A new duration does not
-    change the shard group duration: if the two would not fit together, give both.
+    change the shard group duration: if the two would not fit together, give both. A ``shards_per_group`` of 0
+    leaves the number to placement again.
 
     Compares: ``mod(rp/P/info)``; for a new name ``mod(name/E1)`` and ``create(name/E2)=0``; for a new default
     ``mod(db/D/info)``.
@@ -112,6 +119,7 @@ class AlterPolicy(Command):
     replicas: int | None = None
     group_duration: Duration | None = None
     default: bool = False
+    shards_per_group: int | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
@@ -122,7 +130,7 @@ class AlterPolicy(Command):
         if self.new_name is not None and self.new_name != self.name:
             self._rename(builder, policy, self.new_name)
             update["name"] = self.new_name
-        changed = [f"{field.replace('_', ' ')}: {_format_value(value)}" for field, value in update.items()]
+        changed = [f"{field.replace('_', ' ')}: {_format_value(field, value)}" for field, value in update.items()]
         if self.default and not policy.is_default:
             _set_default(builder, database, policy.id)
             changed.append("default")
@@ -143,7 +151,15 @@ class AlterPolicy(Command):
         if (duration, group_duration) != (record.duration, record.group_duration):
             check_durations(duration, group_duration)
         replicas = record.replicas if self.replicas is None else check_replicas(self.replicas)
-        settings = {"duration": duration, "replicas": replicas, "group_duration": group_duration}
+        shards = record.shards_per_group if self.shards_per_group is None else self.shards_per_group
+        if (replicas, shards) != (record.replicas, record.shards_per_group):
+            check_shards_per_group(shards, replicas)
+        settings = {
+            "duration": duration,
+            "replicas": replicas,
+            "group_duration": group_duration,
+            "shards_per_group": shards,
+        }
         return {field: value for field, value in settings.items() if value != getattr(record, field)}
 
     def _rename(self, builder: TransactionBuilder, policy: PolicyView, new_name: str) -> None:
@@ -230,7 +246,9 @@ class DropPolicy(Command):
         )
 
 
-def new_policy(name: str, duration: Duration, replicas: int, group_duration: Duration | None) -> RetentionPolicy:
+def new_policy(
+    name: str, duration: Duration, replicas: int, group_duration: Duration | None, shards_per_group: int = 0
+) -> RetentionPolicy:
     """Returns a policy that follows InfluxDB's rules. It has no ids yet.
 
     Raises the errors that `CreatePolicy` lists for invalid values.
@@ -245,6 +263,7 @@ def new_policy(name: str, duration: Duration, replicas: int, group_duration: Dur
         replicas=check_replicas(replicas),
         duration=duration,
         group_duration=group_duration,
+        shards_per_group=check_shards_per_group(shards_per_group, replicas),
     )
 
 
@@ -263,11 +282,31 @@ def check_replicas(replicas: int) -> int:
     return replicas
 
 
+def check_shards_per_group(shards: int, replicas: int) -> int:
+    """Returns the number of shards per group, where 0 means automatic. Raises `InvalidInput` if it is out of range."""
+    if not 0 <= shards <= MAX_SHARDS_PER_GROUP:
+        raise InvalidInput(
+            f"invalid number of shards per group: {shards}",
+            value=shards,
+            rule=f"a shard group has 1 to {MAX_SHARDS_PER_GROUP} shards",
+            remedy="choose a number in this range, or auto (0 in a program)",
+        )
+    if shards * replicas > MAX_OWNERS_PER_GROUP:
+        raise InvalidInput(
+            f"{pluralize(shards, 'shard')} per group with {replicas} replicas would have too many owners",
+            value=shards * replicas,
+            rule=f"shards per group times replicas is at most {MAX_OWNERS_PER_GROUP}",
+            remedy="choose fewer replicas, or a lower --shards-per-group",
+        )
+    return shards
+
+
 def describe_policy(policy: RetentionPolicy) -> str:
     """Returns the name and the settings of a policy in one line."""
+    shards = f" with {pluralize(policy.shards_per_group, 'shard')}" if policy.shards_per_group else ""
     return (
         f"{policy.name!r} (duration {policy.duration.influxql()}, replication factor {policy.replicas}, "
-        f"shard groups of {policy.group_duration.influxql()})"
+        f"shard groups of {policy.group_duration.influxql()}{shards})"
     )
 
 
@@ -280,5 +319,7 @@ def _set_default(builder: TransactionBuilder, database: DatabaseView, policy_id:
     builder.update(keys.database_info(database.id), database.record, default_policy_id=policy_id)
 
 
-def _format_value(value: object) -> str:
+def _format_value(field: str, value: object) -> str:
+    if field == "shards_per_group" and value == 0:
+        return "auto"
     return value.influxql() if isinstance(value, Duration) else repr(value)

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import Defect
@@ -26,6 +27,7 @@ class NodeProcess:
     """A program that can be paused, killed and started again, together with the processes that it starts.
 
     Its output is appended to ``log``. It does not get the user's settings for etcdmeta, which may name a real cluster.
+    Its agent does not report the disk, which all nodes share: on a full machine, no plan would find a target.
     """
 
     def __init__(self, log: Path, reaper: Reaper) -> None:
@@ -53,7 +55,7 @@ class NodeProcess:
             self._process = subprocess.Popen(
                 command,
                 cwd=cwd,
-                env={**inherited, "ETCDMETA_CONFIG": os.devnull, **variables},
+                env={**inherited, "ETCDMETA_CONFIG": os.devnull, DISK_REPORT_VARIABLE: "off", **variables},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

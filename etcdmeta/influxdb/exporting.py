@@ -117,6 +117,8 @@ class _Exporter:
                 self._lose("node's label", location)
             elif self.dialect in {Dialect.V0_9_4, Dialect.V0_9_6}:
                 self._lose("node's HTTP address", location)
+        if node.weight != 1:
+            self._lose("node's weight", location)
         if not node.takes_shards:
             self._lose("node's state", location)
         if self.dialect is Dialect.V1:
@@ -143,6 +145,8 @@ class _Exporter:
     def _policy(self, view: PolicyView) -> RetentionPolicyInfo:
         groups: Iterable[pb.ShardGroup] = group_messages(view.snapshot, view.database.id, view.id)
         subscriptions = view.subscriptions()
+        if view.shards_per_group:
+            self._lose("policy's shards per group", f"{view.database.name}.{view.name}")
         if self.dialect is Dialect.V0_9_4:
             groups = sorted(groups, key=lambda group: group.id)
             for subscription in subscriptions:

@@ -24,7 +24,7 @@ from etcdmeta.model.health import (
     NodeAvailability,
     OwnerDetails,
     ShardStatus,
-    count_alike,
+    count_kinds,
     format_seconds,
 )
 from etcdmeta.model.moves import PlannedMove, find_active_moves, find_silent_targets
@@ -58,6 +58,15 @@ AFTER_RESTORE = (
     Advice("etcdmeta cluster accept-restore", "gives up the lost changes"),
 )
 
+
+def without_repeats(advice: Iterable[Advice]) -> list[Advice]:
+    """Keep only the first step with each command. Several troubles can have the same way out."""
+    steps: dict[str, Advice] = {}
+    for step in advice:
+        steps.setdefault(step.command or step.remark, step)
+    return list(steps.values())
+
+
 # --- For many shards
 
 
@@ -71,7 +80,7 @@ def advise_on_shards(
     """
     if not statuses:
         return [] if filtered else [_create_first_shard(snapshot)]
-    counted = count_alike(statuses)
+    counted = count_kinds(statuses)
     samples = [status for status, _ in counted]
     if samples[0].health is Health.UNKNOWN:
         return [CHECK_ETCD]
@@ -412,7 +421,7 @@ def advise_on_storage_problems(
 
     Each node has a storage problem. ``now`` is in nanoseconds.
     """
-    advice = [_mend_storage(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
+    advice = [mend_storage(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
     if node_ids:
         advice.append(Advice(f"etcdmeta node show {' '.join(map(str, node_ids))}", "shows the other ways out"))
     return advice
@@ -420,9 +429,9 @@ def advise_on_storage_problems(
 
 def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
     """Yield all ways out for a node with a storage problem: mend the disk, delete files, or move its shards."""
-    yield _mend_storage(snapshot, node, now)
+    yield mend_storage(snapshot, node, now)
     targets = _target_nodes(snapshot)
-    shards = [shard for shard, _ in evaluate_node_shards(snapshot, node.id, now).counted()]
+    shards = [shard for shard, _ in evaluate_node_shards(snapshot, node.id, now).kinds()]
     can_drain = any(shard.ready and targets - {owner.node_id for owner in shard.owners} for shard in shards)
     drain, delete_files = f"etcdmeta node drain {node.id}", f"etcdmeta cluster delete-files {node.id}"
     if snapshot.storage_problem(node.id, StorageProblemKind.FULL) is None or snapshot.storage_hangs(node.id):
@@ -430,8 +439,9 @@ def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advi
             yield Advice(drain, "only if its storage stays like this")
         return
     leftovers = snapshot.leftovers(node.id)
-    if leftovers is not None and leftovers.shard_ids:
-        yield Advice(delete_files, f"frees the files of {pluralize(len(leftovers.shard_ids), 'former shard')}")
+    former_shards = 0 if leftovers is None else len(leftovers.shard_ids)
+    if former_shards:
+        yield Advice(delete_files, f"frees the files of {pluralize(former_shards, 'former shard')}")
     if not shards:
         return
     if can_drain:
@@ -439,10 +449,14 @@ def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advi
     else:
         yield Advice(remark="No other node can take its shards. Add one, and look here again.")
     yield Advice(remark="Or give data up: drop a database, or delete old shard groups.")
-    yield Advice(delete_files, "afterwards; only this frees the space")
+    if former_shards:
+        yield Advice(remark="Afterwards, delete the files again: only this frees the space.")
+    else:
+        yield Advice(delete_files, "afterwards; only this frees the space")
 
 
-def _mend_storage(snapshot: Snapshot, node: Node, now: int) -> Advice:
+def mend_storage(snapshot: Snapshot, node: Node, now: int) -> Advice:
+    """Return the first step for a node with a storage problem."""
     problems = snapshot.storage_problems(node.id)
     step = "Check its disk and the log of its database."
     if problems[0].kind == StorageProblemKind.FULL:
@@ -478,8 +492,8 @@ def advise_on_down_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, 
 def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
     """Yield all ways out for a node that is down: start it, replace it, or give its data up."""
     yield _start_node(snapshot, node, now)
-    targets, counts = _target_nodes(snapshot), snapshot.shard_index().count_owners()
-    counted = evaluate_node_shards(snapshot, node.id, now).counted()
+    targets, counts = _target_nodes(snapshot), snapshot.owner_counts()
+    counted = evaluate_node_shards(snapshot, node.id, now).kinds()
     shards = [shard for shard, _ in counted]
     if not shards:
         yield Advice(f"etcdmeta node remove {node.id}", "only if it was rebuilt, or is gone for good")
@@ -551,8 +565,10 @@ def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
         text = f"The database of n{node.id} ({node.host}) {state}: {problem}. Its agent runs; start the database there."
     else:
         text = f"n{node.id} ({node.host}) {state}: start its agent there."
-    if shards := evaluate_node_shards(snapshot, node.id, now).where(lambda status: _serves_on_return(status, node.id)):
-        unavailable = len(shards.where(lambda status: not status.ready))
+    if shards := evaluate_node_shards(snapshot, node.id, now).of_kind(
+        lambda status: _serves_on_return(status, node.id)
+    ):
+        unavailable = len(shards.of_kind(lambda status: not status.ready))
         text += f" That brings back {pluralize(len(shards), 'shard')}"
         text += f" ({unavailable:,} unavailable now)." if unavailable else "."
     if node.is_in_maintenance(now):

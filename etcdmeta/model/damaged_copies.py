@@ -19,11 +19,12 @@ class DamagedCopies(NamedTuple):
 
 def find_damaged_copies(snapshot: Snapshot) -> Iterator[DamagedCopies]:
     """All damaged owners, except in deleted groups."""
+    nodes = frozenset(snapshot.tables.nodes)
     for (database_id, policy_id, is_deleted), patterns in snapshot.shard_index().sections.items():
         if is_deleted or snapshot.tables.policy(database_id, policy_id) is None:
             continue
         for pattern, refs in patterns.items():
-            if all(isinstance(owner, int) for owner in pattern):
+            if nodes.issuperset(pattern):
                 continue  # all owners are simply active
             _, group_id, first_id = refs[0]
             (first,) = snapshot.part_of_group(group_id, {first_id}).shards

@@ -86,7 +86,8 @@ class Database(Record):
 class RetentionPolicy(Record):
     """How long a database keeps data, and in how many copies.
 
-    Data are grouped into shard groups of ``group_duration`` each. A ``duration`` of 0 keeps data forever.
+    Data are grouped into shard groups of ``group_duration`` each. A ``duration`` of 0 keeps data forever. New groups
+    have ``shards_per_group`` shards; with 0, as many as the nodes and their weights need.
     """
 
     id: Id
@@ -95,6 +96,7 @@ class RetentionPolicy(Record):
     replicas: int
     duration: Duration
     group_duration: Duration
+    shards_per_group: int = 0
 
 
 class ContinuousQuery(Record):
@@ -441,6 +443,9 @@ class Node(Record):
     ``agent_labels``: those in its agent's settings. ``copies_failed_at``: when a copy was taken from it because it kept
     failing. New shards avoid the node until this is reset to 0, an hour later. ``maintenance_until``: the end of its
     maintenance period, 0 if there is none. It stays after it has passed, so ask `is_in_maintenance`.
+
+    The node's share of the shards is in proportion to its ``weight``. ``agent_weight``: the one in its agent's
+    settings, if they have one.
     """
 
     id: Id
@@ -456,6 +461,8 @@ class Node(Record):
     copies_failed_at: int = 0
     maintenance_until: int = 0
     maintenance_reason: str = ""
+    weight: float = 1.0
+    agent_weight: float | None = None
 
     def is_in_maintenance(self, now: int) -> bool:
         """Whether the node may be down at ``now`` (nanoseconds) without a repair or an alert."""
@@ -500,6 +507,34 @@ class StorageProblem(FrozenModel):
         return "disk full" if self.kind == StorageProblemKind.FULL else f"storage {self.kind}"
 
 
+class DiskUsage(FrozenModel):
+    """How full the disk with a node's shards is. `etcdmeta.model.disks` says what follows from it.
+
+    - ``free_bytes``: what the database can still use, so without blocks that are reserved for others.
+    - ``database_bytes``: the part of ``used_bytes`` that the database's files take. None if unknown.
+    - ``revision``: the one that the agent's cache had reached before it measured.
+    """
+
+    used_bytes: int
+    free_bytes: int
+    database_bytes: int | None = None
+    revision: int = 0
+
+    @property
+    def total_bytes(self) -> int:
+        return self.used_bytes + self.free_bytes
+
+    @property
+    def bytes_counted_as_shards(self) -> int:
+        """The size of the database. If that is unknown, all files count."""
+        return self.used_bytes if self.database_bytes is None else self.database_bytes
+
+    @property
+    def fraction(self) -> float:
+        """The used part, from 0 to 1, as `df` calculates it."""
+        return self.used_bytes / self.total_bytes if self.total_bytes else 1.0
+
+
 class Liveness(Record):
     """A node's liveness record. It exists under an etcd lease while the node's agent runs.
 
@@ -513,6 +548,7 @@ class Liveness(Record):
       down then. Empty if the check passes, or if there is none.
     - ``epoch``: the one that ``generation`` belongs to, 0 if unknown.
     - ``storage_problems``: at most one of each kind, the worst first. The node stays live.
+    - ``disk``: None if the agent does not know how full the database's disk is.
     """
 
     node_id: Id
@@ -531,6 +567,7 @@ class Liveness(Record):
     database_down_since: int = 0
     epoch: Id = 0
     storage_problems: tuple[StorageProblem, ...] = ()
+    disk: DiskUsage | None = None
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

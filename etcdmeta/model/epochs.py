@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from etcdmeta.errors import ClusterRestored, InvalidInput
 from etcdmeta.model.entities import ClusterRecord, EpochStart, Liveness
+from etcdmeta.model.liveness_reports import agents_take_turns
 from etcdmeta.model.snapshot import Snapshot
 
 ID_MARGIN = 100_000
@@ -187,11 +188,31 @@ def supersedes(cluster: ClusterRecord, other: ClusterRecord) -> bool:
 
 
 def generations_behind(snapshot: Snapshot, liveness: Liveness) -> int | None:
-    """How far the generation that a node has reported is behind the snapshot. None if it may be of another history."""
-    cluster = snapshot.cluster
-    if snapshot.has_unaccepted_restore or (cluster is not None and liveness.epoch not in (0, cluster.epoch)):
+    """How far the generation that a node has reported is behind the snapshot.
+
+    None if it may be of another history, or if it says nothing about the node: see `is_report_pending`.
+    """
+    if _may_be_of_other_history(snapshot, liveness) or is_report_pending(snapshot, liveness):
         return None
     return max(0, snapshot.generation - liveness.generation)  # the node can be ahead of a snapshot that is stale
+
+
+def is_report_pending(snapshot: Snapshot, liveness: Liveness) -> bool:
+    """Whether a node's cache is up to date, and its agent only waits for its turn to report a newer generation.
+
+    An agent whose cache falls behind reports that without waiting for a turn.
+    """
+    return (
+        agents_take_turns(snapshot.tables.liveness)
+        and liveness.cache_age == 0
+        and liveness.generation < snapshot.generation
+        and not _may_be_of_other_history(snapshot, liveness)
+    )
+
+
+def _may_be_of_other_history(snapshot: Snapshot, liveness: Liveness) -> bool:
+    cluster = snapshot.cluster
+    return snapshot.has_unaccepted_restore or (cluster is not None and liveness.epoch not in (0, cluster.epoch))
 
 
 def unaccepted_restore(lost_generation: int = 0) -> ClusterRestored:

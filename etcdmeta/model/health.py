@@ -238,14 +238,27 @@ class CountedStatuses(Sequence[ShardStatus]):
     def counted(self) -> list[tuple[ShardStatus, int]]:
         """See `count_alike`."""
 
+    def kinds(self) -> list[tuple[ShardStatus, int]]:
+        """See `count_kinds`."""
+        return self.counted()
+
 
 def count_alike(statuses: Iterable[ShardStatus]) -> list[tuple[ShardStatus, int]]:
     """The first of each set of shards that are known to be alike, with the size of the set; in the given order.
 
-    Such shards differ only in their id, group and policy, and in the past of their owners; see `OwnerPattern`. Whatever
-    summarises a cluster uses this, instead of a loop over its shards.
+    Such shards differ only in their id, group and policy, and in the past of their owners; see `OwnerPattern`. Where
+    owners are scattered, there are nearly as many sets as shards, so prefer `count_kinds`.
     """
     return statuses.counted() if isinstance(statuses, CountedStatuses) else [(status, 1) for status in statuses]
+
+
+def count_kinds(statuses: Iterable[ShardStatus]) -> list[tuple[ShardStatus, int]]:
+    """Like `count_alike`, but shards of one kind may also differ in which ordinary nodes own them.
+
+    Whatever summarises a cluster uses this, instead of a loop over its shards. It must not depend on the node id of an
+    owner with which nothing is wrong; see `ShardStatusBuilder.ordinary_nodes`.
+    """
+    return statuses.kinds() if isinstance(statuses, CountedStatuses) else count_alike(statuses)
 
 
 class ShardStatusBuilder:
@@ -293,6 +306,14 @@ class ShardStatusBuilder:
             down_databases=snapshot.down_databases(),
             storage_problems=snapshot.all_storage_problems(),
         )
+
+    def ordinary_nodes(self) -> set[int]:
+        """The nodes that may be up, accept shards and report no problem.
+
+        The status of a shard depends only on the `availability` and the zone of such a node, not on which one it is.
+        """
+        up = {node_id for node_id in self._joined if self.availability[node_id] in _MAY_BE_UP}
+        return up - self._storage_problems.keys() - self._down_since.keys()
 
     def build(self, database: str, policy: RetentionPolicy, group: ShardGroup) -> Iterator[ShardStatus]:
         """The status of each shard of a group. ``database`` is the database's name."""
@@ -599,7 +620,7 @@ def summarise_health(
     counts = dict.fromkeys(Health, 0)
     deleted = 0
     copies: list[OwnerDetails] = []
-    for status, number in count_alike(statuses):
+    for status, number in count_kinds(statuses):
         if status.is_deleted:
             deleted += number
             continue

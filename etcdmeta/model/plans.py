@@ -89,6 +89,8 @@ class MovePlan(Record):
     - ``before``, ``after``: how many shards each node owns, when the plan was made and when it is done.
     - ``undoes``, ``undone_by``: ids of other plans, 0 for none.
     - ``note``: why the plan is stuck, or why it ended.
+    - ``relieved``: only in a rebalance. The nodes that were above the high watermark when it was stored, with the
+      bytes of their databases.
 
     The keys of the mappings are node ids. Times are nanoseconds since 1970.
     """
@@ -112,6 +114,7 @@ class MovePlan(Record):
     undoes: int = 0
     undone_by: int = 0
     note: str = ""
+    relieved: FrozenMapping[int, int] = Field(default_factory=lambda: MappingProxyType({}))
 
     @property
     def is_active(self) -> bool:

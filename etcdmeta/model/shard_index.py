@@ -1,12 +1,12 @@
 """`ShardIndex`: all shards, by the pattern of their owners.
 
-A cluster has many shards, but few patterns. What follows from the owners is worked out for one shard of each pattern,
+What follows from the owners is worked out for one shard of each pattern, or of several that `ShardKinds` finds equal,
 and multiplied. A commit changes few shard groups, so the index of a snapshot is made from that of another one.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -21,6 +21,8 @@ copies. A shard that is being copied has a pattern of its own, because it has it
 
 ShardRef = tuple[int, int, int]
 """The negative start time of a shard's group, the group's id, and the shard's id. This sorts the newest first."""
+
+ShardsByPattern = Mapping[OwnerPattern, Sequence[ShardRef]]
 
 Section = tuple[int, int, bool]
 """Database id, policy id, and whether the shard groups are deleted."""
@@ -46,7 +48,7 @@ class ShardIndex(NamedTuple):
     """The shards of ``groups``, also those whose policy was dropped. Immutable; each list is sorted and not empty."""
 
     groups: PersistentMap[int, _GroupRow] = EMPTY_MAP
-    sections: Mapping[Section, Mapping[OwnerPattern, Sequence[ShardRef]]] = {}
+    sections: Mapping[Section, ShardsByPattern] = {}
 
     def updated(self, groups: PersistentMap[int, _GroupRow], decode: Callable[[bytes], GroupPatterns]) -> ShardIndex:
         """The index of other groups, newer or older ones. Only those that differ are decoded."""
@@ -57,24 +59,31 @@ class ShardIndex(NamedTuple):
         added = _sort_in(map(groups.get, changed), decode)
         sections = dict(self.sections)
         for section in removed.keys() | added.keys():
-            patterns, old, new = dict(sections.pop(section, {})), removed[section], added[section]
-            for pattern in old.keys() | new.keys():
-                if old[pattern] != new[pattern]:
-                    gone = set(old[pattern])
-                    if refs := [ref for ref in patterns.pop(pattern, ()) if ref not in gone] + new[pattern]:
-                        patterns[pattern] = sorted(refs)
-            if patterns:
+            if patterns := _replace(sections.pop(section, {}), removed[section], added[section]):
                 sections[section] = patterns
         return ShardIndex(groups, sections)
 
-    def count_owners(self) -> Counter[int]:
-        """How many shards each node owns, except in deleted groups."""
-        counts: Counter[int] = Counter()
-        for (_, _, is_deleted), patterns in self.sections.items():
-            for pattern, refs in () if is_deleted else patterns.items():
-                for node_id in nodes_of(pattern):
-                    counts[node_id] += len(refs)
-        return counts
+
+def _replace(
+    before: ShardsByPattern,
+    removed: Mapping[OwnerPattern, list[ShardRef]],
+    added: dict[OwnerPattern, list[ShardRef]],
+) -> dict[OwnerPattern, Sequence[ShardRef]]:
+    """The shards of one section after a change. ``added`` is used up."""
+    patterns = dict(before)
+    for pattern, refs in removed.items():
+        if added.get(pattern) == refs:  # the other shards of a changed group
+            del added[pattern]
+            continue
+        gone = set(refs)
+        if left := [ref for ref in patterns.pop(pattern) if ref not in gone]:
+            patterns[pattern] = left
+    for pattern in added.keys() & patterns.keys():
+        added[pattern] += patterns[pattern]
+    for refs in added.values():
+        refs.sort()
+    patterns.update(added)
+    return patterns
 
 
 def _sort_in(

@@ -1,21 +1,23 @@
-"""The status of many shards, at a cost that follows the number of patterns of owners, and the rows that are read.
+"""The status of many shards, at a cost that follows the number of their kinds, and the rows that are read.
 
-`etcdmeta.model.health` has the rules. Here they are applied to one shard of each pattern in a `ShardIndex`.
+`etcdmeta.model.health` has the rules. Here they are applied to one shard of each kind; see `ShardKinds`.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from heapq import merge
-from itertools import chain, groupby, islice, repeat
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from heapq import merge, nsmallest
+from itertools import chain, filterfalse, groupby, islice, repeat
 from operator import itemgetter
-from typing import NamedTuple, overload
+from typing import Any, NamedTuple, overload
 
-from etcdmeta.model.entities import RetentionPolicy
-from etcdmeta.model.health import CountedStatuses, ShardStatus, ShardStatusBuilder, rank_by_health
+from etcdmeta.model.entities import RetentionPolicy, ShardOwner
+from etcdmeta.model.health import CountedStatuses, OwnerDetails, ShardStatus, ShardStatusBuilder, rank_by_health
 from etcdmeta.model.persistentmap import PersistentMap
-from etcdmeta.model.shard_index import OwnerPattern, ShardIndex, ShardRef, nodes_of
+from etcdmeta.model.shard_index import OwnerPattern, ShardIndex, ShardRef, ShardsByPattern, nodes_of
+from etcdmeta.model.shard_kinds import ShardKinds
 from etcdmeta.model.snapshot import Snapshot
 
 PolicyName = tuple[str, str]
@@ -33,22 +35,53 @@ class Cohort(NamedTuple):
     members: Mapping[PolicyName, Sequence[ShardRef]]
 
 
+_Members = Mapping[PolicyName, ShardsByPattern]
+_Entry = tuple[ShardRef, ShardStatus]
+"""A shard, and the status of one that is of its kind."""
+
+
+class _Kind(NamedTuple):
+    """Shards of one kind; see `count_kinds`. ``first``: the newest one. Each list of ``members`` is newest first."""
+
+    first: ShardStatus
+    size: int
+    members: _Members
+
+    @classmethod
+    def of(cls, cohort: Cohort) -> _Kind:
+        pattern = tuple(owner.node_id for owner in cohort.first.owners)
+        return cls(cohort.first, cohort.size, {name: {pattern: refs} for name, refs in cohort.members.items()})
+
+    def by_pattern(self) -> dict[OwnerPattern, dict[PolicyName, Sequence[ShardRef]]]:
+        """The members of each of its cohorts."""
+        cohorts: defaultdict[OwnerPattern, dict[PolicyName, Sequence[ShardRef]]] = defaultdict(dict)
+        for name, patterns in self.members.items():
+            for pattern, refs in patterns.items():
+                cohorts[pattern][name] = refs
+        return cohorts
+
+
 class ShardStatuses(CountedStatuses):
-    """The status of some shards, worst first. Each is built when it is read, and is not kept."""
+    """The status of some shards, worst first. Each is built when it is read, and is not kept.
+
+    `kinds` and `of_kind` are fast in any cluster. `cohorts`, `counted` and `where` tell all nodes apart, and take about
+    a second for 25,000 patterns of owners.
+    """
 
     def __init__(
-        self, snapshot: Snapshot, builder: ShardStatusBuilder, policies: _Policies, cohorts: Iterable[Cohort]
+        self, snapshot: Snapshot, builder: ShardStatusBuilder, policies: _Policies, cohorts: Iterable[Cohort | _Kind]
     ) -> None:
         """Use `evaluate_statuses`."""
         self._snapshot, self._builder, self._policies = snapshot, builder, policies
-        self.cohorts = sorted(cohorts, key=lambda cohort: rank_by_health(cohort.first))
-        self._length = sum(cohort.size for cohort in self.cohorts)
+        kinds = (_Kind.of(cohort) if isinstance(cohort, Cohort) else cohort for cohort in cohorts)
+        self._kinds = sorted(kinds, key=lambda kind: rank_by_health(kind.first))
+        self._length = sum(kind.size for kind in self._kinds)
 
     def __len__(self) -> int:
         return self._length
 
     def __iter__(self) -> Iterator[ShardStatus]:
-        return self._build(self._in_order(), complete=True)
+        return self._build(self._in_order(lambda first, _: first), complete=True)
 
     @overload
     def __getitem__(self, place: int) -> ShardStatus: ...
@@ -59,12 +92,55 @@ class ShardStatuses(CountedStatuses):
         if isinstance(places, int):
             return self[places : places + 1][0]
         end = max(places, default=-1) + 1
-        head = list(islice(self._in_order(end), end))
+        head = list(islice(self._head(end), end))
         return list(self._build([head[number] for number in places], complete=True))
 
     def outlines(self) -> Iterator[ShardStatus]:
-        """Much faster than iterating: each shard has the ``owners`` and ``last_attempt`` of its cohort's first one."""
-        return self._build(self._in_order(), complete=False)
+        """Much faster than iterating, but ``last_attempt`` and the past of the ``owners`` are not the shard's own.
+
+        Shards that are alike share their tuple of owners.
+        """
+        ordinary: dict[int, OwnerDetails] = {}
+
+        def on_node(owner: OwnerDetails, node_id: int) -> OwnerDetails:
+            if owner.node_id == node_id:
+                return owner
+            if node_id not in ordinary:
+                ordinary[node_id] = owner._replace(record=ShardOwner(node_id=node_id))
+            return ordinary[node_id]
+
+        def with_owners(first: ShardStatus, pattern: OwnerPattern) -> ShardStatus:
+            return first._replace(owners=tuple(map(on_node, first.owners, nodes_of(pattern))))
+
+        # Callers recognise a tuple of owners by its id, so all must exist until the last shard is read.
+        return self._build(list(self._in_order(with_owners)), complete=False)
+
+    def kinds(self) -> list[tuple[ShardStatus, int]]:
+        return [(kind.first, kind.size) for kind in self._kinds]
+
+    def of_kind(self, matches: Callable[[ShardStatus], object]) -> ShardStatuses:
+        """The shards that match. The function may look only at what shards of one kind have in common."""
+        kinds = (kind for kind in self._kinds if matches(kind.first))
+        return ShardStatuses(self._snapshot, self._builder, self._policies, kinds)
+
+    @cached_property
+    def cohorts(self) -> list[Cohort]:
+        """The sets of shards that are alike, worst first."""
+        cohorts = []
+        members_by_first, firsts = {}, []
+        for kind in self._kinds:
+            for members in kind.by_pattern().values():
+                newest = min(refs[0] for refs in members.values())
+                _, _, shard_id = newest
+                if shard_id == kind.first.shard_id:
+                    cohorts.append(Cohort(kind.first, _count(members), members))
+                else:
+                    members_by_first[shard_id] = members
+                    firsts.append((newest, kind.first))
+        for first in self._build(sorted(firsts, key=itemgetter(0)), complete=True):
+            members = members_by_first[first.shard_id]
+            cohorts.append(Cohort(first, _count(members), members))
+        return sorted(cohorts, key=lambda cohort: rank_by_health(cohort.first))
 
     def counted(self) -> list[tuple[ShardStatus, int]]:
         return [(cohort.first, cohort.size) for cohort in self.cohorts]
@@ -76,27 +152,53 @@ class ShardStatuses(CountedStatuses):
 
     def count_by_policy(self) -> Counter[PolicyName]:
         """The number of shards of each policy, in the order of their first shards."""
-        parts = [(_level(c), refs[0], name, len(refs)) for c in self.cohorts for name, refs in c.members.items()]
+        parts = [
+            (_level(kind), _newest(patterns), name, _count(patterns))
+            for kind in self._kinds
+            for name, patterns in kind.members.items()
+        ]
         counts: Counter[PolicyName] = Counter()
         for _, _, name, size in sorted(parts):
             counts[name] += size
         return counts
 
-    def _in_order(self, limit: int | None = None) -> Iterator[tuple[ShardRef, ShardStatus]]:
-        """Each shard with the first one of its cohort. Only the first ``limit`` are valid."""
-        for _, cohorts in groupby(self.cohorts[:limit], _level):
-            runs = [zip(refs, repeat(cohort.first)) for cohort in cohorts for refs in cohort.members.values()]
-            yield from sorted(chain(*runs), key=itemgetter(0)) if limit is None else merge(*runs)
+    def _in_order(self, describe: Callable[[ShardStatus, OwnerPattern], ShardStatus]) -> Iterator[_Entry]:
+        """All shards, each with what ``describe`` makes of the first one of its kind and of its pattern."""
+        for _, kinds in groupby(self._kinds, _level):
+            entries: list[_Entry] = []
+            for kind in kinds:
+                for pattern, members in kind.by_pattern().items():
+                    entries += zip(chain(*members.values()), repeat(describe(kind.first, pattern)))
+            yield from sorted(entries, key=itemgetter(0))
 
-    def _build(self, entries: Iterable[tuple[ShardRef, ShardStatus]], *, complete: bool) -> Iterator[ShardStatus]:
+    def _head(self, limit: int) -> Iterator[_Entry]:
+        """The first shards, each with the first one of its kind. Only the first ``limit`` are valid."""
+        for _, kinds in groupby(self._kinds[:limit], _level):
+            runs = [
+                zip(refs, repeat(kind.first))
+                for kind in kinds
+                for patterns in kind.members.values()
+                for refs in nsmallest(limit, patterns.values(), key=itemgetter(0))
+            ]
+            yield from merge(*runs)
+
+    def _build(self, entries: Iterable[_Entry], *, complete: bool) -> Iterator[ShardStatus]:
         for group_id, of_group in groupby(entries, lambda entry: entry[0][1]):
             alike = {ref[2]: first for ref, first in of_group}
             group = self._snapshot.part_of_group(group_id, alike if complete else ())
             yield from self._builder.build_like(*self._policies[group.database_id, group.policy_id], group, alike)
 
 
-def _level(cohort: Cohort) -> tuple[bool, int]:
-    return rank_by_health(cohort.first)[:2]
+def _level(kind: _Kind) -> tuple[bool, int]:
+    return rank_by_health(kind.first)[:2]
+
+
+def _newest(patterns: ShardsByPattern) -> ShardRef:
+    return min([refs[0] for refs in patterns.values()])
+
+
+def _count(lists: Mapping[Any, Sequence[ShardRef]]) -> int:
+    return sum(map(len, lists.values()))
 
 
 def evaluate_statuses(
@@ -111,39 +213,56 @@ def evaluate_statuses(
 ) -> ShardStatuses:
     """The status of all shards, or only of those in these groups, with these ids, and on any of these nodes.
 
-    ``skip`` leaves patterns out before they are evaluated, which matters where thousands of them exist.
+    ``skip`` leaves patterns out before they are evaluated. Shards of one kind have the same owners on ``node_ids``.
     """
     if group_ids is None:
         index = snapshot.shard_index()
     else:
         groups = PersistentMap.from_dict({group_id: snapshot.tables.groups[group_id] for group_id in group_ids})
         index = ShardIndex().updated(groups, snapshot.decoder.group_patterns)
+    shard_kinds = ShardKinds(snapshot, builder, distinct=node_ids)
     policies = {}
-    alike: defaultdict[tuple[int, bool, OwnerPattern], dict[PolicyName, Sequence[ShardRef]]] = defaultdict(dict)
+    members: defaultdict[Hashable, dict[PolicyName, ShardsByPattern]] = defaultdict(dict)
     for (database_id, policy_id, is_deleted), patterns in index.sections.items():
         if snapshot.tables.policy(database_id, policy_id) is None or (is_deleted and not include_deleted):
             continue
         database = snapshot.database_by_id(database_id)
         policy = database.policy_by_id(policy_id).record
-        policies[database_id, policy_id], name = (database.name, policy), (database.name, policy.name)
-        for pattern, refs in patterns.items():
-            if skip is not None and skip(pattern):
-                continue
-            if selected := [ref for ref in refs if ref[2] in shard_ids] if shard_ids else refs:
-                alike[policy.replicas, is_deleted, pattern][name] = selected
+        policies[database_id, policy_id] = database.name, policy
+        selected = _with_ids(patterns, shard_ids) if shard_ids else patterns
+        if node_ids:
+            selected = _on_nodes(snapshot, selected, frozenset(node_ids))
+        if skip is not None:
+            selected = {pattern: refs for pattern, refs in selected.items() if not skip(pattern)}
+        for kind, of_kind in shard_kinds.split(selected).items():
+            members[policy.replicas, is_deleted, kind][database.name, policy.name] = of_kind
+    return ShardStatuses(snapshot, builder, policies, _evaluate_kinds(snapshot, builder, policies, members.values()))
 
-    by_first: defaultdict[int, dict[int, Mapping[PolicyName, Sequence[ShardRef]]]] = defaultdict(dict)
-    for (_, _, pattern), of_pattern in alike.items():
-        if not node_ids or any(node_id in node_ids for node_id in nodes_of(pattern)):
-            _, group_id, shard_id = min(refs[0] for refs in of_pattern.values())
-            by_first[group_id][shard_id] = of_pattern
-    cohorts = []
+
+def _with_ids(patterns: ShardsByPattern, shard_ids: Collection[int]) -> ShardsByPattern:
+    selected = {pattern: [ref for ref in refs if ref[2] in shard_ids] for pattern, refs in patterns.items()}
+    return {pattern: refs for pattern, refs in selected.items() if refs}
+
+
+def _on_nodes(snapshot: Snapshot, patterns: ShardsByPattern, node_ids: frozenset[int]) -> ShardsByPattern:
+    others = frozenset(snapshot.tables.nodes) - node_ids
+    candidates = filterfalse(others.issuperset, patterns)  # this quickly rules out nearly all the rest
+    return {pattern: patterns[pattern] for pattern in candidates if not node_ids.isdisjoint(nodes_of(pattern))}
+
+
+def _evaluate_kinds(
+    snapshot: Snapshot, builder: ShardStatusBuilder, policies: _Policies, kinds: Iterable[_Members]
+) -> Iterator[_Kind]:
+    """Evaluates the newest shard of each kind."""
+    by_first: defaultdict[int, dict[int, _Members]] = defaultdict(dict)
+    for members in kinds:
+        _, group_id, shard_id = min(map(_newest, members.values()))
+        by_first[group_id][shard_id] = members
     for group_id, by_shard in by_first.items():
         group = snapshot.part_of_group(group_id, by_shard)
         for first in builder.build(*policies[group.database_id, group.policy_id], group):
             members = by_shard[first.shard_id]
-            cohorts.append(Cohort(first, sum(map(len, members.values())), members))
-    return ShardStatuses(snapshot, builder, policies, cohorts)
+            yield _Kind(first, sum(map(_count, members.values())), members)
 
 
 def evaluate_node_shards(snapshot: Snapshot, node_id: int, now: int) -> ShardStatuses:

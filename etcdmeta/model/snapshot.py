@@ -19,14 +19,14 @@ answer would be correct.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, cast
 
 from etcdmeta.errors import (
     DatabaseNotFound,
     GroupNotFound,
     ImportNotFound,
+    InvalidInput,
     NodeNotFound,
     PlanNotFound,
     PolicyNotFound,
@@ -42,6 +42,7 @@ from etcdmeta.model.entities import (
     ContinuousQuery,
     CopyProgress,
     Database,
+    DiskUsage,
     Grant,
     Import,
     Liveness,
@@ -59,9 +60,10 @@ from etcdmeta.model.entities import (
 from etcdmeta.model.file_report import FileReport
 from etcdmeta.model.leftovers import Leftovers
 from etcdmeta.model.names import format_policy, is_same_address, quote_name
+from etcdmeta.model.owner_counts import OwnerCounts, PolicyKey
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
-from etcdmeta.model.routing import MissingGroup, Point, Route
+from etcdmeta.model.routing import AnySeries, MissingGroup, Point, Route, TimedPoint, to_series_hash, to_series_hashes
 from etcdmeta.model.shard_index import ShardIndex
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege
 from etcdmeta.model.tables import (
@@ -78,7 +80,7 @@ from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.model.verification import Verification
 from etcdmeta.quoting import quote_arguments
 
-P = TypeVar("P", bound=Point)
+P = TypeVar("P", bound=TimedPoint)
 R = TypeVar("R", bound=Record)
 T = TypeVar("T")
 
@@ -222,29 +224,53 @@ class Snapshot:
     # --- Routing points
 
     def route(
-        self, database: str, policy: str, time: AnyTime, measurement: str, tags: Mapping[str, str]
+        self,
+        database: str,
+        policy: str,
+        time: AnyTime,
+        measurement: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        *,
+        series: AnySeries | None = None,
     ) -> Route | MissingGroup:
         """The shard of a point and the owners that can take it, or the shard group that must be created first.
 
-        ``policy``: empty for the default policy. Raises `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`.
+        ``policy``: empty for the default policy. Give ``measurement`` and ``tags``, or ``series``: exactly what
+        `series_key` or `point_hash` returns for them. Another spelling of the key can lead to another shard.
+
+        Raises `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`, `PointsRefused`, `InvalidInput`.
         """
         view, at = self.policy(database, policy), to_time(time)
+        if series is None and measurement is not None and tags is not None:
+            series_hash = self._cache.series_hashes.find(measurement, tags)
+        elif series is not None and measurement is None and tags is None:
+            series_hash = to_series_hash(series)
+        else:
+            raise InvalidInput(
+                f"a point cannot be routed by measurement {measurement!r}, tags {tags!r} and series {series!r}",
+                rule="a point has either a measurement and tags, or a series",
+                remedy="pass both measurement and tags, which may be {}, or only series",
+            )
         group = view.group_at(at)
         if group is None:
             return MissingGroup(database, view.name, at)
-        return self._route_to(group, group.shard_for(self._cache.series_hashes[measurement, *tags, *tags.values()]))
+        return self._route_to(group, group.shard_for(series_hash))
 
-    def route_all(self, database: str, policy: str, points: Iterable[P]) -> list[tuple[Route | MissingGroup, list[P]]]:
+    def route_all(
+        self, database: str, policy: str, points: Iterable[P], *, series: Callable[[P], AnySeries] | None = None
+    ) -> list[tuple[Route | MissingGroup, list[P]]]:
         """Like `route` for many points: returns each shard, and each missing group, with its points in their order.
 
-        A point is any object with ``time`` (nanoseconds since 1970), ``measurement`` and ``tags``.
+        A point is any object with ``time`` (nanoseconds since 1970), ``measurement`` and ``tags``. With ``series``, a
+        function that returns a point's series key or its hash as for `route`, a point needs only ``time``.
         """
-        view, hashes = self.policy(database, policy), self._cache.series_hashes
+        view, points = self.policy(database, policy), list(points)
+        hashes = self._hash_points(points, series)
         by_group: dict[int, list[list[P]]] = {}
         missing: dict[tuple[int, int], list[P]] = {}
         # The group of the previous point. Nearly all points of a batch are in the same one.
         start, end, by_shard = 0, 0, list[list[P]]()
-        for point in points:
+        for point, series_hash in zip(points, hashes, strict=True):
             if not start <= point.time < end:
                 group = view.group_at(point.time)
                 if group is None:
@@ -252,8 +278,7 @@ class Snapshot:
                     continue
                 start, end = group.start, group.effective_end
                 by_shard = by_group.setdefault(group.id, [[] for _ in group.shards])
-            tags = point.tags
-            by_shard[hashes[point.measurement, *tags, *tags.values()] % len(by_shard)].append(point)
+            by_shard[series_hash % len(by_shard)].append(point)
         routed = [
             (self._route_to(group, shard), batch)
             for group in map(self.group, by_group)
@@ -261,6 +286,18 @@ class Snapshot:
             if batch
         ]
         return [*routed, *((MissingGroup(database, view.name, batch[0].time), batch) for batch in missing.values())]
+
+    def _hash_points(self, points: list[P], series: Callable[[P], AnySeries] | None) -> Iterable[int]:
+        if series is None:
+            return self._cache.series_hashes.find_all(cast("list[Point]", points))
+        if not callable(series):
+            raise InvalidInput(
+                f"invalid value for series: {series!r}",
+                value=series,
+                rule="it is a function that returns the series key or the hash of a point",
+                remedy="for example series=lambda point: point.key",
+            )
+        return to_series_hashes(list(map(series, points)))
 
     def _route_to(self, group: ShardGroup, shard: Shard) -> Route:
         owners = [owner for owner in shard.owners if owner.takes_writes and self.is_live(owner.node_id) is not False]
@@ -341,16 +378,21 @@ class Snapshot:
         return index
 
     def owner_counts(self) -> Mapping[int, int]:
-        """How many shards each node owns, except in deleted groups. New shards are placed by these numbers.
+        """How many shards each node owns, with any status. A node without shards is left out.
 
-        The first call scans all shard groups. From then on, every following snapshot updates the numbers.
+        Deleted groups and those of dropped policies do not count. New shards are placed by these numbers. The first
+        call scans all shard groups. From then on, every following snapshot updates the numbers.
         """
-        if self.cached_owner_counts is None:
-            counts: Counter[int] = Counter()
-            for row in self.tables.groups.values():
-                for _, owners in self.decoder.group_placements(row[0]):
-                    counts.update(owners.keys())
-            self.cached_owner_counts = dict(counts)
+        return self._count_owners().total
+
+    def owner_counts_by_policy(self) -> Mapping[PolicyKey, Mapping[int, int]]:
+        """The `owner_counts` of each policy that has owners, by the ids of its database and of itself."""
+        return self._count_owners().by_policy
+
+    def _count_owners(self) -> OwnerCounts:
+        # A program of an earlier release may have set a mapping that lacks the policies.
+        if not isinstance(self.cached_owner_counts, OwnerCounts):
+            self.cached_owner_counts = OwnerCounts.of(self.tables, self.decoder)
         return self.cached_owner_counts
 
     # --- Nodes
@@ -439,6 +481,13 @@ class Snapshot:
     def all_storage_problems(self) -> dict[int, tuple[StorageProblem, ...]]:
         """The `storage_problems` of each node that has any, ordered by node id."""
         return {node.id: found for node in self.nodes() if (found := self.storage_problems(node.id))}
+
+    def disk_usage(self, node_id: int) -> DiskUsage | None:
+        """How full the disk with a node's shards is. None if its agent does not run, or does not know."""
+        liveness = self.liveness(node_id)
+        if liveness is None or liveness.disk is None or not liveness.disk.total_bytes:
+            return None
+        return liveness.disk
 
     def down_since(self, node_id: int) -> int | None:
         """Since when the node or its database is down, in nanoseconds. None if it is live, or if that is unknown."""
@@ -840,6 +889,11 @@ class PolicyView:
     @property
     def group_duration(self) -> Duration:
         return self.record.group_duration
+
+    @property
+    def shards_per_group(self) -> int:
+        """The number of shards in new groups. 0 means as many as the nodes and their weights need."""
+        return self.record.shards_per_group
 
     @property
     def is_default(self) -> bool:

@@ -11,7 +11,7 @@ not change: the large tables are `PersistentMap`s, and unchanged databases and p
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
@@ -53,6 +53,9 @@ class Decoder(Protocol):
 
     def group_placements(self, value: bytes) -> tuple[ShardOwners, ...]:
         """The owners of each shard, from an encoded shard group, without decoding all of it. Empty if it is deleted."""
+
+    def count_owners(self, values: Iterable[bytes]) -> Mapping[int, int]:
+        """How many shards each node owns in these encoded shard groups."""
 
     def group_patterns(self, value: bytes) -> GroupPatterns:
         """The pattern of each shard's owners, from an encoded shard group."""

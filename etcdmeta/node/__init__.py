@@ -11,7 +11,7 @@ the storage, in its `threads`. `peers` and `server` are the two ends of the `wir
 
 from etcdmeta.node.digests import RowDigest
 from etcdmeta.node.node import DatabaseNode
-from etcdmeta.node.rows import DataPoint, Row, RowKey
+from etcdmeta.node.rows import DataPoint, KeyedPoint, Row, RowKey
 from etcdmeta.node.storage import ShardStorage
 
-__all__ = ["DataPoint", "DatabaseNode", "Row", "RowDigest", "RowKey", "ShardStorage"]
+__all__ = ["DataPoint", "DatabaseNode", "KeyedPoint", "Row", "RowDigest", "RowKey", "ShardStorage"]

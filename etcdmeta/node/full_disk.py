@@ -13,6 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Protocol
 
+from etcdmeta.agent.disk_space import read_space
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.store.cache_file import is_out_of_space
 
@@ -100,19 +101,16 @@ def is_full(folder: Path) -> bool:
 
 
 def _read_shortage(folder: Path, margin: int = 1) -> str:
-    """What the file system says that it lacks; empty if nothing. Raises OSError.
-
-    Some file systems have no limit for blocks or for inodes, and give 0 as their total.
-    """
-    disk = os.statvfs(folder)
-    min_bytes = margin * min(_MIN_FREE_BYTES, _MAX_SHARE_OF_DISK * disk.f_blocks * disk.f_frsize)
-    min_inodes = margin * min(_MIN_FREE_INODES, _MAX_SHARE_OF_DISK * disk.f_files)
-    if disk.f_bavail * disk.f_frsize < min_bytes:
+    """What the file system says that it lacks; empty if nothing. Raises OSError."""
+    disk = read_space(folder)
+    min_bytes = margin * min(_MIN_FREE_BYTES, _MAX_SHARE_OF_DISK * disk.total_bytes)
+    min_inodes = margin * min(_MIN_FREE_INODES, _MAX_SHARE_OF_DISK * disk.total_inodes)
+    if disk.free_bytes < min_bytes:
         # Root may use the reserved blocks of ext4, but not those of Btrfs. Only a write tells them apart.
-        may_have_reserve = os.geteuid() == 0 and disk.f_bfree * disk.f_frsize >= min_bytes
+        may_have_reserve = os.geteuid() == 0 and disk.free_bytes + disk.reserved_bytes >= min_bytes
         if not may_have_reserve or _probe(folder):
             return "no space left"
-    return "no inodes left" if disk.f_favail < min_inodes else ""
+    return "no inodes left" if disk.free_inodes < min_inodes else ""
 
 
 def _probe(folder: Path) -> str:

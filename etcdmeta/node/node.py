@@ -13,6 +13,7 @@ from aiohttp import web
 
 from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
+from etcdmeta.agent.disk_monitor import WatchedDisk
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
@@ -25,7 +26,7 @@ from etcdmeta.node.full_disk import FullDiskWatch
 from etcdmeta.node.owner import GuardedShards, Pages
 from etcdmeta.node.peers import Peers
 from etcdmeta.node.reading import RowReader, TimeRange
-from etcdmeta.node.rows import DataPoint, Row
+from etcdmeta.node.rows import AnyPoint, Row
 from etcdmeta.node.server import NodeServer
 from etcdmeta.node.shards import LocalShards
 from etcdmeta.node.storage import ShardStorage
@@ -72,7 +73,9 @@ class DatabaseNode(Agent):
     and `stop`, or with `run` on your own event loop. Then any thread and any event loop may write and read.
 
     - ``config``: it needs ``data_dir`` and ``host``. The node listens at ``host``, or at that port of all addresses if
-      the agent listens on all. With a client authority in ``tls``, the port requires mutual TLS.
+      the agent listens on all. With a client authority in ``tls``, the port requires mutual TLS. ``weight`` is the
+      node's weight. The node reports how full the disk of ``storage.folder`` is. If all shards are below one folder,
+      name that in ``disk``: then it also reports their size, and a rebalance knows how many must move.
     - ``routes``: returns your own routes for that port. They run on the node's event loop, and may raise any
       `EtcdMetaError`. Their request bodies are not decompressed.
     - ``grace``: seconds until a shard is dropped that the node no longer owns.
@@ -103,6 +106,7 @@ class DatabaseNode(Agent):
             self._service_names = DEFAULT_SERVICES
         self._storage = storage
         self._gate_file = storage.folder / "gate"
+        self._disk = self._disk or WatchedDisk(storage.folder, has_all_shards=False)
         self._own_routes = routes
         self._grace = grace
         self._verify_every = verify_every
@@ -140,7 +144,7 @@ class DatabaseNode(Agent):
     def write(
         self,
         database: str,
-        points: Iterable[DataPoint],
+        points: Iterable[AnyPoint],
         *,
         policy: str = "",
         min_copies: int = 1,
@@ -162,7 +166,7 @@ class DatabaseNode(Agent):
     async def write_async(
         self,
         database: str,
-        points: Iterable[DataPoint],
+        points: Iterable[AnyPoint],
         *,
         policy: str = "",
         min_copies: int = 1,

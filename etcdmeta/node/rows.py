@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from etcdmeta.model.times import MIN_TIME
 
@@ -23,6 +23,22 @@ class DataPoint(NamedTuple):
     tags: Mapping[str, str]
     fields: Mapping[str, str]
     version: int | None = None
+
+
+class KeyedPoint(NamedTuple):
+    """A `DataPoint` that brings its series key, so that a parser need not take the tags apart.
+
+    ``series`` is what `series_key` returns, as text, and what a `Row` has: ``cpu,host=a,region=west``. The node refuses
+    a key whose tags are unsorted, repeated, empty or not escaped.
+    """
+
+    time: int
+    series: str
+    fields: Mapping[str, str]
+    version: int | None = None
+
+
+AnyPoint: TypeAlias = DataPoint | KeyedPoint
 
 
 class RowKey(NamedTuple):

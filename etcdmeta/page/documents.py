@@ -8,11 +8,14 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from etcdmeta.agent.sources import PEERS_ENDPOINT
+from etcdmeta.cache.state import FollowerState
+from etcdmeta.model.advice import Advice
+from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.health import Health, HealthSummary
 from etcdmeta.model.names import pluralize
@@ -26,6 +29,8 @@ from etcdmeta.report.cluster_health import (
     find_snapshot_warnings,
     judge_health,
 )
+from etcdmeta.report.disk_advice import advise_on_watermarks
+from etcdmeta.report.disks import find_disks_above
 from etcdmeta.report.health_listing import EtcdMemberItem, advise_on_endpoints, make_member_item
 from etcdmeta.report.history import make_history_listing
 from etcdmeta.report.items import Id, Item, Time
@@ -90,7 +95,7 @@ def read_state(store: MetaStore, flags: Mapping[str, str]) -> dict[str, Document
     """Return the documents that are small in any cluster, all from one snapshot. Does not need etcd."""
     snapshot = store.snapshot()
     view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
-    copies = view.statuses.where(lambda status: any(owner.status == OwnerStatus.COPYING for owner in status.owners))
+    copies = view.statuses.of_kind(lambda status: any(owner.status == OwnerStatus.COPYING for owner in status.owners))
     listings: dict[str, Listing[Any]] = {
         "summary": _summarise(view, store.cluster_name, flags),
         "nodes": make_node_listing(snapshot, snapshot.nodes()),
@@ -109,6 +114,20 @@ def read_map(store: MetaStore) -> dict[str, Document]:
     ]
     listing = Listing(PolicyMapItem, list(_map_policies(view)), summary={"legend": legend})
     return {"map": Document.of(listing, view.snapshot_info)}
+
+
+def read_disks(store: MetaStore, flags: Mapping[str, str]) -> dict[str, Document]:
+    """Return the document ``disks``: the nodes above the high watermark, and what relieves them.
+
+    If there are any, this plans a rebalance, so the documents of `read_state` do not wait for it.
+    """
+    snapshot, freshness = store.snapshot(), store.freshness()
+    disks = find_disks_above(snapshot, DiskLevel.ABOVE_HIGH, (node.id for node in snapshot.nodes()))
+    is_current = freshness.state is FollowerState.LIVE and freshness.problem is None
+    advice = advise_on_watermarks(snapshot, time.time_ns()) if is_current else []
+    listing = make_node_listing(snapshot, map(snapshot.node, disks))
+    summary = {"advice": _list_steps(advice, flags)}
+    return {"disks": Document.of(replace(listing, summary=summary), SnapshotInfo.of(snapshot, freshness.age))}
 
 
 def read_members(store: MetaStore, *, are_agents: bool) -> dict[str, Document]:
@@ -161,14 +180,18 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str]) -> List
         "cluster": cluster,
         "cause": " · ".join([*view.describe_causes(), _describe_cause(view.summary, problems)]),
         "problems": [describe_problem(problem) for problem in problems],
-        "advice": [
-            {"command": add_connection_flags(command, flags), "remark": add_connection_flags(remark, flags)}
-            for command, remark in view.advise()
-        ],
+        "advice": _list_steps(view.advise(), flags),
         "cacheProblem": view.problem or None,
         "lastKnownVerdict": None if known.summary.verdict is Health.UNKNOWN else known.summary.verdict,
     }
     return replace(listing, summary=summary, warnings=[add_connection_flags(text, flags) for text in warnings])
+
+
+def _list_steps(advice: Iterable[Advice], flags: Mapping[str, str]) -> list[dict[str, str]]:
+    return [
+        {"command": add_connection_flags(command, flags), "remark": add_connection_flags(remark, flags)}
+        for command, remark in advice
+    ]
 
 
 def _describe_cause(summary: HealthSummary, problems: list[ShardProblem]) -> str:

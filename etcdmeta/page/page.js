@@ -8,6 +8,7 @@ const MANY_NODES = 12;
 const MAX_COPIES_PER_NODE = 3;
 const MAX_POLICIES = 6;
 const MAX_NEIGHBOURS = 60;
+const WATERMARKS = { "above-low": "above the low watermark", "above-high": "above the high watermark" };
 
 const documents = {};
 const connection = { source: null, timer: 0, problem: "", currentAt: null, version: null };
@@ -109,13 +110,15 @@ function showNodes() {
 function nodeCard(node, copies) {
   const storageProblems = node.storageProblems ?? [];
   const state = storageProblems.length ? "failed" : node.flapping ? "flapping" : node.condition;
-  return element("li", { className: "node", id: `n${node.id}`, state },
+  const border = state === "live" && node.diskLevel === "above-high" ? "degraded" : state;
+  return element("li", { className: "node", id: `n${node.id}`, state: border },
     line(
       bold(`n${node.id}`),
       coloured(state, joined(node.condition, node.flapping && "flapping")),
       element("small", { className: "host", title: node.host }, node.host),
       element("small", {}, count(node.owners, "shard")),
     ),
+    diskGauge(node),
     node.databaseProblem && element("div", {}, element("small", {}, `database down: ${node.databaseProblem}`)),
     storageProblems.map(({ summary, detail, since }) => element("div", {},
       coloured("failed", summary), " ", element("small", {}, joined(since && `since ${formatTime(since)}`, detail)))),
@@ -125,6 +128,18 @@ function nodeCard(node, copies) {
       element("small", {}, joined(`in maintenance until ${formatTime(node.maintenanceUntil)}`, node.maintenanceReason))),
     copies.slice(0, MAX_COPIES_PER_NODE).map(copyProgress),
     copies.length > MAX_COPIES_PER_NODE && element("small", {}, `and ${copies.length - MAX_COPIES_PER_NODE} more`),
+  );
+}
+
+function diskGauge({ id, weight, diskUsedPercent: percent, diskLevel }) {
+  const isKnown = percent !== null;
+  const watermark = WATERMARKS[diskLevel];
+  const className = isKnown || weight !== 1 ? "disk" : "disk default";
+  return element("div", { className, state: diskLevel ?? "unknown" },
+    element("small", {}, isKnown ? `disk ${percent}\u00a0%` : "disk unknown"),
+    isKnown && element("progress", { max: 100, value: percent, ariaLabel: `Disk of n${id}` }),
+    element("small", { className: "weight" }, `weight ${weight}`),
+    watermark && element("small", { className: "watermark" }, watermark),
   );
 }
 
@@ -250,7 +265,16 @@ function showSummary() {
     summary.problems.map((text) => note(text)),
   );
   const forEtcd = documents.members?.summary?.advice ?? [];
-  show("advice", adviceItems([...forEtcd, ...summary.advice, ...warnings.map((text) => ({ remark: `Warning: ${text}` }))]));
+  const steps = [...forEtcd, ...withDiskAdvice(summary), ...warnings.map((text) => ({ remark: `Warning: ${text}` }))];
+  show("advice", adviceItems(steps));
+}
+
+/** The advice on disks is evaluated less often than the nodes, so it is dropped as soon as they no longer need it. */
+function withDiskAdvice({ advice, cacheProblem }) {
+  const isNeeded = !cacheProblem && documents.nodes.items.some(({ diskLevel }) => diskLevel === "above-high");
+  const forDisks = (isNeeded && documents.disks?.summary?.advice) || [];
+  const isRepeated = ({ command }) => command && forDisks.some((step) => step.command === command);
+  return [...advice.filter((step) => !isRepeated(step)), ...forDisks];
 }
 
 function adviceItems(advice) {
@@ -388,7 +412,7 @@ function connect() {
     handle(JSON.parse(data));
   });
   expectEvent();
-  for (const name of ["summary", "nodes", "copies", "map", "plans", "history", "members"]) {
+  for (const name of ["summary", "nodes", "copies", "map", "plans", "history", "members", "disks"]) {
     on(name, (received) => {
       documents[name] = received;
       if (name === "map") policies = readPolicies(received);

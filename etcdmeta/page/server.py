@@ -20,7 +20,15 @@ from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.server import MAX_CONNECTIONS, Handler, error_response
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
-from etcdmeta.page.documents import Document, read_explanation, read_history, read_map, read_members, read_state
+from etcdmeta.page.documents import (
+    Document,
+    read_disks,
+    read_explanation,
+    read_history,
+    read_map,
+    read_members,
+    read_state,
+)
 from etcdmeta.report.parse import parse_id
 
 MAX_STREAMS = MAX_CONNECTIONS // 2
@@ -35,6 +43,7 @@ _STATE_EVENTS = ("summary", "nodes", "copies", "map", "plans")  # a viewer that 
 _POLL_SECONDS = 0.2
 _MIN_REST_SECONDS = 0.5  # longer than the above, so that streams see a result before the next reading replaces it
 _MAX_REST_SECONDS = 30.0  # a reading also takes long if the machine was frozen
+_MAX_PLANNING_REST_SECONDS = 600.0
 
 _HEADERS = {
     # With Trusted Types, the browser refuses to parse any string as HTML.
@@ -61,7 +70,7 @@ def page_routes(agent: Agent, authenticator: Authenticator) -> list[web.RouteDef
     return [
         web.get("/", for_admins(_file("index.html", "text/html"))),
         *(web.get(f"/page/{name}", _file(name, kind)) for name, kind in _FILES.items()),
-        web.get(f"/api/v1/{{name:{'|'.join(_STATE_EVENTS)}|history|members}}", for_admins(api.send_document)),
+        web.get(f"/api/v1/{{name:{'|'.join(_STATE_EVENTS)}|history|members|disks}}", for_admins(api.send_document)),
         web.get("/api/v1/shards/{id}", for_admins(api.send_explanation)),
         web.get("/api/v1/events", for_admins(api.send_events), allow_head=False),
     ]
@@ -75,11 +84,16 @@ class _SharedReading:
     """
 
     def __init__(
-        self, read: Callable[[], dict[str, Document]], version: Callable[[], object], rest_factor: int
+        self,
+        read: Callable[[], dict[str, Document]],
+        version: Callable[[], object],
+        rest_factor: int,
+        max_rest_seconds: float = _MAX_REST_SECONDS,
     ) -> None:
         self._read = read
         self._version = version
         self._rest_factor = rest_factor
+        self._max_rest_seconds = max_rest_seconds
         self._task: asyncio.Task[dict[str, Document] | EtcdMetaError] | None = None
         self._read_version: object = None
         self._rest_until = 0.0
@@ -101,7 +115,8 @@ class _SharedReading:
             self._read_version, self._rest_until = None, time.monotonic() + REFRESH_SECONDS
             return error
         now = time.monotonic()
-        self._rest_until = now + min(max(_MIN_REST_SECONDS, (now - started) * self._rest_factor), _MAX_REST_SECONDS)
+        rest = max(_MIN_REST_SECONDS, (now - started) * self._rest_factor)
+        self._rest_until = now + min(rest, self._max_rest_seconds)
         return documents
 
 
@@ -120,6 +135,13 @@ class _Api:
             lambda: time.monotonic() // MEMBERS_SECONDS,
             rest_factor=1,
         )
+        # This plans a rebalance while a disk is above the high watermark.
+        self._disks = _SharedReading(
+            lambda: read_disks(agent.store, self._flags()),
+            self._state_version,
+            rest_factor=19,
+            max_rest_seconds=_MAX_PLANNING_REST_SECONDS,
+        )
         self._explaining = asyncio.Lock()
         self._streams = 0
 
@@ -136,7 +158,7 @@ class _Api:
 
     async def send_document(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        readings = {"map": self._map, "history": self._history, "members": self._members}
+        readings = {"map": self._map, "history": self._history, "members": self._members, "disks": self._disks}
         result = await asyncio.shield(readings.get(name, self._state).current())
         if isinstance(result, EtcdMetaError):
             return error_response(result)
@@ -193,14 +215,14 @@ class _Api:
 
     def _finished_documents(self) -> dict[str, Document]:
         """Does not wait, so that the state is shown while the history waits for an etcd that does not answer."""
-        tasks = self._state.current(), self._map.current(), self._history.current(), self._members.current()
-        state, shard_map, history, members = (task.result() if task.done() else {} for task in tasks)
+        tasks = [reading.current() for reading in (self._state, self._map, self._history, self._members, self._disks)]
+        state, shard_map, history, members, disks = (task.result() if task.done() else {} for task in tasks)
         if isinstance(state, EtcdMetaError):
             raise state
         if isinstance(shard_map, EtcdMetaError):
             raise shard_map
         state = {name: (state | shard_map)[name] for name in _STATE_EVENTS} if state and shard_map else {}
-        for name, result in (("history", history), ("members", members)):
+        for name, result in (("history", history), ("members", members), ("disks", disks)):
             state |= {name: _error_document(result)} if isinstance(result, EtcdMetaError) else result
         return state
 

@@ -14,19 +14,24 @@ The layout assumes that all active plans have been carried out. Other rules:
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from etcdmeta.model.catch_up import is_unwanted_copy
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
+from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import ZONE_LABEL, Zone
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, MoveState, MoveStep, assess_move, needs_new_target
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
+from etcdmeta.model.shares import ROUNDING_ERROR, are_equal, shares_of_a_shard, weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, REPLICA_STATUSES, SERVING_STATUSES, OwnerStatus, StoredOwnerStatus
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.placement.disk_forecast import DiskForecast
+from etcdmeta.placement.past_reliefs import find_relieved_nodes
+from etcdmeta.placement.ranking import NodeLoads, Rank, Trouble
 
 NO_TARGET: Final = "no other node can take over"
 NO_SOURCE: Final = "no live node has a complete copy"
@@ -109,11 +114,19 @@ class ClusterLayout:
     - ``target_nodes``: ids of the nodes that moves can go to: live, accepting new shards, and not in ``without``.
     - ``failing_nodes``: ids of the nodes whose copies keep failing, or did so recently.
     - ``troubled_nodes``: ids of the nodes whose storage hangs or is full. They are the last choice as a target.
+    - ``relieved_nodes``: ids of the nodes whose full disk a rebalance has relieved. Other targets are preferred.
+    - ``gated_nodes``: ids of the nodes whose database uses the gate.
     - ``load``: owners per node; ``initial_load``: the same before the first move.
+    - ``hot_groups``, ``precreated_groups``: ids of the groups that take points of the time ``now``, or of a later one.
+      Both are empty without that time.
+    - ``has_shares``: whether weights or a policy's number of shards can give a node several shards of a group.
     """
 
-    def __init__(self, snapshot: Snapshot, zone_label: str = ZONE_LABEL, *, without: Collection[int] = ()) -> None:
+    def __init__(
+        self, snapshot: Snapshot, zone_label: str = ZONE_LABEL, *, without: Collection[int] = (), now: int | None = None
+    ) -> None:
         self.snapshot = snapshot
+        self.now = now
         nodes = snapshot.nodes()
         self.live_nodes = {node.id for node in nodes if snapshot.is_live(node.id) is not False}
         self.target_nodes = {
@@ -121,24 +134,47 @@ class ClusterLayout:
         }
         self.failing_nodes = {node.id for node in nodes if node.copies_failed_at}
         self.troubled_nodes = set(snapshot.all_storage_problems())
+        self.relieved_nodes = find_relieved_nodes(snapshot)
+        self.gated_nodes = {node.id for node in nodes if node.uses_gate}
         self.zones: dict[int, Zone] = {node.id: node.zone(zone_label) for node in nodes}
-        self.load: Counter[int] = Counter()
+        self.weights = {node.id: weight_of(node) for node in nodes}
         self.placements: dict[int, ShardPlacement] = {}
         self.moves: list[Move] = []
         self.left_out: dict[int, str] = {}
+        self.hot_groups: set[int] = set()
+        self.precreated_groups: set[int] = set()
         self._owners_in_group: Counter[tuple[int, int]] = Counter()  # by group and node; for groups with several shards
-        self._replicas: dict[tuple[int, int], int] = {}
+        self._shards_in_group: dict[int, int] = {}
+        self._policies = {
+            (database.id, policy.id): policy.record
+            for database in snapshot.databases()
+            for policy in database.policies()
+        }
+        self._shares_by_policy = self._find_shares()
+        self.has_shares = bool(self._shares_by_policy)
         self.active_plans = ActivePlanChanges(snapshot)
-        self._read()
-        self._targets_by_zone: defaultdict[Zone, list[tuple[int, int]]] = defaultdict(list)
-        """Load and id of the target nodes in each zone, sorted. Nodes without a zone label are together at 0."""
-        for load, node in sorted((self.load[node], node) for node in self.target_nodes):
-            self._targets_by_zone[self._zone_key(node)].append((load, node))
+        self.loads = NodeLoads(self._read(), self.target_nodes, self.weights, self.zones)
+        self.load = self.loads.owners
+        self.disks = DiskForecast(snapshot, self.placements.values(), self._read_written_groups(), now)
         self.initial_load = self.owners_per_node()
 
-    def _read(self) -> None:
-        """Reads the owners from the stored bytes, which is much faster than building a model of each group."""
-        tables, decode_owners, load = self.snapshot.tables, self.snapshot.decoder.group_placements, self.load
+    def _find_shares(self) -> dict[tuple[int, int], dict[int, float]]:
+        """The part of a group that each target should own, for the policies for which that need not be one shard."""
+        weights = {node: self.weights[node] for node in self.target_nodes}
+        has_weights = not are_equal(weights)
+        replicas = {
+            key: policy.replicas for key, policy in self._policies.items() if has_weights or policy.shards_per_group
+        }
+        shares = {count: shares_of_a_shard(weights, self.zones, count) for count in set(replicas.values())}
+        return {key: shares[count] for key, count in replicas.items()}
+
+    def _read(self) -> Counter[int]:
+        """Reads the owners from the stored bytes, which is much faster than building a model of each group.
+
+        Returns the load: `Snapshot.owner_counts` without leaving owners, and with the effect of active plans.
+        """
+        tables, decode_owners = self.snapshot.tables, self.snapshot.decoder.group_placements
+        load = Counter(self.snapshot.owner_counts())
         changes = self.active_plans.changes
         damaged = find_shards_served_damaged(self.snapshot)
         policy_exists: dict[tuple[int, int], bool] = {}
@@ -149,6 +185,7 @@ class ClusterLayout:
             if not policy_exists[policy]:
                 continue
             shards = decode_owners(row[0])
+            self._shards_in_group[group] = len(shards)
             for shard_id, owners in shards:
                 placement = self.placements[shard_id] = ShardPlacement(shard_id, group, policy, owners)
                 if not SERVING_STATUSES.issuperset(owners.values()):
@@ -158,10 +195,27 @@ class ClusterLayout:
                 for removed, added in changes.get(shard_id, ()) if changes else ():
                     placement.planned_nodes.discard(removed)
                     placement.planned_nodes |= {added} - {0}
-                for node in placement.planned_nodes:
-                    load[node] += 1
-                    if len(shards) > 1:
-                        self._owners_in_group[group, node] += 1
+                if placement.planned_nodes != owners.keys():
+                    load.subtract(owners.keys())
+                    load.update(placement.planned_nodes)
+                for node in placement.planned_nodes if len(shards) > 1 else ():
+                    self._owners_in_group[group, node] += 1
+        return +load  # without the nodes that have no owner left
+
+    def _read_written_groups(self) -> dict[int, float]:
+        """Finds the hot and the precreated groups. Returns the part of its time that has passed for each."""
+        now, filled_parts = self.now, dict[int, float]()
+        if now is None:
+            return filled_parts
+        policies = [policy for database in self.snapshot.databases() for policy in database.policies()]
+        for group in [group for policy in policies for group in policy.groups_between(now, MAX_TIME)]:
+            if group.contains(now):
+                self.hot_groups.add(group.id)
+                filled_parts[group.id] = (now - group.start) / (group.effective_end - group.start)
+            elif now < group.start < group.effective_end:
+                self.precreated_groups.add(group.id)
+                filled_parts[group.id] = 0.0
+        return filled_parts
 
     def _read_catching_up(self, placement: ShardPlacement) -> None:
         for owner in self.snapshot.shard(placement.shard_id).owners:
@@ -214,31 +268,60 @@ class ClusterLayout:
 
     def wanted_owners(self, placement: ShardPlacement) -> int:
         """Returns the number of copies that the shard's policy wants."""
-        if placement.policy not in self._replicas:
-            database, policy = placement.policy
-            record = self.snapshot.database_by_id(database).policy_by_id(policy)
-            self._replicas[placement.policy] = record.replicas
-        return self._replicas[placement.policy]
+        if placement.policy in self._policies:
+            return self._policies[placement.policy].replicas
+        database, policy = placement.policy
+        return self.snapshot.database_by_id(database).policy_by_id(policy).replicas
 
     def choose_target(self, placement: ShardPlacement, removed: int = 0, excluded: Collection[int] = ()) -> int | None:
         """Chooses the node for another copy of a shard. ``removed``: the node that the copy replaces, or 0.
 
-        Prefers a node without a storage problem, then the zone with the fewest owners of the shard, then a node that
-        owns no other shard of the group, then the least loaded node. Returns None if no node is free, apart from the
-        ``excluded`` ones.
+        This is the node with the best `Rank`. Returns None if no node is free, apart from the ``excluded`` ones.
         """
+        best = self.rank_best_target(placement, removed, excluded)
+        return None if best is None else best.node
+
+    def rank_best_target(
+        self,
+        placement: ShardPlacement,
+        removed: int = 0,
+        excluded: Collection[int] = (),
+        *,
+        loads: NodeLoads | None = None,
+        has_part: Callable[[ShardPlacement, int], bool] | None = None,
+    ) -> Rank | None:
+        """The rank of the node that `choose_target` chooses. The last two replace `loads` and `has_part_of_group`."""
         owners_per_zone = self.owners_per_zone(placement, removed)
-        best: tuple[bool, int, bool, int, int] | None = None
-        for zone, targets in self._targets_by_zone.items():
+        has_part = has_part or self.has_part_of_group
+        size = self.disks.size_of(placement)
+        best: Rank | None = None
+        for zone, targets in (loads or self.loads).targets_by_zone.items():
+            has_sound_node = False
             for load, node in targets:
+                has_part_of_group = has_part(placement, node)
+                if has_part_of_group and has_sound_node:
+                    continue  # that node ranks before this one
                 if node in excluded or not self.can_get_copy(placement, node):
                     continue
-                is_troubled, is_in_group = node in self.troubled_nodes, self.owns_shard_in_group(placement, node)
-                rank = is_troubled, owners_per_zone[zone], is_in_group, load, node
-                best = rank if best is None else min(best, rank)
-                if not (is_troubled or is_in_group):
+                level = self.disks.level_with(node, size)
+                trouble = Trouble.ABOVE_HIGH_WATERMARK if level is DiskLevel.ABOVE_HIGH else Trouble.NONE
+                rank = Rank(
+                    trouble=Trouble.STORAGE_PROBLEM if node in self.troubled_nodes else trouble,
+                    owners_in_zone=owners_per_zone.get(zone, 0),
+                    is_above_low_watermark=level is not DiskLevel.BELOW_LOW,
+                    was_relieved=node in self.relieved_nodes,
+                    has_part_of_group=has_part_of_group,
+                    load=load,
+                    node=node,
+                )
+                if best is None or rank < best:
+                    best = rank
+                if rank.trouble or rank.is_above_low_watermark or rank.was_relieved:
+                    continue
+                if not has_part_of_group:
                     break  # the following nodes of the zone have a higher load
-        return None if best is None else best[-1]
+                has_sound_node = True
+        return best
 
     def choose_working_target(
         self, placement: ShardPlacement, removed: int = 0, excluded: Collection[int] = ()
@@ -255,20 +338,13 @@ class ClusterLayout:
             node not in placement.owners or placement.owners[node] in REPLICA_STATUSES
         )
 
-    @property
-    def lowest_load(self) -> int:
-        """The load of the emptiest target node."""
-        return min(targets[0][0] for targets in self._targets_by_zone.values())
-
     def choose_owner_to_remove(self, placement: ShardPlacement, candidates: Iterable[int]) -> int:
-        """Chooses the node in the zone with the most owners of the shard. Of several, the most loaded one."""
+        """Chooses the node in the zone with the most owners of the shard. Of several, the fullest one."""
         zones = self.owners_per_zone(placement)
-        return max(candidates, key=lambda node: (zones[self.zone_of(node)], self.load[node], node))
-
-    def _zone_key(self, node: int) -> Zone:
-        """The key of a node in `_targets_by_zone`."""
-        zone = self.zone_of(node)
-        return zone if isinstance(zone, str) else 0
+        return max(
+            candidates,
+            key=lambda node: (zones[self.zone_of(node)], self.disks.level_with(node, 0), self.loads.load(node), node),
+        )
 
     def zone_of(self, node: int) -> Zone:
         """Returns the zone of a node. A removed node is a zone of its own."""
@@ -278,9 +354,13 @@ class ClusterLayout:
         """Counts the owners of a shard in each zone, without the node ``removed``."""
         return Counter([self.zone_of(node) for node in placement.planned_nodes if node != removed])
 
-    def owns_shard_in_group(self, placement: ShardPlacement, node: int) -> bool:
-        """Whether the node owns another shard of the same group."""
-        return self._owners_in_group[placement.group, node] > 0
+    def has_part_of_group(self, placement: ShardPlacement, node: int) -> bool:
+        """Whether a target owns as many other shards of the same group as it should."""
+        owned = self._owners_in_group.get((placement.group, node), 0)
+        shares = self._shares_by_policy.get(placement.policy)
+        if shares is None or owned <= 0:
+            return owned > 0
+        return owned + ROUNDING_ERROR >= shares[node] * self._shards_in_group[placement.group]
 
     def owners_per_node(self) -> dict[int, int]:
         """Returns the load of all nodes that own shards or could get some."""
@@ -303,12 +383,8 @@ class ClusterLayout:
             self._change_load(placement, added, 1)
 
     def _change_load(self, placement: ShardPlacement, node: int, change: int) -> None:
-        targets = self._targets_by_zone.get(self._zone_key(node), [])
-        index = bisect_left(targets, (self.load[node], node))
-        if targets[index : index + 1] == [(self.load[node], node)]:  # otherwise it is not a target
-            del targets[index]
-            insort(targets, (self.load[node] + change, node))
-        self.load[node] += change
+        self.loads.change(node, change)
+        self.disks.change_owner(placement, node, change)
         self._owners_in_group[placement.group, node] += change
 
     def record_move(self, placement: ShardPlacement, removed: int, added: int) -> None:

@@ -22,6 +22,7 @@ from etcdmeta.model.entities import (
     ContinuousQuery,
     CopyProgress,
     Database,
+    DiskUsage,
     EpochStart,
     FrozenModel,
     Grant,
@@ -47,7 +48,7 @@ from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
 from etcdmeta.model.verification import Finding, Verification, VerificationAnswer, VerifiedSpan
 from etcdmeta.records import keys
-from etcdmeta.records.group_patterns import read_group_patterns
+from etcdmeta.records.group_patterns import count_owners, read_group_patterns
 from etcdmeta.records.keys import RecordKind, format_key
 from etcdmeta.records.packed_reports import pack_report, read_packed_lists, unpack_report
 from etcdmeta.records.pb import records_pb2 as pb
@@ -134,7 +135,7 @@ class _Field(NamedTuple):
     is_name: bool
     """Text in the model, and bytes in the message."""
     default: object
-    """The model's. If it is text, such as the status "active", it is stored as ""."""
+    """The model's. If it is text, such as the status "active", it is stored as "". A default float is not stored."""
 
 
 @cache
@@ -158,11 +159,11 @@ def set_fields(message: Message, model: type[FrozenModel], values: Mapping[str, 
         if name not in values:
             continue
         value = values[name]
-        if value is None:
+        if value is None or (isinstance(value, float) and value == default):
             message.ClearField(name)
         elif is_name:
             setattr(message, name, text_to_bytes(value))
-        elif isinstance(value, (int, bytes)):
+        elif isinstance(value, (int, float, bytes)):
             setattr(message, name, value)
         elif isinstance(value, str):
             setattr(message, name, "" if value == default else value)
@@ -206,6 +207,7 @@ def decode_record(model: type[R], row: Row | PolicyChildRow, ids: Iterable[int |
 
 
 _PARTS: dict[type[Message], type[FrozenModel]] = {
+    pb.DiskUsage: DiskUsage,
     pb.EpochStart: EpochStart,
     pb.RestoreNotice: RestoreNotice,
     pb.LeftoverBatch: LeftoverBatch,
@@ -231,7 +233,7 @@ def _read_fields(message: Message, model: type[FrozenModel]) -> dict[str, Any]:
             value = tuple(_read_fields(part, _PARTS[type(part)]) for part in value)
         elif hasattr(value, "items"):
             value = dict(sorted(value.items()))
-        elif not isinstance(value, (str, bytes, int)):
+        elif not isinstance(value, (str, bytes, int, float)):
             value = tuple(value)
         if value != "" or not isinstance(default, str):  # "" stands for the default
             found[name] = value
@@ -434,6 +436,9 @@ class RecordDecoder:
         if m.HasField("deleted_at"):
             return ()
         return tuple([(s.id, {o.node_id: o.status or OwnerStatus.ACTIVE for o in s.owners}) for s in m.shards])
+
+    def count_owners(self, values: Iterable[bytes]) -> Mapping[int, int]:
+        return count_owners(values)
 
     def group_patterns(self, value: bytes) -> GroupPatterns:
         return read_group_patterns(value)

@@ -1,15 +1,22 @@
-"""Reads the pattern of each shard's owners from a stored shard group, for `etcdmeta.model.shard_index`."""
+"""Reads the owners from stored shard groups, for `etcdmeta.model.shard_index` and `etcdmeta.model.owner_counts`."""
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections import Counter
+from collections.abc import Hashable, Iterable
 from functools import lru_cache
+from itertools import chain
 
 from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.model.shard_index import GroupPatterns, OwnerPattern
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records.pb import records_pb2 as pb
-from etcdmeta.records.pb.views_pb2 import EncodedShardsView, OwnersView, ShardIdsView
+from etcdmeta.records.pb.views_pb2 import EncodedShardsView, NodeIdsView, OwnersView, ShardIdsView
+
+
+def count_owners(values: Iterable[bytes]) -> Counter[int]:
+    """How many shards each node owns in these groups."""
+    return Counter(chain.from_iterable(NodeIdsView.FromString(value).shards.owners.node_ids[:] for value in values))
 
 
 def read_group_patterns(value: bytes) -> GroupPatterns:
@@ -26,11 +33,11 @@ def read_group_patterns(value: bytes) -> GroupPatterns:
     return GroupPatterns(group.id, group.start, group.HasField("deleted_at"), shards)
 
 
-@lru_cache(maxsize=16_384)
+@lru_cache(maxsize=32_768)
 def _plain_pattern(encoded: bytes) -> OwnerPattern:
     """Empty unless all owners are simply active."""
-    owners = OwnersView.Shard.FromString(encoded).owners[:]
-    return () if any(o.status or o.reason or o.damage for o in owners) else tuple([o.node_id for o in owners])
+    owners = NodeIdsView.Shards.FromString(encoded).owners
+    return () if owners.statuses or owners.reasons or owners.damages else tuple(owners.node_ids[:])
 
 
 def _pattern(shard: pb.Shard) -> OwnerPattern:

@@ -12,7 +12,8 @@ from itertools import islice
 
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import InvalidTime, NotAcknowledged, NotFound, PointsRefused
-from etcdmeta.node import DatabaseNode, DataPoint
+from etcdmeta.node import DatabaseNode, KeyedPoint
+from etcdmeta.node.rows import AnyPoint
 from etcdmeta.reference.parser_queue import Batch, Newcomer, ParserQueue
 
 BATCH_BYTES = 5_000_000
@@ -56,7 +57,7 @@ class BatchWriter:
         self,
         database: str,
         policy: str,
-        parse_body: Callable[[], Iterator[DataPoint]],
+        parse_body: Callable[[], Iterator[AnyPoint]],
         min_copies: int,
         body_bytes: int = MAX_ROWS_BYTES,
         has_left: Callable[[], bool] = lambda: False,
@@ -120,9 +121,9 @@ async def _count_points(queue: ParserQueue, batches: Iterator[Batch]) -> int:
             return count
 
 
-def _split(points: Iterable[DataPoint]) -> Iterator[Batch]:
+def _split(points: Iterable[AnyPoint]) -> Iterator[Batch]:
     """Raises `PointsRefused` if the points have too many rows."""
-    batch: list[DataPoint] = []
+    batch: list[AnyPoint] = []
     batch_size, total_size = 0, 0
     for point, point_size in _limit_point_size(points):
         batch.append(point)
@@ -140,7 +141,7 @@ def _split(points: Iterable[DataPoint]) -> Iterator[Batch]:
     yield Batch(batch, batch_size, is_last=True)
 
 
-def _limit_point_size(points: Iterable[DataPoint]) -> Iterator[tuple[DataPoint, int]]:
+def _limit_point_size(points: Iterable[AnyPoint]) -> Iterator[tuple[AnyPoint, int]]:
     """Yields each point with the size of its rows. One that the node would refuse as too large becomes several."""
     for point in points:
         row_size = _estimate_row(point)
@@ -153,8 +154,10 @@ def _limit_point_size(points: Iterable[DataPoint]) -> Iterator[tuple[DataPoint, 
             yield point._replace(fields=fields), row_size * len(fields)
 
 
-def _estimate_row(point: DataPoint) -> int:
+def _estimate_row(point: AnyPoint) -> int:
     """About how many bytes each row of the point adds to its field."""
+    if isinstance(point, KeyedPoint):
+        return len(point.series) + _ROW_OVERHEAD_BYTES
     tags = sum(len(key) + len(value) + len(",=") for key, value in point.tags.items())
     return len(point.measurement) + tags + _ROW_OVERHEAD_BYTES
 

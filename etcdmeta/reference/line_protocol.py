@@ -1,7 +1,8 @@
 """InfluxDB's line protocol: ``cpu,host=a load=0.5,cores=8i 1767225600000000000``.
 
-Measurements and tags lose their escapes, because the node builds the series from them. The names and values of fields
-stay as they were written, so `format_rows` needs to know nothing about types or escapes.
+A line whose series is already a series key becomes a `KeyedPoint`. Otherwise its measurement and tags lose their
+escapes, and the node builds the key from them. The names and values of fields stay as they were written, so
+`format_rows` needs to know nothing about types or escapes.
 """
 
 import codecs
@@ -12,16 +13,20 @@ from time import monotonic, sleep
 from typing import NamedTuple
 
 from etcdmeta.errors import PointsRefused
+from etcdmeta.model.routing import is_series_key
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import DataPoint, Row
+from etcdmeta.node import DataPoint, KeyedPoint, Row
+from etcdmeta.node.rows import AnyPoint
 
 PRECISIONS = {"n": 1, "ns": 1, "u": 10**3, "us": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
 """The nanoseconds in each unit of time."""
 MAX_SERIES_BYTES = 1_000_000
-"""Of a measurement with its tags. A series cannot be split, and the router hashes it on the event loop."""
+"""Of a measurement with its tags. A series cannot be split, and each row repeats it."""
 MAX_POINT_FIELDS = 5000
 """A line with more fields becomes several points, so that its fields are never all in memory."""
 
+_MAX_PLAIN_LINE_BYTES = 10_000
+"""So short a line cannot reach the two limits above."""
 _LARGE_BODY_BYTES = 1_000_000
 _PAUSE_SECONDS = 0.02
 _PAUSE_INTERVAL_SECONDS = 0.1
@@ -49,6 +54,11 @@ _COMMENT = rb"#[^\r\n]*+[ \t\r]*+(?:\n|\Z)"
 _BYTE_ORDER_MARK = rb"\xef\xbb\xbf"  # files that were joined with `cat` have it at the start of any line
 _BETWEEN_POINTS = re.compile(rb"(?:[ \t\r\n\0]++|%b|%b){1,10000}" % (_COMMENT, _BYTE_ORDER_MARK))
 _SEVERAL_POINTS_IN_A_COMMENT = re.compile(rb"#(?>.*? \w++=){2}")
+# Nearly all lines are plain: they have no escape in their series, single spaces, and LF at their end.
+_PLAIN_SERIES = rb"(?!#)[^\\, \n]++(?:,[^\\,= \n]++=[^\\,= \n]++)*+"
+_PLAIN_LINE = re.compile(
+    rb"(?P<series>%b) (?!\t)(?P<fields>%b)(?: (?P<time>%b))?\n" % (_PLAIN_SERIES, _FIELDS.pattern, _INTEGER)
+)
 
 
 class _SeriesGrammar(NamedTuple):
@@ -73,7 +83,7 @@ _SERIES_GRAMMARS = (
 )
 
 
-def parse(body: bytes, precision: str, now: int) -> Iterator[DataPoint]:
+def parse(body: bytes, precision: str, now: int) -> Iterator[AnyPoint]:
     """Yields the points of a body, in little memory. Lines without a time get ``now``, in nanoseconds.
 
     The iteration blocks, so run it in a thread. It raises `PointsRefused` with the number of the first malformed line.
@@ -108,12 +118,15 @@ class _Parser:
         self._position = 0
         self._line_start = 0
 
-    def read_points(self) -> Iterator[DataPoint]:
+    def read_points(self) -> Iterator[AnyPoint]:
         self._check_encoding()
         self._check_line_ends_exist()
         while self._find_next_line():
             try:
-                yield from self._read_line()
+                if line := _PLAIN_LINE.match(self._body, self._position, self._position + _MAX_PLAIN_LINE_BYTES):
+                    yield self._read_plain_line(line)
+                else:
+                    yield from self._read_line()
             except UnicodeDecodeError:
                 raise self._refusal("the text must be UTF-8", "convert it, for example with iconv") from None
 
@@ -139,6 +152,19 @@ class _Parser:
             self._let_other_threads_run()
         self._line_start = self._position
         return self._position < len(self._body)
+
+    def _read_plain_line(self, line: re.Match[bytes]) -> AnyPoint:
+        """Gives the same rows and errors as `_read_line`, in a fraction of its time."""
+        self._position = line.end()
+        self._let_other_threads_run()
+        series = line["series"].decode()
+        if is_series_key(series):
+            return KeyedPoint(self._convert_time(line["time"]), series, self._decode_fields(*line.span("fields")))
+        measurement, *pairs = series.split(",")
+        tags = dict(pair.split("=") for pair in pairs)
+        self._check_tags_differ(tags, len(pairs))
+        time = self._convert_time(line["time"])
+        return DataPoint(time, measurement, tags, self._decode_fields(*line.span("fields")))
 
     def _read_line(self) -> Iterator[DataPoint]:
         if self._body.startswith(b"#", self._position):  # a comment that ends properly was skipped
@@ -177,9 +203,12 @@ class _Parser:
 
     def _decode_tags(self, pairs: list[tuple[bytes, bytes]]) -> dict[str, str]:
         tags = {_unescape_tag(key): _unescape_tag(value) for key, value in pairs}
-        if len(tags) < len(pairs):
-            raise self._refusal("a tag may appear only once", "remove or rename the second one")
+        self._check_tags_differ(tags, len(pairs))
         return tags
+
+    def _check_tags_differ(self, tags: dict[str, str], written: int) -> None:
+        if len(tags) < written:
+            raise self._refusal("a tag may appear only once", "remove or rename the second one")
 
     def _find_fields(self) -> list[tuple[int, int]]:
         """Returns where the fields of each point begin and end. They are decoded later, when the time is known."""
@@ -202,7 +231,10 @@ class _Parser:
 
     def _read_time(self) -> int:
         given = self._take(_TIME)
-        units = int(given[1]) if given else self._now // self._unit
+        return self._convert_time(given[1] if given else None)
+
+    def _convert_time(self, text: bytes | None) -> int:
+        units = self._now // self._unit if text is None else int(text)
         time = units * self._unit
         if not MIN_TIME <= time < MAX_TIME:
             raise self._refusal("a time must be between the years 1677 and 2262", "check the parameter precision")

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from etcdmeta.errors import NodeBusy, Unavailable
-from etcdmeta.node import DataPoint
+from etcdmeta.node.rows import AnyPoint
 from etcdmeta.replication.backlog import MAX_WAIT_SECONDS
 
 _MAX_MOVING_BYTES = 500_000
@@ -31,7 +31,7 @@ _MAX_AHEAD_AFTER_WAIT = 3
 class Batch:
     """Only the last one of a body can be empty. ``size``: of its rows."""
 
-    points: list[DataPoint]
+    points: list[AnyPoint]
     size: int
     is_last: bool
 

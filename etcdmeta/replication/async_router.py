@@ -9,8 +9,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Generic
 
+from etcdmeta.model.routing import AnySeries
 from etcdmeta.model.times import AnyTime
-from etcdmeta.replication.reads import ShardRead, find_shards
+from etcdmeta.replication.reads import ShardFinder, ShardRead
 from etcdmeta.replication.sends import (
     DEFAULT_SEND_TIMEOUT_SECONDS,
     DEFAULT_SENDS_PER_NODE,
@@ -44,7 +45,7 @@ class AsyncRouter(Generic[P]):
         check_positive("sends_per_node", sends_per_node)
         self._store = store
         self._send: Callable[[Destination, list[P]], Awaitable[object]] = send
-        self._local_node = local_node
+        self._shard_finder = ShardFinder(local_node)
         self._monitor = SendMonitor(send_timeout)
         self._slots: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(sends_per_node))
         # Not the loop's default threads: waiting for etcd must not hold up the database's own work in them.
@@ -58,9 +59,10 @@ class AsyncRouter(Generic[P]):
         *,
         min_copies: int = 1,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+        series: Callable[[P], AnySeries] | None = None,
     ) -> None:
         """See `Router.write`."""
-        write = Write(self._store.sync, self._monitor, database, policy, points, min_copies, timeout)
+        write = Write(self._store.sync, self._monitor, database, policy, points, min_copies, timeout, series)
         running: dict[asyncio.Task[None], Send[P]] = {}
         try:
             await self._run_round(write, running)
@@ -83,7 +85,7 @@ class AsyncRouter(Generic[P]):
     ) -> list[ShardRead]:
         """See `Router.shards_between`."""
         snapshot = await self._store.read_consistent(timeout) if consistent else self._store.snapshot()
-        return find_shards(snapshot, database, policy, start, end, self._local_node)
+        return self._shard_finder.find(snapshot, database, policy, start, end)
 
     def note_progress(self, to: Destination, stored: int) -> None:
         """See `Router.note_progress`."""

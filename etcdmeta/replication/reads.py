@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import random
-from typing import NamedTuple
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache, partial
+from itertools import permutations
+from typing import Final, NamedTuple
 
 from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidTime, ShardUnavailable
-from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner, StorageProblemKind
+from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import AnyTime, format_time, to_time
 from etcdmeta.records import keys
 from etcdmeta.replication.tickets import Destination, make_destination, require_trusted
+
+MAX_REMEMBERED_SHARDS: Final = 10_000
+"""For each router. With three owners each, they and their decoded groups need about 55 MB."""
+_MAX_PERMUTED_OWNERS: Final = 3
 
 
 class ShardRead(NamedTuple):
@@ -25,26 +34,106 @@ class ShardRead(NamedTuple):
     owners: tuple[Destination, ...]
 
 
-def find_shards(
-    snapshot: Snapshot, database: str, policy: str, start: AnyTime, end: AnyTime, local_node: int | None
-) -> list[ShardRead]:
-    """See `Router.shards_between`."""
-    low, high = to_time(start), to_time(end)
-    if low > high:
-        raise InvalidTime(
-            f"the range ends at {format_time(high)}, before its start at {format_time(low)}",
-            value=high,
-            rule="a range includes its start and excludes its end",
-            remedy="exchange the two times",
-        )
-    require_trusted(snapshot)
-    view = snapshot.policy(database, policy)
-    require_readable_range(snapshot, *keys.groups_range(view.database.id, view.id), "cannot find all shards")
-    groups = view.groups_between(low, high - 1) if low < high else ()
-    return [_find_owners(snapshot, group, shard, local_node) for group in groups for shard in group.shards]
+class _Rank(NamedTuple):
+    """Owners are asked in the order of their ranks, in which False comes first."""
+
+    is_damaged: bool
+    hangs: bool
+    is_down: bool
+    is_remote: bool
 
 
-def _find_owners(snapshot: Snapshot, group: ShardGroup, shard: Shard, local_node: int | None) -> ShardRead:
+class _NodeFacts(NamedTuple):
+    """Everything about a node on which a `ShardRead` depends. ``rank``: that of an intact owner there."""
+
+    host: str
+    is_live: bool | None
+    rank: _Rank
+
+
+class _Basis(NamedTuple):
+    """Everything outside a shard group on which its `ShardRead`s depend. ``nodes``: those of its owners."""
+
+    cluster_id: int
+    epoch: int
+    nodes: tuple[_NodeFacts, ...]
+
+
+class _KnownGroup(NamedTuple):
+    """``choices``: for each shard the equally good answers, which differ in the order of its owners."""
+
+    group: ShardGroup
+    node_ids: tuple[int, ...]
+    basis: _Basis
+    choices: tuple[tuple[ShardRead, ...], ...]
+
+
+class ShardFinder:
+    """Answers `Router.shards_between`. Any thread may use it.
+
+    It remembers the answers for each group until the group or its `_Basis` changes, and draws one for each shard.
+    """
+
+    def __init__(self, local_node: int | None) -> None:
+        self._local_node = local_node
+        self._lock = threading.Lock()
+        self._groups: dict[int, _KnownGroup] = {}
+        self._shard_count = 0
+
+    def find(self, snapshot: Snapshot, database: str, policy: str, start: AnyTime, end: AnyTime) -> list[ShardRead]:
+        """See `Router.shards_between`."""
+        low, high = to_time(start), to_time(end)
+        if low > high:
+            raise InvalidTime(
+                f"the range ends at {format_time(high)}, before its start at {format_time(low)}",
+                value=high,
+                rule="a range includes its start and excludes its end",
+                remedy="exchange the two times",
+            )
+        cluster = require_trusted(snapshot)
+        view = snapshot.policy(database, policy)
+        require_readable_range(snapshot, *keys.groups_range(view.database.id, view.id), "cannot find all shards")
+        groups = view.groups_between(low, high - 1) if low < high else ()
+        facts_of = cache(partial(_describe_node, snapshot, self._local_node))
+
+        def basis_of(node_ids: Iterable[int]) -> _Basis:
+            return _Basis(cluster.cluster_id, cluster.epoch, tuple(map(facts_of, node_ids)))
+
+        reads: list[ShardRead] = []
+        for group in groups:
+            known = self._groups.get(group.id)
+            # Snapshots share the object of a group until it changes.
+            if known is None or known.group is not group or known.basis != basis_of(known.node_ids):
+                node_ids = tuple({owner.node_id for shard in group.shards for owner in shard.owners})
+                choices = tuple(_find_choices(snapshot, group, shard, facts_of) for shard in group.shards)
+                known = _KnownGroup(group, node_ids, basis_of(node_ids), choices)
+                self._remember(known)
+            # `random.choice` would take three times as long.
+            reads += [choices[int(random.random() * len(choices))] for choices in known.choices]
+        return reads
+
+    def _remember(self, known: _KnownGroup) -> None:
+        """Forgets all other groups if there is no room for this one."""
+        with self._lock:
+            if known.group.id not in self._groups:
+                if self._shard_count + len(known.choices) > MAX_REMEMBERED_SHARDS:
+                    self._groups, self._shard_count = {}, 0
+                self._shard_count += len(known.choices)
+            self._groups[known.group.id] = known
+
+
+def _describe_node(snapshot: Snapshot, local_node: int | None, node_id: int) -> _NodeFacts:
+    """An owner that is down may only have lost its lease, and still answer. For the local one, that is certain."""
+    node, is_live = snapshot.find_node(node_id), snapshot.is_live(node_id)
+    is_remote = node_id != local_node
+    is_down = is_live is False if is_remote else bool(snapshot.database_problem(node_id))
+    rank = _Rank(is_damaged=False, hangs=snapshot.storage_hangs(node_id), is_down=is_down, is_remote=is_remote)
+    return _NodeFacts("" if node is None else node.host, is_live, rank)
+
+
+def _find_choices(
+    snapshot: Snapshot, group: ShardGroup, shard: Shard, facts_of: Callable[[int], _NodeFacts]
+) -> tuple[ShardRead, ...]:
     # The gate of a damaged owner refuses reads while an intact one is live.
     owners = shard.intact_owners() if shard.intact_owners(snapshot) else shard.serving_owners()
     if not owners:
@@ -54,29 +143,20 @@ def _find_owners(snapshot: Snapshot, group: ShardGroup, shard: Shard, local_node
             rule="a read without this shard would be incomplete",
             remedy=f"`etcdmeta shard explain {shard.id}` shows what it needs",
         )
-    ranked = sorted(owners, key=lambda owner: _rank(snapshot, owner, local_node))
-    return ShardRead(group, shard, tuple(make_destination(snapshot, group, shard, owner.node_id) for owner in ranked))
+    by_rank: defaultdict[_Rank, list[Destination]] = defaultdict(list)
+    for owner in owners:
+        rank = facts_of(owner.node_id).rank
+        if owner.damage:
+            rank = rank._replace(is_damaged=True)
+        by_rank[rank].append(make_destination(snapshot, group, shard, owner.node_id))
+    orders: list[tuple[Destination, ...]] = [()]
+    for rank in sorted(by_rank):
+        orders = [better + equals for better in orders for equals in _fair_orders(by_rank[rank])]
+    return tuple([ShardRead(group, shard, order) for order in orders])
 
 
-class _Rank(NamedTuple):
-    """Owners are asked in the order of their ranks, in which False comes first."""
-
-    is_damaged: bool
-    hangs: bool
-    is_down: bool
-    is_remote: bool
-    lot: float
-
-
-def _rank(snapshot: Snapshot, owner: ShardOwner, local_node: int | None) -> _Rank:
-    """An owner that is down may only have lost its lease, and still answer. For the local one, that is certain."""
-    node_id = owner.node_id
-    is_remote = node_id != local_node
-    is_down = snapshot.is_live(node_id) is False if is_remote else bool(snapshot.database_problem(node_id))
-    return _Rank(
-        is_damaged=bool(owner.damage),
-        hangs=snapshot.storage_problem(node_id, StorageProblemKind.HANGS) is not None,
-        is_down=is_down,
-        is_remote=is_remote,
-        lot=random.random(),
-    )
+def _fair_orders(equals: Sequence[Destination]) -> Iterable[tuple[Destination, ...]]:
+    """Orders in which each owner has each place equally often. Many owners have too many permutations to keep."""
+    if len(equals) <= _MAX_PERMUTED_OWNERS:
+        return permutations(equals)
+    return ((*equals[first:], *equals[:first]) for first in range(len(equals)))

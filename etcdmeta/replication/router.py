@@ -9,8 +9,9 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Generic, Self
 
 from etcdmeta.errors import StoreClosed
+from etcdmeta.model.routing import AnySeries
 from etcdmeta.model.times import AnyTime
-from etcdmeta.replication.reads import ShardRead, find_shards
+from etcdmeta.replication.reads import ShardFinder, ShardRead
 from etcdmeta.replication.sends import (
     DEFAULT_SEND_TIMEOUT_SECONDS,
     DEFAULT_SENDS_PER_NODE,
@@ -53,7 +54,7 @@ class Router(Generic[P]):
         check_positive("sends_per_node", sends_per_node)
         self._store = store
         self._send: Callable[[Destination, list[P]], object] = send
-        self._local_node = local_node
+        self._shard_finder = ShardFinder(local_node)
         self._monitor = SendMonitor(send_timeout)
         self._sends_per_node = sends_per_node
         self._lock = threading.Lock()
@@ -82,11 +83,15 @@ class Router(Generic[P]):
         *,
         min_copies: int = 1,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+        series: Callable[[P], AnySeries] | None = None,
     ) -> None:
         """Store points. When this returns, every owner that serves their shards has them, now and later.
 
         A point is any object with ``time`` (integer nanoseconds), ``measurement`` and ``tags`` (strings).
         ``policy``: empty for the default policy.
+
+        ``series`` is a function that returns the series key or the hash of a point, which then needs only ``time``. It
+        must be exactly what `series_key` or `point_hash` returns: another spelling can lead to another shard.
 
         Missing shard groups are created. An owner that does not store the points is taken out of service until it has
         caught up, as long as ``min_copies`` serving owners have stored them.
@@ -94,7 +99,7 @@ class Router(Generic[P]):
         Raises `NotAcknowledged` within ``timeout`` seconds, with the points that are not safe and the causes. If too
         many writes are waiting for an owner, it does so at once, and the cause is `NodeBusy`.
         """
-        write = Write(self._store, self._monitor, database, policy, points, min_copies, timeout)
+        write = Write(self._store, self._monitor, database, policy, points, min_copies, timeout, series)
         running: dict[Future[None], Send[P]] = {}
         try:
             self._run_round(write, running)
@@ -127,7 +132,7 @@ class Router(Generic[P]):
         `InvalidTime`, `ClusterRestored`, `Unavailable`.
         """
         snapshot = self._store.read_consistent(timeout) if consistent else self._store.snapshot()
-        return find_shards(snapshot, database, policy, start, end, self._local_node)
+        return self._shard_finder.find(snapshot, database, policy, start, end)
 
     def note_progress(self, to: Destination, stored: int) -> None:
         """Say that the owner is storing other writes while a send waits for it. So it is not taken for silent.

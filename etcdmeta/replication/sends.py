@@ -23,12 +23,12 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from etcdmeta.errors import InvalidInput, NodeBusy
 from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.routing import Point
+from etcdmeta.model.routing import TimedPoint
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.backlog import Backlog, Entry
 from etcdmeta.replication.tickets import Destination
 
-P = TypeVar("P", bound=Point)
+P = TypeVar("P", bound=TimedPoint)
 
 DEFAULT_SEND_TIMEOUT_SECONDS = 2.0
 DEFAULT_SENDS_PER_NODE = 8

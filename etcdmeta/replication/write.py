@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Generic
 
@@ -19,7 +19,7 @@ from etcdmeta.commands.replication import Mark
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.entities import ShardOwner
-from etcdmeta.model.routing import MissingGroup, Route
+from etcdmeta.model.routing import AnySeries, MissingGroup, Route
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.groups import check_group_is_allowed, create_groups, is_beyond_retention
 from etcdmeta.replication.marks import commit_marks
@@ -56,6 +56,7 @@ class Write(Generic[P]):
         points: Iterable[P],
         min_copies: int,
         timeout: float,
+        series: Callable[[P], AnySeries] | None = None,
     ) -> None:
         self.deadline = time.monotonic() + check_positive("timeout", timeout)
         self._max_wait = timeout * _MAX_WAIT_SHARE
@@ -64,6 +65,7 @@ class Write(Generic[P]):
         self._monitor = monitor
         self._database = database
         self._policy = policy
+        self._series = series
         self._parts = [Part(list(points))]
         self._total = len(self._parts[0].points)
         self._snapshot = store.latest()
@@ -112,9 +114,13 @@ class Write(Generic[P]):
 
     def _route(self, points: list[P]) -> list[tuple[Route | MissingGroup, list[P]]]:
         try:
-            return self._snapshot.route_all(self._database, self._policy, points)
+            return self._snapshot.route_all(self._database, self._policy, points, series=self._series)
         except (TypeError, AttributeError):
-            _check_types(points)  # only now, because it costs more than routing
+            # The types are checked only now, because that costs more than routing.
+            if self._series is None:
+                _check_types(points)
+            else:
+                _check_times(points)
             raise
 
     def _prepare_sends(self, part: Part[P], route: Route, earlier: Part[P]) -> Iterator[Send[P]]:
@@ -380,6 +386,19 @@ def _check_types(points: Sequence[P]) -> None:
                 value=point,
                 rule="time is an integer of nanoseconds since 1970; the measurement and all tags are strings",
                 remedy="convert them before the write",
+            )
+
+
+def _check_times(points: Sequence[P]) -> None:
+    """Raises `PointsRefused` for the first point that is not a `TimedPoint`."""
+    for number, point in enumerate(points, 1):
+        at = getattr(point, "time", None)
+        if not isinstance(at, int):
+            raise errors.PointsRefused(
+                f"point {number} cannot be routed: time {at!r}",
+                value=point,
+                rule="time is an integer of nanoseconds since 1970",
+                remedy="convert it before the write",
             )
 
 

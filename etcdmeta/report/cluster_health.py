@@ -21,12 +21,13 @@ from etcdmeta.model.health import Health, NodeCondition, ShardStatusBuilder, con
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.report.compaction import find_compaction_warnings
+from etcdmeta.report.disks import find_filling_disks, name_filling_disks
 from etcdmeta.report.hold_notices import HELD, find_file_warnings, summarise_hold
 from etcdmeta.report.storage_problems import name_storage_problems
 from etcdmeta.report.text import format_age, list_some
 
 if TYPE_CHECKING:
-    from etcdmeta.model.entities import StorageProblem
+    from etcdmeta.model.entities import DiskUsage, StorageProblem
     from etcdmeta.model.snapshot import Snapshot
     from etcdmeta.store import Freshness, MemberStatus, MetaStore
 
@@ -49,6 +50,7 @@ class NodeCounts:
     ``down``, ``flapping``: ids. ``databases_down``: those of ``down`` whose agent runs.
     ``in_maintenance``: the nodes that may be down or flapping, because their maintenance period is running.
     ``storage_problems``: the result of `Snapshot.all_storage_problems`. These nodes count as live.
+    ``filling_disks``: the disks of the other nodes that are above the high watermark, by node id.
     """
 
     total: int = 0
@@ -58,6 +60,7 @@ class NodeCounts:
     databases_down: Sequence[int] = ()
     in_maintenance: Sequence[int] = ()
     storage_problems: Mapping[int, Sequence[StorageProblem]] = field(default_factory=dict)
+    filling_disks: Mapping[int, DiskUsage] = field(default_factory=dict)
 
     def unplanned(self, node_ids: Sequence[int]) -> list[int]:
         """Those that are not in maintenance."""
@@ -193,7 +196,8 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
             flapping.append(node.id)
     planned = tuple(node.id for node in snapshot.nodes() if node.is_in_maintenance(now))
     databases_down = tuple(filter(snapshot.database_problem, down))
-    return NodeCounts(total, live, down, flapping, databases_down, planned, snapshot.all_storage_problems())
+    storage_problems, filling_disks = snapshot.all_storage_problems(), find_filling_disks(snapshot)
+    return NodeCounts(total, live, down, flapping, databases_down, planned, storage_problems, filling_disks)
 
 
 def count_troubled_shards(snapshot: Snapshot) -> tuple[int, int]:
@@ -207,8 +211,8 @@ def count_troubled_shards(snapshot: Snapshot) -> tuple[int, int]:
         ShardStatusBuilder.of(snapshot, time.time_ns()),
         skip=lambda pattern: nodes.issuperset(pattern) and not up.isdisjoint(pattern),  # all active, and one is up
     )
-    catching_up = statuses.where(lambda status: status.ready and any(owner.catching_up for owner in status.owners))
-    return len(statuses.where(lambda status: not status.ready)), len(catching_up)
+    catching_up = statuses.of_kind(lambda status: status.ready and any(owner.catching_up for owner in status.owners))
+    return len(statuses.of_kind(lambda status: not status.ready)), len(catching_up)
 
 
 # --- Judging
@@ -299,7 +303,7 @@ def _judge_nodes(nodes: NodeCounts) -> Iterator[tuple[Health, str]]:
         yield Health.DEGRADED, f"down: {_node_names(silent)}"
     if databases_down:
         yield Health.DEGRADED, f"database down: {_node_names(databases_down)}"
-    for reason in name_storage_problems(nodes.storage_problems):
+    for reason in (*name_storage_problems(nodes.storage_problems), *name_filling_disks(nodes.filling_disks)):
         yield Health.DEGRADED, reason
     if flapping:
         yield Health.DEGRADED, f"flapping: {_node_names(flapping)}"

@@ -54,7 +54,10 @@ def make_database_item(view: DatabaseView) -> DatabaseItem:
 
 
 class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
-    """``duration`` 0s: data is kept forever. ``shardGroups`` does not count deleted ones."""
+    """``duration`` 0s: data is kept forever. ``shardGroups`` does not count deleted ones.
+
+    ``shardsPerGroup``: the number of shards in new groups; null: as many as the nodes and their weights need.
+    """
 
     id: Id
     database: str
@@ -67,12 +70,15 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     replicas: int
     shard_groups: int
     subscriptions: int
+    shards_per_group: int | None = None
 
 
 def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
+    items = [make_policy_item(view) for view in views]
+    are_all_automatic = not any(item.shards_per_group for item in items)
     return Listing(
         PolicyItem,
-        [make_policy_item(view) for view in views],
+        items,
         columns=(
             Column("POLICY", lambda item: format_policy(item.database, item.name)),
             Column("DEFAULT", lambda item: "yes" if item.default else ""),
@@ -80,6 +86,7 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
             Column("SHARD DURATION", lambda item: item.shard_group_duration.influxql(), right=True),
             Column("REPLICAS", lambda item: item.replicas, right=True),
             Column("GROUPS", lambda item: item.shard_groups, right=True),
+            Column("SHARDS/GROUP", lambda item: item.shards_per_group or "auto", right=True, wide=are_all_automatic),
             Column("SUBSCRIPTIONS", lambda item: item.subscriptions, right=True, wide=True),
             Column("ID", lambda item: item.id, right=True, wide=True),
         ),
@@ -96,6 +103,7 @@ def make_policy_item(view: PolicyView) -> PolicyItem:
         shard_group_duration_ns=int(view.group_duration),
         shard_groups=view.group_count(),
         subscriptions=len(view.subscriptions()),
+        shards_per_group=view.shards_per_group or None,
     )
 
 

@@ -12,12 +12,12 @@ from etcdmeta.model.advice import (
     Advice,
     advise_on_down_nodes,
     advise_on_flapping,
-    advise_on_storage,
-    advise_on_storage_problems,
+    without_repeats,
 )
 from etcdmeta.model.health import Health
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.cluster_health import ClusterHealth
+from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Column, Listing, problem_column
@@ -26,7 +26,6 @@ from etcdmeta.report.storage_problems import make_storage_problem_items
 from etcdmeta.report.text import format_size
 
 if TYPE_CHECKING:
-    from etcdmeta.model.snapshot import Snapshot
     from etcdmeta.store import MemberStatus, MetaStore
 
 
@@ -64,8 +63,9 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
         return advice or [Advice(remark=f"The data is not current: {found.cache.problem}.")]
     if down := found.nodes.unplanned(found.nodes.down):
         advice += advise_on_down_nodes(store.snapshot(), down, time.time_ns())
-    if found.nodes.storage_problems:
-        advice += _advise_on_troubled_storage(store.snapshot())
+    if troubled := {*found.nodes.storage_problems, *found.nodes.filling_disks}:
+        snapshot, now = store.snapshot(), time.time_ns()
+        advice += advise_on_disks(snapshot, troubled, find_reliefs_of(snapshot, troubled, now), now)
     reports = (store.snapshot().liveness(node_id) for node_id in found.nodes.unplanned(found.nodes.flapping))
     if flapping := [report for report in reports if report and report.is_flapping(time.time_ns())]:
         advice += advise_on_flapping(flapping)
@@ -73,15 +73,7 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
         advice += advise_on_hold(store.snapshot())
     if found.unavailable_shards:
         advice.append(Advice("etcdmeta shard status", "shows the unavailable shards"))
-    return advice
-
-
-def _advise_on_troubled_storage(snapshot: Snapshot) -> list[Advice]:
-    """All ways out fit on the screen only for one node."""
-    node_ids, now = list(snapshot.all_storage_problems()), time.time_ns()
-    if len(node_ids) == 1:
-        return list(advise_on_storage(snapshot, snapshot.node(node_ids[0]), now))
-    return advise_on_storage_problems(snapshot, node_ids, now)
+    return without_repeats(advice)
 
 
 def advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
@@ -142,6 +134,7 @@ def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str
                 "databasesDown": list(map(str, nodes.databases_down)),
                 "inMaintenance": list(map(str, nodes.in_maintenance)),
                 "storageProblems": [item.to_dict() for item in make_storage_problem_items(nodes.storage_problems)],
+                "aboveHighWatermark": list(map(str, nodes.filling_disks)),
             },
             "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
             "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from etcdmeta.model.advice import Advice
+from etcdmeta.model.advice import Advice, advise_on_down_nodes
 from etcdmeta.model.leftover_files import Origin, ShardPlace, find_origin, find_places
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.snapshot import Snapshot
@@ -117,14 +117,22 @@ LEFTOVER_COLUMNS: tuple[Column[LeftoverRow], ...] = (
 PROBLEM_COLUMN: Column[LeftoverRow] = problem_column(lambda row: row.item.problem or "")
 
 
-def advise_on_leftovers(rows: Sequence[LeftoverRow]) -> list[Advice]:
-    """How to free the space. ``--discard`` is offered only for the first files that cannot be handed over."""
+def advise_on_leftovers(snapshot: Snapshot, rows: Sequence[LeftoverRow], now: int) -> list[Advice]:
+    """How to free the space. ``now`` is in nanoseconds.
+
+    ``--discard`` is offered only for the first files that cannot be handed over, and not while an owner of their shard
+    is down: once it is back, it can take their points.
+    """
     advice = []
     if any(not (row.item.due or row.item.problem) for row in rows):
         advice.append(Advice(DELETE_FILES, "to free the space now"))
     if stuck := next((row for row in rows if row.item.problem), None):
         shard_id = stuck.item.shards[0]
+        down = [owner.node_id for owner in snapshot.shard(shard_id).owners if snapshot.is_live(owner.node_id) is False]
+        # Other files probably wait for the same nodes, so their start comes before the deletion.
+        advice = advise_on_down_nodes(snapshot, down, now) + advice
         advice.append(Advice(f"etcdmeta shard explain {shard_id}", "shows what the shard needs"))
-        command = format_delete_command({stuck.node_id: [shard_id]})
-        advice.append(Advice(f"{command} --discard", "gives up the points that its owners lack"))
+        if not down:
+            command = format_delete_command({stuck.node_id: [shard_id]})
+            advice.append(Advice(f"{command} --discard", "gives up the points that its owners lack"))
     return advice

@@ -9,6 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.health import format_seconds
@@ -21,6 +22,7 @@ from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.quoting import quote_arguments
+from etcdmeta.report.disks import find_disks_above, name_disks
 from etcdmeta.report.text import format_time_to_second, list_some
 
 ShardsByNode = Mapping[int, Collection[int]]
@@ -103,7 +105,19 @@ def describe_plan_files(snapshot: Snapshot, plans: Collection[MovePlan]) -> list
             if has_old_owner and (will_go_on or move_state(snapshot, move) is MoveState.DONE):
                 files[move.from_node].append(move.shard_id)
     moved = describe_moved_files(snapshot, files, is_done=is_done)
-    return [text for text in (moved, *map(describe_files_of_removed_node, removed.values())) if text]
+    crowded = _describe_crowded_disks(snapshot, files)
+    return [text for text in (moved, crowded, *map(describe_files_of_removed_node, removed.values())) if text]
+
+
+def _describe_crowded_disks(snapshot: Snapshot, files: ShardsByNode) -> str:
+    """Nodes above a watermark cannot wait for the grace period. The others should keep their files."""
+    disks = find_disks_above(snapshot, DiskLevel.ABOVE_LOW, files)
+    if not disks:
+        return ""
+    text = f"the moves free no space on {name_disks(disks)} until these files are deleted"
+    if format_delete_on_nodes(disks) == format_delete_on_nodes(files):
+        return text
+    return f"{text}; to delete them only there: `{format_delete_on_nodes(disks)}`"
 
 
 def describe_cancelled_files(snapshot: Snapshot, plan: MovePlan) -> str:
@@ -136,9 +150,14 @@ def describe_released_files(snapshot: Snapshot, files: ShardsByNode) -> str:
 def format_delete_command(files: ShardsByNode) -> str:
     """The narrowest short command that covers these files."""
     shard_ids = _all_shards(files)
-    nodes = sorted(files) if len(files) <= _MAX_NODE_ARGUMENTS else []
-    shard = [f"--shard {min(shard_ids)}"] if len(shard_ids) == 1 else []
-    return " ".join([DELETE_FILES, *map(str, nodes), *shard])
+    shard = f" --shard {min(shard_ids)}" if len(shard_ids) == 1 else ""
+    return format_delete_on_nodes(files) + shard
+
+
+def format_delete_on_nodes(node_ids: Collection[int]) -> str:
+    """The command for all leftover files of these nodes. For many nodes, it is the one for the whole cluster."""
+    named = sorted(node_ids) if len(node_ids) <= _MAX_NODE_ARGUMENTS else []
+    return " ".join([DELETE_FILES, *map(str, named)])
 
 
 def _describe(

@@ -10,15 +10,17 @@ from typing import TYPE_CHECKING
 from etcdmeta.model.damaged_copies import count_damaged_copies
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
-from etcdmeta.model.epochs import generations_behind
+from etcdmeta.model.epochs import generations_behind, is_report_pending
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.labels import show_label
+from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
+from etcdmeta.report.disks import ABOVE_HIGH, ABOVE_LOW, HIGH, LOW, format_disk_cell, name_level, percent_used
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
 from etcdmeta.report.storage_problems import StorageProblemItem, make_storage_problem_items
-from etcdmeta.report.text import format_time_to_second
+from etcdmeta.report.text import format_size, format_time_to_second
 
 if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
@@ -33,7 +35,8 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``downSince``: when an agent first saw the node down; null if it is live, or if no agent has seen it.
     - ``owners``: number of shards in live groups that the node owns.
     - ``generation``: what the node last reported; ``lag``: how many generations that is behind this output, or null
-      if a restore lies between the two.
+      if a restore lies between the two. With more than 20 agents, it is also null while a node whose cache is up to
+      date waits for its turn to report.
     - ``cacheAgeSeconds``: age of the data in the node's cache; null if it was never up to date.
     - ``schemaVersion``: the newest version of the stored format that the node's agent supports.
     - ``interruptions``: how often the node lost its lease or was restarted in the last 10 minutes; from 3 on, it is
@@ -43,6 +46,10 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.
     - ``damagedShards``: at how many of its shards the node has found damage that has not healed yet.
     - ``storageProblems``: whether its storage hangs or its disk is full, the worst first.
+    - ``weight``: its share of the shards is in proportion to this number.
+    - ``diskUsedPercent``: how full the disk with its shards is, rounded up. ``diskLevel``: below-low, above-low (the
+      low watermark), or above-high. ``diskDatabaseBytes``: the part of ``diskUsedBytes`` that its database takes. Each
+      is null if the node does not report it.
 
     What only the node itself can report is null while its agent does not run. Without etcd, ``lag`` and
     ``cacheAgeSeconds`` are null.
@@ -73,6 +80,12 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     maintenance_reason: str | None = None
     damaged_shards: int = 0
     storage_problems: tuple[StorageProblemItem, ...] | None = None
+    weight: float = 1.0
+    disk_used_percent: int | None = None
+    disk_level: str | None = None
+    disk_used_bytes: int | None = None
+    disk_free_bytes: int | None = None
+    disk_database_bytes: int | None = None
 
 
 def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
@@ -82,9 +95,18 @@ def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
 
 def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: bool = True) -> Listing[NodeItem]:
     """Return a listing of nodes, for all formats. ``is_current``: False if the snapshot no longer follows etcd."""
-    now, owners = time.time_ns(), snapshot.shard_index().count_owners()
+    now, owners = time.time_ns(), snapshot.owner_counts()
     damaged = count_damaged_copies(snapshot)
-    items = [make_node_item(snapshot, node, now, owners[node.id], damaged[node.id]) for node in nodes]
+    items = [make_node_item(snapshot, node, now, owners.get(node.id, 0), damaged[node.id]) for node in nodes]
+    # On a narrow terminal, a column that says the same about all nodes can be left out.
+    labels_priority = 0 if any(item.labels for item in items) else 1
+
+    def format_lag(item: NodeItem) -> str:
+        return "current" if is_current and is_waiting_to_report(snapshot, item) else or_unknown(item.lag)
+
+    lag_priority = 0 if any(item.lag for item in items) else 1
+    weight_priority = 0 if any(item.weight != 1 for item in items) else 5
+    disk_priority = 0 if any(item.disk_level for item in items) else 4
     return Listing(
         NodeItem,
         items if is_current else [NodeItem.of(item, lag=None, cache_age_seconds=None) for item in items],
@@ -93,15 +115,18 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
             Column("STATE", format_node_state, style=_state_colour),
             Column("SINCE", format_since, drop_priority=1),
             Column("HOST", lambda item: item.host),
-            Column("LABELS", lambda item: ",".join(starmap(show_label, item.labels.items())) or "-"),
+            Column("LABELS", _format_labels, drop_priority=labels_priority),
             Column("SHARDS", lambda item: item.owners, right=True),
             Column("GENERATION", lambda item: or_unknown(item.generation), right=True, drop_priority=2),
-            Column("LAG", lambda item: or_unknown(item.lag), right=True),
+            Column("LAG", format_lag, right=True, drop_priority=lag_priority),
             Column("VERSION", lambda item: item.version or "?", drop_priority=3),
+            Column("WEIGHT", lambda item: f"{item.weight:g}", right=True, drop_priority=weight_priority),
+            Column("DISK", _format_disk, style=_disk_colour, drop_priority=disk_priority),
             Column("ADDRESS", lambda item: item.agent_address or "?", wide=True),
             Column("INSTANCE", lambda item: "?" if item.instance is None else f"{item.instance:016x}", wide=True),
             Column("FLAPPING", _format_interruptions, wide=True),
             Column("RECORD", lambda item: item.state, wide=True),
+            Column("FREE", lambda item: format_size(item.disk_free_bytes) or "?", right=True, wide=True),
         ),
         name=lambda item: str(item.id),
         csv_cells={"storageProblems": lambda item: ",".join(found.kind for found in item.storage_problems or ())},
@@ -121,6 +146,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
         down_since=snapshot.down_since(node.id),
         owners=owners,
         damaged_shards=damaged,
+        weight=weight_of(node),
         condition=condition_of(node, live, now),
         joined_at=node.joined_at or None,
         maintenance_until=node.maintenance_until if node.is_in_maintenance(now) else None,
@@ -128,6 +154,15 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
     )
     if liveness is None:
         return item
+    if disk := snapshot.disk_usage(node.id):
+        item = NodeItem.of(
+            item,
+            disk_used_percent=percent_used(disk),
+            disk_level=name_level(disk),
+            disk_used_bytes=disk.used_bytes,
+            disk_free_bytes=disk.free_bytes,
+            disk_database_bytes=disk.database_bytes,
+        )
     return NodeItem.of(
         item,
         live_since=liveness.since if live else None,
@@ -160,6 +195,34 @@ def _state_colour(item: NodeItem) -> str:
     return MAGENTA if item.flapping or item.damaged_shards else ""
 
 
+def _format_labels(item: NodeItem) -> str:
+    return ",".join(starmap(show_label, item.labels.items())) or "-"
+
+
+def _format_disk(item: NodeItem) -> str:
+    return format_disk_cell(item.disk_used_percent, item.disk_level)
+
+
+def _disk_colour(item: NodeItem) -> str:
+    return {ABOVE_LOW: MAGENTA, ABOVE_HIGH: RED}.get(item.disk_level or "", "")
+
+
+def describe_disk(item: NodeItem) -> list[str]:
+    """Return lines that say how full the node's disk is, and what the watermarks mean for the node."""
+    if item.disk_used_percent is None:
+        return ["unknown: no agent runs" if item.instance is None else "unknown: its agent does not report it"]
+    used, free = format_size(item.disk_used_bytes), format_size(item.disk_free_bytes)
+    usage = f"{item.disk_used_percent} % full: {free} free, {used} used"
+    if item.disk_database_bytes is not None:
+        usage += f" ({format_size(item.disk_database_bytes)} by the database)"
+    last_choice = "it gets new shards only if no other node can take them"
+    if item.disk_level == ABOVE_HIGH:
+        return [usage, f"above {HIGH}: a rebalance moves shards away;", last_choice]
+    if item.disk_level == ABOVE_LOW:
+        return [usage, f"above {LOW}:", last_choice]
+    return [usage, f"not above {LOW}: no limit on new shards"]
+
+
 def format_since(item: NodeItem) -> str:
     """Since when the node is live, down or joining."""
     if item.condition == NodeCondition.DOWN and item.down_since:
@@ -174,6 +237,12 @@ def format_since(item: NodeItem) -> str:
 def _format_interruptions(item: NodeItem) -> str:
     """``yes (3 in 10m)``."""
     return "?" if item.interruptions is None else f"{'yes' if item.flapping else 'no'} ({item.interruptions} in 10m)"
+
+
+def is_waiting_to_report(snapshot: Snapshot, item: NodeItem) -> bool:
+    """Whether the node's cache is up to date, although it has not reported the newest generation yet."""
+    liveness = snapshot.liveness(item.id)
+    return liveness is not None and is_report_pending(snapshot, liveness)
 
 
 def or_unknown(number: int | None) -> str:

@@ -7,17 +7,21 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from etcdmeta.model.advice import part_to_start
+from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
 from etcdmeta.model.moves import MoveState, find_silent_targets, may_copy, move_state
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
+from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import LeftOutShard, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
+from etcdmeta.report.disks import find_disks_above, name_disks
 from etcdmeta.report.hold_notices import describe_removed_files
+from etcdmeta.report.plan_balance import count_hot_changes
 from etcdmeta.report.text import format_period, format_size, list_some
 
 SHORT_DOWNTIME = HOUR
@@ -68,12 +72,23 @@ def describe_cause(snapshot: Snapshot, plan: PlanDraft | MovePlan, moves: Sequen
             causes = Counter(_describe_loss(snapshot, move) for move in moves)
             return list_some([f"{cause} ({count:,})" for cause, count in causes.most_common()])
         case PlanKind.REBALANCE:
-            return "the shards are not spread evenly over the nodes and zones"
+            return _describe_imbalance(snapshot, moves)
         case PlanKind.REPLICATION:
             return "shards have more or fewer copies than their policy wants"
         case PlanKind.UNDO:
             return f"it undoes plan {plan.undoes}"
     return f"all shards must leave {_list_nodes(plan.subjects)}" if plan.subjects else str(plan.kind)
+
+
+def _describe_imbalance(snapshot: Snapshot, moves: Sequence[Move]) -> str:
+    """Why a rebalance has these moves. A disk that fills is the most urgent cause."""
+    disks = find_disks_above(snapshot, DiskLevel.ABOVE_HIGH, {move.from_node for move in moves})
+    if disks:
+        return f"the high watermark is exceeded on {name_disks(disks)}"
+    what = "the shards and their writes" if any(count_hot_changes(snapshot, moves).values()) else "the shards"
+    if len({weight_of(node) for node in snapshot.nodes() if node.takes_shards}) > 1:
+        return f"{what} are not spread by the weights and zones of the nodes"
+    return f"{what} are not spread evenly over the nodes and zones"
 
 
 def _describe_loss(snapshot: Snapshot, move: Move) -> str:

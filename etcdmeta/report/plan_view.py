@@ -28,10 +28,11 @@ from etcdmeta.model.moves import (
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import ENDED_PLAN_STATES, Move, MovePlan, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.placement.layout import LeftOutShard, PlanDraft, measure_balance
+from etcdmeta.placement.layout import LeftOutShard, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.report.items import Id, Item, OptionalId, OptionalTime
 from etcdmeta.report.listing import Column, Listing, SnapshotInfo
+from etcdmeta.report.plan_balance import BalanceItem, describe_balance
 from etcdmeta.report.plan_progress import MOVE_STATE_ORDER
 from etcdmeta.report.text import format_time_to_second
 
@@ -77,38 +78,6 @@ class LimitsItem(Item):
     per_target: int
     per_source: int
     at_once: int
-
-
-class NodeBalanceItem(Item):
-    """Number of owners on one node, before and after the plan. ``host``: null if the node has no record."""
-
-    node_id: Id
-    host: str | None
-    zone: str | None
-    before: int
-    after: int
-
-
-class ZoneBalanceItem(Item):
-    """Number of owners on all nodes of a zone, before and after the plan."""
-
-    zone: str
-    before: int
-    after: int
-
-
-class BalanceItem(Item):
-    """Number of owners per node and zone, before and after the plan.
-
-    ``least…`` and ``most…``: the smallest and the largest number on a node that takes shards.
-    """
-
-    nodes: list[NodeBalanceItem]
-    zones: list[ZoneBalanceItem]
-    least_before: int
-    most_before: int
-    least_after: int
-    most_after: int
 
 
 class LeftOutItem(Item):
@@ -365,46 +334,26 @@ def describe_plan(
     may have changed for other reasons.
     """
     counts: Counter[str] | None = None
+    planned: Iterable[Move] = ()
     if moves is not None:
+        planned = map(_to_move, moves)
         counts = Counter(move.state for move in moves)
     elif not plan.has_ended:
-        counts = Counter(move_state(snapshot, move) for move in snapshot.plan_moves(plan.id))
+        planned = snapshot.plan_moves(plan.id)
+        counts = Counter(move_state(snapshot, move) for move in planned)
     return MovePlanItem.of(
         plan,
         state=plan.state if plan.id else "draft",
         move_states=None if counts is None else {state: counts[state] for state in MoveState if counts[state]},
-        balance=_describe_balance(snapshot, plan, zone_label),
+        balance=describe_balance(snapshot, plan, planned, zone_label),
         left_out=left_out,
         move_list=moves,
         obstacles=tuple(map(str, find_obstacles(snapshot, plan, time.time_ns()))),
     )
 
 
-def _describe_balance(snapshot: Snapshot, plan: MovePlan, zone_label: str) -> BalanceItem:
-    before = measure_balance(snapshot, plan.before, zone_label=zone_label)
-    after = measure_balance(snapshot, plan.after, zone_label=zone_label)
-    return BalanceItem(
-        nodes=[
-            NodeBalanceItem(
-                node_id=node_id,
-                host=None if (node := snapshot.find_node(node_id)) is None else node.host,
-                zone=None if node is None else node.labels.get(zone_label),
-                before=plan.before.get(node_id, 0),
-                after=plan.after.get(node_id, 0),
-            )
-            for node_id in sorted({*plan.before, *plan.after})
-        ],
-        zones=[
-            ZoneBalanceItem(
-                zone=zone, before=before.owners_per_zone.get(zone, 0), after=after.owners_per_zone.get(zone, 0)
-            )
-            for zone in sorted({*before.owners_per_zone, *after.owners_per_zone})
-        ],
-        least_before=before.min_owners,
-        most_before=before.max_owners,
-        least_after=after.min_owners,
-        most_after=after.max_owners,
-    )
+def _to_move(item: MoveItem) -> Move:
+    return Move(item.shard_id, from_node=item.from_node or 0, to_node=item.to_node or 0)
 
 
 def describe_stored_plan(

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.model.health import CATCHING_UP, DAMAGED, Health, ShardStatus, count_alike
+from etcdmeta.model.health import CATCHING_UP, DAMAGED, Health, ShardStatus, count_kinds
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.shard_statuses import ShardStatuses
@@ -82,7 +82,7 @@ def find_problems(statuses: Iterable[ShardStatus]) -> list[ShardProblem]:
     A shard can have several kinds of problems.
     """
     found: dict[str, ShardProblem] = {}
-    for status, number in count_alike(statuses):
+    for status, number in count_kinds(statuses):
         kinds = set()
         for kind, node_id, reason in _find_causes(status):
             problem = found.setdefault(kind, ShardProblem(kind))
@@ -136,7 +136,7 @@ def _find_causes(status: ShardStatus) -> Iterator[tuple[str, int, str]]:
 
 def count_unhealthy_by_database(statuses: ShardStatuses) -> Counter[str]:
     """Count the shards that are not ok, per database. Unknown ones do not count: with a stale snapshot, all are."""
-    unhealthy = statuses.where(lambda status: status.health not in (Health.OK, Health.UNKNOWN))
+    unhealthy = statuses.of_kind(lambda status: status.health not in (Health.OK, Health.UNKNOWN))
     counts: Counter[str] = Counter()
     for (database, _), number in unhealthy.count_by_policy().items():
         counts[database] += number
@@ -220,7 +220,7 @@ def count_copies_by_node(statuses: Sequence[ShardStatus]) -> dict[int, Counter[i
     The target nodes with most copies come first.
     """
     copies: dict[int, Counter[int]] = {}
-    for status, number in count_alike(statuses):
+    for status, number in count_kinds(statuses):
         for owner in status.owners:
             if owner.status == OwnerStatus.COPYING:
                 copies.setdefault(owner.node_id, Counter())[owner.record.source or 0] += number
@@ -246,6 +246,7 @@ def overview_json(view: StatusView) -> dict[str, Any]:
     - ``moving.plans``: the active plans; null with a filter, because they may move other shards than the selected ones.
     - ``moving.troubles``: sentences about blocked plans and their failed copies; null with a filter.
     - ``moving.copies``: the running copies per target node; the ``nodeId`` of a source is null if it is not known.
+    - ``underusedNodes``: the nodes that own far fewer shards than their share; none with a filter.
     """
     plans = [plan for plan in view.snapshot.plans() if plan.is_active]
     return {
@@ -261,6 +262,10 @@ def overview_json(view: StatusView) -> dict[str, Any]:
         "where": [
             {"database": name, "shards": shards}
             for name, shards in count_unhealthy_by_database(view.statuses).most_common()
+        ],
+        "underusedNodes": [
+            {"nodeId": str(node.node_id), "owners": node.owners, "share": round(node.share, 1)}
+            for node in view.find_underused_nodes()
         ],
         "moving": {
             "troubles": None if view.filtered else [trouble.advice.remark for trouble in view.troubles],

@@ -7,13 +7,13 @@ the map (`etcdmeta.cli.commands.shard_map`) and the JSON (`etcdmeta.report.shard
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import InvalidInput, PlanConflict, PolicyNotFound
-from etcdmeta.model.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, advise_on_shards
+from etcdmeta.model.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, advise_on_shards, without_repeats
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
     CATCHING_UP,
@@ -27,13 +27,17 @@ from etcdmeta.model.health import (
     summarise_health,
 )
 from etcdmeta.model.moves import find_active_moves
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.outages import describe_old_data
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.placement import UnderusedNode, find_underused_nodes
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
+from etcdmeta.report.disks import find_filling_disks, name_filling_disks
 from etcdmeta.report.hold_notices import advise_on_hold, find_file_warnings
+from etcdmeta.report.leftover_notices import name_nodes
 from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.parse import check_time_range, parse_policy
 from etcdmeta.report.plan_troubles import PlanTrouble, find_plan_troubles
@@ -46,7 +50,7 @@ if TYPE_CHECKING:
 class StatusView(NamedTuple):
     """The selected shards with their health, worst first.
 
-    - ``statuses``: built when they are read. To summarise them, use `count_alike`.
+    - ``statuses``: built when they are read. To summarise them, use `count_kinds`.
     - ``availability``: the state of each node, by id.
     - ``now``: the time of the evaluation, in nanoseconds.
     - ``problem``: why the local cache does not follow etcd; "" while it does.
@@ -74,6 +78,7 @@ class StatusView(NamedTuple):
         return [
             *["held after a restore"] * self.snapshot.is_held,
             *name_storage_problems(self.snapshot.all_storage_problems()),
+            *name_filling_disks(find_filling_disks(self.snapshot)),
             *(trouble.headline for trouble in self.troubles[:1]),
         ]
 
@@ -98,7 +103,28 @@ class StatusView(NamedTuple):
             others = [step for step in advice if step.command != show.command]
             is_urgent = self.summary.by_health.keys() <= {Health.OK}
             advice = [trouble.advice, show, *others] if is_urgent else [*others, show._replace(remark=trouble.headline)]
-        return [*advise_on_hold(self.snapshot), *advice]
+        return without_repeats([*advise_on_hold(self.snapshot), *advice, *self._advise_on_placement()])
+
+    def find_underused_nodes(self) -> Sequence[UnderusedNode]:
+        """Return the nodes that have far less than their share; none with a filter, or if the data is not current."""
+        if self.filtered or self.past or self.summary.verdict is Health.UNKNOWN:
+            return ()
+        return find_underused_nodes(self.snapshot, self.now)
+
+    def _advise_on_placement(self) -> Iterator[Advice]:
+        """Neither finding changes the verdict, because the shards are served."""
+        if filling := () if self.filtered else sorted(find_filling_disks(self.snapshot)):
+            yield Advice(f"etcdmeta node show {' '.join(map(str, filling))}", "says how to relieve the disk")
+        # Shards that are not ok need the copies first, and the lines of the screen.
+        if self.summary.verdict is Health.OK and (underused := self.find_underused_nodes()):
+            yield Advice("etcdmeta plan rebalance", _describe_underused(underused))
+
+
+def _describe_underused(nodes: Sequence[UnderusedNode]) -> str:
+    first, *others = nodes
+    if others:
+        return f"{name_nodes(node.node_id for node in nodes)} own far less than their shares"
+    return f"n{first.node_id} owns {pluralize(first.owners, 'shard')}; its share is {first.share:,.0f}"
 
 
 def evaluate_current_shards(
@@ -224,7 +250,7 @@ class ShardSelector:
             shard_ids=self._shards,
             node_ids=self._nodes,
             include_deleted=bool(self._criteria.deleted or self._groups or self._shards),
-        ).where(self._matches_status)
+        ).of_kind(self._matches_status)
 
     def _find_groups(self) -> list[int] | None:
         """Return the ids of the groups that may contain selected shards; None if all may."""
@@ -284,7 +310,7 @@ class ShardSelector:
             everything = evaluate_statuses(
                 self._snapshot, ShardStatusBuilder.of(self._snapshot, 0), include_deleted=True
             )
-            unknown -= {str(owner.status) for status, _ in everything.counted() for owner in status.owners}
+            unknown -= {str(owner.status) for status, _ in everything.kinds() for owner in status.owners}
         for state in sorted(unknown):
             raise InvalidInput(
                 f"no owner has the state {state!r}",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from enum import StrEnum
 
-from etcdmeta.model.health import NodeAvailability, ShardStatus, count_alike
+from etcdmeta.model.health import NodeAvailability, ShardStatus, count_kinds
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
 
@@ -25,7 +25,7 @@ def count_shard_troubles(snapshot: Snapshot, statuses: Iterable[ShardStatus], no
     """The number of shards with each `ShardTrouble`, including zeros."""
     planned = find_nodes_in_maintenance(snapshot, now)
     counts = dict.fromkeys(map(str, ShardTrouble), 0)
-    for status, number in count_alike(statuses):
+    for status, number in count_kinds(statuses):
         for trouble in set(_find_troubles(status, planned)):
             counts[trouble] += number
     return counts

@@ -132,6 +132,8 @@ def _write_value(into: struct_pb2.Value, value: Any) -> None:
                 into.number_value = value
             else:
                 into.string_value = str(int(value))
+        case float():
+            into.number_value = value
         case Enum():
             _write_value(into, value.value)
         case str():
@@ -209,7 +211,7 @@ def _read_scalar(what: str, value: struct_pb2.Value) -> Any:
 
 def _read_number(what: str, number: float) -> int | float:
     if not number.is_integer():
-        return number  # the command's model refuses fractions, infinity and NaN
+        return number  # the command's model decides whether the field takes a fraction
     if abs(number) > _MAX_EXACT_INTEGER:
         raise _invalid_value(what, "a number beyond 2^53 must be sent as text, because a double may round it")
     return int(number)

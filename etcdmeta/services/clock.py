@@ -2,8 +2,8 @@
 
 The time is the smaller of this process's clock and the median of the clocks of the other live nodes plus one minute. So
 a single clock that is a year ahead has no effect, and one that is behind only delays deletions. Nodes report their
-clocks at least every five minutes, so the median is a little too early: data may be kept some minutes longer, but never
-shorter.
+clocks every five minutes, or in a large cluster at their next turn after that. So the median is a little too early:
+data may be kept some minutes longer, but never shorter.
 
 If there are no other live nodes, this process's clock is used. It must be within 30 days of the newest commit.
 """

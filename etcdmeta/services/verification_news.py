@@ -88,8 +88,8 @@ class VerificationNews:
             self.schedule.update_group(before, after, now)
             if number % _GROUPS_PER_TURN == 0:
                 await asyncio.sleep(0)
-        started = _find_started_nodes(old, new) - {self._node_id}
-        returned = _find_returned_nodes(old, new)
+        started = _find_started_nodes(old, publication) - {self._node_id}
+        returned = _find_returned_nodes(old, publication)
         if started:
             self.schedule.note_starts(started, now)
         if started or returned:
@@ -121,10 +121,12 @@ def _find_changed_groups(
     return ((before.get(group_id), after.get(group_id)) for group_id in group_ids)
 
 
-def _find_started_nodes(old: Snapshot, new: Snapshot) -> set[int]:
-    if old.tables.verifications is new.tables.verifications:
-        return set()
-    changed = new.tables.verifications.keys_that_differ(old.tables.verifications)
+def _find_started_nodes(old: Snapshot, publication: Publication) -> set[int]:
+    new = publication.snapshot
+    if _may_skip_changes(publication):
+        changed = new.tables.verifications.keys_that_differ(old.tables.verifications)
+    else:
+        changed = _list_changed_nodes(publication, RecordKind.VERIFICATION)
     return {node_id for node_id in changed if _count_starts(new, node_id) > _count_starts(old, node_id)}
 
 
@@ -133,8 +135,16 @@ def _count_starts(snapshot: Snapshot, node_id: int) -> int:
     return 0 if record is None else record.starts
 
 
-def _find_returned_nodes(old: Snapshot, new: Snapshot) -> set[int]:
-    if old.tables.liveness is new.tables.liveness:
-        return set()
-    changed = new.tables.liveness.keys_that_differ(old.tables.liveness)
+def _find_returned_nodes(old: Snapshot, publication: Publication) -> set[int]:
+    new = publication.snapshot
+    if _may_skip_changes(publication):
+        changed = new.tables.liveness.keys_that_differ(old.tables.liveness)
+    else:
+        changed = _list_changed_nodes(publication, RecordKind.LIVENESS)
     return {node_id for node_id in changed if new.is_live(node_id) and not old.is_live(node_id)}
+
+
+def _list_changed_nodes(publication: Publication, kind: RecordKind) -> list[int]:
+    """Every node gets the reports of all others, so one report must not cost a comparison of all nodes' records."""
+    refs = (change.ref for change in publication.changes)
+    return [int(ids[0]) for changed_kind, ids in refs if changed_kind is kind]

@@ -159,6 +159,7 @@ class AsyncMetaStore:
     join_node = _awaited(MetaStore.join_node)
     update_node = _awaited(MetaStore.update_node)
     label_node = _awaited(MetaStore.label_node)
+    set_node_weight = _awaited(MetaStore.set_node_weight)
     drain_node = _awaited(MetaStore.drain_node)
     undrain_node = _awaited(MetaStore.undrain_node)
     remove_node = _awaited(MetaStore.remove_node)

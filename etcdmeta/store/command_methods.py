@@ -76,13 +76,14 @@ class CommandMethods(ABC):
         replicas: int | None = None,
         group_duration: AnyDuration | None = None,
         policy: str | None = None,
+        shards_per_group: int | None = None,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
         The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
-        `InvalidName`, `DatabaseExists`.
+        `InvalidName`, `DatabaseExists`. For ``shards_per_group``, see `create_policy`.
         """
         outcome = self.execute(
             commands.CreateDatabase(
@@ -91,6 +92,7 @@ class CommandMethods(ABC):
                 duration=to_optional_duration(duration),
                 replicas=replicas,
                 group_duration=to_optional_duration(group_duration),
+                shards_per_group=shards_per_group,
             ),
             timeout=timeout,
         )
@@ -109,12 +111,15 @@ class CommandMethods(ABC):
         replicas: int = 1,
         group_duration: AnyDuration | None = None,
         default: bool = False,
+        shards_per_group: int | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
 
         ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard. ``group_duration``: the
-        time range of a shard group; by default it follows from the duration. Raises `DatabaseNotFound`, `PolicyExists`.
+        time range of a shard group; by default it follows from the duration. ``shards_per_group``: the number of shards
+        in each new group; by default, or with 0, as many as the nodes and their weights need. Raises
+        `DatabaseNotFound`, `PolicyExists`.
         """
         outcome = self.execute(
             commands.CreatePolicy(
@@ -124,6 +129,7 @@ class CommandMethods(ABC):
                 replicas=replicas,
                 group_duration=to_optional_duration(group_duration),
                 default=default,
+                shards_per_group=shards_per_group,
             ),
             timeout=timeout,
         )
@@ -139,9 +145,13 @@ class CommandMethods(ABC):
         replicas: int | None = None,
         group_duration: AnyDuration | None = None,
         default: bool = False,
+        shards_per_group: int | None = None,
         timeout: float | None = None,
     ) -> PolicyView:
-        """Change the given settings of a policy. Existing shard groups are not changed."""
+        """Change the given settings of a policy. Existing shard groups are not changed.
+
+        With ``shards_per_group=0``, new groups again have as many shards as the nodes and their weights need.
+        """
         outcome = self.execute(
             commands.AlterPolicy(
                 database=database,
@@ -151,6 +161,7 @@ class CommandMethods(ABC):
                 replicas=replicas,
                 group_duration=to_optional_duration(group_duration),
                 default=default,
+                shards_per_group=shards_per_group,
             ),
             timeout=timeout,
         )
@@ -267,12 +278,13 @@ class CommandMethods(ABC):
         labels: Mapping[str, str] | None = None,
         *,
         identity_hash: bytes = b"",
+        weight: float | None = None,
         timeout: float | None = None,
     ) -> Node:
         """Add a node, or return the existing one with this host. The first node initialises the cluster.
 
-        ``host``: host:port. Raises `InvalidAddress`, and `NodeExists` if the host belongs to a node with another
-        identity.
+        ``host``: host:port. ``weight``: see `set_node_weight`. Raises `InvalidAddress`, and `NodeExists` if the host
+        belongs to a node with another identity, other labels or another weight.
         """
         command = commands.AddNode(
             host=host,
@@ -280,6 +292,7 @@ class CommandMethods(ABC):
             identity_hash=identity_hash,
             cluster_id=_random_id(),
             epoch=_random_id(),
+            weight=weight,
         )
         outcome = self.execute(command, timeout=timeout)
         return _with_notices(self.snapshot().node(int(outcome.result["node_id"])), outcome)
@@ -292,16 +305,18 @@ class CommandMethods(ABC):
         *,
         node_id: int = 0,
         cluster_id: int = 0,
+        weight: float | None = None,
         operation_id: str | None = None,
         timeout: float | None = None,
     ) -> Node:
         """Let a node join with its identity, or return as the node that it was. The first one initialises the cluster.
 
         ``identity_hash``: SHA-256 of the secret in the node's data directory. ``node_id`` and ``cluster_id``: what the
-        node remembers of an earlier join; 0 if it has never joined. Raises `NodeIdentityRefused`, `NodeRemoved`,
-        `WrongCluster`, and `NodeExists` if the host belongs to a node with another identity.
+        node remembers of an earlier join; 0 if it has never joined. ``weight``: applied if it differs from that of the
+        last join. Raises `NodeIdentityRefused`, `NodeRemoved`, `WrongCluster`, and `NodeExists` if the host belongs to
+        a node with another identity.
         """
-        command = join_command(host, identity_hash, labels, node_id=node_id, cluster_id=cluster_id)
+        command = join_command(host, identity_hash, labels, node_id=node_id, cluster_id=cluster_id, weight=weight)
         outcome = self.execute(command, timeout=timeout, operation_id=operation_id)
         return _with_notices(self.snapshot().node(int(outcome.result["node_id"])), outcome)
 
@@ -337,6 +352,15 @@ class CommandMethods(ABC):
         outcome = self.execute(
             commands.LabelNode(node_id=node_id, labels=dict(labels or {}), without=tuple(without)), timeout=timeout
         )
+        return _with_notices(self.snapshot().node(node_id), outcome)
+
+    def set_node_weight(self, node: int | str, weight: float, *, timeout: float | None = None) -> Node:
+        """Set the weight of a node, from 0.01 to 10,000. Its share of the shards is in proportion to that.
+
+        Every node has 1 by default. No shard moves until a plan moves it. Raises `NodeNotFound`, `InvalidInput`.
+        """
+        node_id = self.snapshot().node(node).id
+        outcome = self.execute(commands.SetNodeWeight(node_id=node_id, weight=weight), timeout=timeout)
         return _with_notices(self.snapshot().node(node_id), outcome)
 
     def drain_node(self, node: int | str, reason: str = "", *, timeout: float | None = None) -> Node:
@@ -619,7 +643,13 @@ def proposal_command(
 
 
 def join_command(
-    host: str, identity_hash: bytes, labels: Mapping[str, str] | None = None, *, node_id: int = 0, cluster_id: int = 0
+    host: str,
+    identity_hash: bytes,
+    labels: Mapping[str, str] | None = None,
+    *,
+    node_id: int = 0,
+    cluster_id: int = 0,
+    weight: float | None = None,
 ) -> commands.JoinNode:
     """The command with which a node joins. For the arguments see `CommandMethods.join_node`."""
     return commands.JoinNode(
@@ -630,6 +660,7 @@ def join_command(
         expected_cluster_id=cluster_id,
         cluster_id=_random_id(),
         epoch=_random_id(),
+        weight=weight,
     )
 
 

@@ -29,10 +29,14 @@ Then use them in a test::
   one.
 
 Both stores start with an initialised cluster without nodes.
+
+The plugin sets ``ETCDMETA_DISK_REPORT`` to ``off``, unless it is set. So the agents of a test do not report the disk of
+the machine, and the test does the same on one that is nearly full.
 """
 
 from __future__ import annotations
 
+import os
 import random
 import secrets
 from collections.abc import Callable, Iterator
@@ -41,6 +45,7 @@ from functools import partial
 
 import pytest
 
+from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE
 from etcdmeta.embedded import Binaries, Cluster, EtcdNotInstalled, find_binaries
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.proxy import Proxy
@@ -65,6 +70,13 @@ def pytest_report_header() -> str:
     except EtcdNotInstalled as error:
         return str(error)  # tests that do not need etcd can still run
     return f"etcd {binaries.version_text} from {binaries.etcd.parent}"
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _etcdmeta_no_disk_reports() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(DISK_REPORT_VARIABLE, os.environ.get(DISK_REPORT_VARIABLE) or "off")
+        yield
 
 
 @pytest.fixture(scope="session")

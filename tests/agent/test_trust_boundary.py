@@ -166,6 +166,19 @@ def test_a_client_cannot_declare_other_nodes_live(
     assert store.counters() == before, "the attacks have not disturbed the followers"
 
 
+def test_a_join_with_a_weight_needs_the_right_to_join(agent: SecureAgent) -> None:
+    def join(name: str) -> pb.JoinResponse:
+        secret = secrets.token_bytes(SECRET_BYTES)
+        request = pb.JoinRequest(host=f"{name}:8088", secret=secret, operation_id=new_operation_id(), weight=2.5)
+        return agent_pb2_grpc.MetadataStub(agent.connect(name)).JoinWithWeight(request, timeout=SECONDS)
+
+    error, _ = expect_error(lambda: join("dashboard.example"))
+    assert isinstance(error, PermissionDenied)
+    join("node-1.db.example")
+    nodes = agent.serving.store.read_consistent().nodes()
+    assert [(node.host, node.weight) for node in nodes] == [("node-1.db.example:8088", 2.5)]
+
+
 def test_a_node_proves_its_identity_with_its_secret(agents: Agents, nodes: tuple[Node, Node]) -> None:
     attacker, victim = nodes
     stolen = pb.NodeIdentity(node_id=victim.id, secret=attacker.identity.secret)

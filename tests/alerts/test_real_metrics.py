@@ -12,6 +12,7 @@ from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.report import compaction
 from tests.agent import certs
+from tests.agent.disks import BLOCK, SIZE, Disk
 from tests.agent.http_client import ask
 from tests.alerts.promtool import RULES, RULES_FILE, assert_alerts, scrape
 
@@ -37,6 +38,29 @@ def test_series_do_not_grow_with_shards_and_old_data_counts_no_troubles(etcd_sto
     assert_alerts(store, ["EtcdmetaShardsUnavailable", "EtcdmetaCopyFailed"])
     monkeypatch.setattr("etcdmeta.agent.metrics.MAX_CACHE_AGE_SECONDS", -1)
     assert not {"troubled_shards", "nodes_down", "held", "plans"} & set(values(store))
+
+
+@pytest.mark.parametrize(
+    ("used", "alerts"), [(850, []), (860, ["EtcdmetaDiskFilling"]), (910, ["EtcdmetaDiskNearlyFull"]), (None, [])]
+)
+def test_a_disk_that_fills(etcd_cluster, etcd_store, tmp_path, monkeypatch, used, alerts):
+    monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")
+    monkeypatch.setattr("etcdmeta.agent.agent.FIRST_LOOK_TIMEOUT_SECONDS", 60)
+    disk = Disk(tmp_path / "shards", monkeypatch)
+    if used is None:
+        disk.folder.rmdir()
+    disk.used = used
+    place = {"endpoints": etcd_cluster.endpoints, "cluster": etcd_store.cluster_name, "metrics_listen": "127.0.0.1:0"}
+    config = AgentConfig(tmp_path / "agent", "db-1:8088", "127.0.0.1:0", disk=disk.folder, weight=2, ttl=60, **place)
+    with Agent(config) as agent:
+        for store in (etcd_store, agent.store):
+            store.wait_for(lambda snapshot: snapshot.is_live(1), 60)
+        families = text_string_to_metric_families(ask(agent.metrics_port, "GET /metrics").text)
+        own = {s.name: s.value for family in families for s in family.samples if s.labels == {"node": "1"}}
+        assert own["etcdmeta_node_weight"] == 2
+        sizes = [own.get(f"etcdmeta_disk_{name}_bytes") for name in ("used", "size", "database")]
+        assert sizes == ([None] * 3 if used is None else [used * BLOCK, SIZE * BLOCK, 0])
+        assert_alerts(etcd_store, alerts, minutes=11)
 
 
 def test_overdue_retention_and_read_only(etcd_store):

@@ -14,6 +14,7 @@ SLOW = "command_seconds_bucket outcome=done le=1: 0+{}x30; " + "; ".join(
 )
 LEADER = "epoch_generation instance=b epoch=1: 1000+60x30"
 EXPIRY = "certificate_expiry_timestamp_seconds setting=cert"
+DISK = "disk_size_bytes node=2: 10000; disk_used_bytes node=2"
 GONE = "up: 1 1 0x30; node_id: 2 2 stale"
 
 
@@ -91,6 +92,30 @@ CASES = {
     "StorageHangs": (4, *returning("storage_hangs node=2")),
     "NodeBusy": (12, ["busy_answers_total: 0+5x12"], ["busy_answers_total: 0 50 99x10"]),
     "DiskFull": (4, *returning("disk_full node=2")),
+    "DiskNearlyFull": (
+        10,
+        [
+            "disk_watermarks node=2: 2; disk_full node=3: 1",
+            "disk_watermarks node=2: 2 1 2 1 2 1 2 1 2 1 2",
+        ],
+        [
+            "disk_watermarks node=2: 1",
+            "disk_watermarks node=2: 2 1x9",
+            "disk_watermarks node=2: 2; disk_full node=2: 1",
+        ],
+    ),
+    "DiskFilling": (
+        72,
+        ["disk_watermarks node=2: 1; disk_watermarks node=3: 2", f"{DISK}: 6000+6x72"],
+        [
+            "disk_watermarks node=2: 1x4 stale",
+            "disk_watermarks node=2: 1; disk_full node=2: 1",
+            f"{DISK}: 9001+6x72; disk_watermarks node=2: 2",
+            f"{DISK}: 6000+4x72",  # it has room for 15 hours
+            f"{DISK}: 1000+20x72",  # a new node that gets its shards
+            f"{DISK}: _x30 6000+20x42",  # too few samples
+        ],
+    ),
     "ShardsUnavailable": lasting("shards health=unavailable", 1, "shards health=degraded: 9"),
     "ShardsDegraded": lasting("troubled_shards trouble=too-few-copies", 30),
     "TooFewNodes": lasting("troubled_shards trouble=too-few-nodes", 30),
@@ -163,6 +188,22 @@ def test_alerts_fire_when_they_should_and_only_then():
             job, alert = f"{name}-{number}-", f"Etcdmeta{name}"
             series |= parse(case, minutes, job)
             expectations.append(expect(job, minutes, [alert] * (case in fires), alert))
+    evaluate(series, expectations)
+
+
+def test_a_disk_has_one_alert_however_many_agents_report_it():
+    cases = {
+        "low-": "disk_watermarks node=2: 1; disk_watermarks node=2 instance=b: 1",
+        "low-and-fast-": f"disk_watermarks node=2: 1; disk_watermarks node=2 instance=b: 1; {DISK}: 8501+5x72",
+        "high-": f"disk_watermarks node=2: 2; disk_watermarks node=2 instance=b: 2; {DISK}: 9001+5x72",
+        "one-agent-lags-": "disk_watermarks node=2: 2; disk_watermarks node=2 instance=b: 1",
+        "full-": "disk_watermarks node=2: 2; disk_full node=2: 1; disk_full node=2 instance=b: 1",
+    }
+    series, expectations = {}, []
+    for job, case in cases.items():
+        series |= parse(case, 72, job)
+        alerts = f'count(ALERTS{{job="{job}prod", alertname=~"EtcdmetaDisk.*"}})'
+        expectations.append({"expr": alerts, "eval_time": "72m", "exp_samples": [{"labels": "{}", "value": 1}]})
     evaluate(series, expectations)
 
 

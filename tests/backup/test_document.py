@@ -82,6 +82,43 @@ def test_only_a_damaged_owner_has_the_keys_of_damage(content: bytes) -> None:
     assert json.loads(write_document(metadata))["databases"] == document["databases"]
 
 
+def test_only_weights_and_shard_counts_that_are_set_have_keys(content: bytes) -> None:
+    assert not any(key in content for key in (b'"weight"', b'"agentWeight"', b'"shardsPerGroup"'))
+    document = json.loads(content)
+    document["nodes"][0] |= {"weight": 1.05, "agentWeight": 1}
+    document["nodes"][1] |= {"labels": {"weight": "1.0", "agentWeight": "null"}}
+    document["databases"][0]["policies"][0] |= {"shardsPerGroup": 10}
+    metadata, unknown_keys = read_document(json.dumps(document).encode())
+    node, policy = metadata.snapshot.node(1), metadata.snapshot.databases()[0].policies()[0]
+    assert (node.weight, node.agent_weight, policy.shards_per_group, unknown_keys) == (1.05, 1, 10, [])
+    again = json.loads(write_document(metadata))
+    assert (again["nodes"], again["databases"]) == (document["nodes"], document["databases"])
+
+
+@pytest.mark.parametrize(
+    ("path", "values"),
+    [
+        ("nodes.0.weight", (0, -1, 10_001, True, "heavy", "nan", None)),
+        ("nodes.0.agentWeight", (0, True)),
+        ("databases.0.policies.0.shardsPerGroup", (-1, 1001, 1.5, True, "auto")),
+    ],
+)
+def test_invalid_weights_and_shard_counts(content: bytes, path: str, values: tuple[Any, ...]) -> None:
+    for value in values:
+        document = json.loads(content)
+        change(document, path, value)
+        with pytest.raises(InvalidInput, match=rf"\[0\]\.{path.rpartition('.')[2]}: "):
+            read_document(json.dumps(document).encode())
+
+
+def test_numbers_of_another_program_are_exported_as_they_take_effect() -> None:
+    node = Node(id=1, host="h:1", weight=float("inf"), agent_weight=float("nan"))
+    cluster = ClusterRecord(cluster_id=1, epoch=1)
+    records = [KeyValue(keys.CLUSTER, encode_record(cluster)), KeyValue(keys.node(1), encode_record(node))]
+    again = read_document(write_document(load_metadata(records)))[0].snapshot.node(1)
+    assert (again.weight, again.agent_weight) == (10_000, None)
+
+
 NAMES = st.binary(min_size=1, max_size=8).map(lambda raw: raw.decode("utf-8", "surrogateescape")) | st.text(
     st.characters(exclude_categories=["Cs"]), min_size=1, max_size=6
 )

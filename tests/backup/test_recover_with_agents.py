@@ -130,3 +130,15 @@ def test_the_agents_bring_back_what_a_snapshot_of_etcd_lacks(site, tmp_path):
     assert store.create_shard_group("metrics", "autogen", at=NOW + 7 * DAY).id > lost.id + ID_MARGIN
     assert len(site.incident_files(1)) == 1
     site.cli("cluster", "recover", *site.incident_files(1), "--yes", code=4)
+
+
+def test_weights_and_shards_per_group_come_back_from_the_agents(site):
+    store = site.start_agent(2, weight=2).store
+    store.set_node_weight(2, 3)
+    store.alter_policy("metrics", "autogen", shards_per_group=6)
+    site.agents[1].store.read_consistent()
+    site.etcd.wipe()
+    site.cli("cluster", "recover", "--agent", site.agents[1].address, "--yes")
+    snapshot = store.read_consistent()
+    node = snapshot.node(2)
+    assert (node.weight, node.agent_weight, snapshot.policy("metrics").shards_per_group) == (3, 2, 6)

@@ -154,7 +154,7 @@ def all_tables(snapshot: Snapshot) -> dict[str, Any]:
             d: (database.info, database.names, database.queries, database.grants, policies(database.policies))
             for d, database in tables.databases.items()
         },
-        "owners": {node: count for node, count in snapshot.owner_counts().items() if count},
+        "owners": (snapshot.owner_counts(), dict(snapshot.owner_counts_by_policy().items())),
         "visible": [(g.id, g.start) for g in snapshot.groups(include_deleted=True)],
     }
 

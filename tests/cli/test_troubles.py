@@ -23,11 +23,13 @@ from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import NodeExists
 from etcdmeta.model import health
+from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.report.changes import describe_change
 from etcdmeta.services.copying import Copying, CopyJob, ShardTransfer
 from etcdmeta.store import SystemClock
 from etcdmeta.testing.plugin import ClusterFactory
+from tests.agent.disks import Disk
 from tests.alerts import promtool
 from tests.cli.conftest import Cli, CliResult
 from tests.docs.test_pages import find_table, page
@@ -344,6 +346,40 @@ def test_storage_problem(site: Site, kind: StorageProblemKind, row: str, words: 
     site.agents[2].clear_storage_problem(kind)
     site.store.wait_for(lambda snapshot: not snapshot.storage_problem(2), TIMEOUT)
     site.check_healthy()
+
+
+@pytest.mark.long
+def test_disk_above_the_high_watermark(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")
+    monkeypatch.setattr("etcdmeta.agent.disk_monitor.LOOK_EVERY_SECONDS", 0.02)
+    disk = Disk(site.folder / "shards", monkeypatch)
+    disk.used = 0
+    disk.write("all shards", 500)
+    site.start(2, disk=disk.folder)  # becomes node 1
+    site.create(nodes=1, replicas=1)
+    for week in range(1, 5):
+        site.store.create_shard_group("metrics", "autogen", at=week * 7 * 86_400 * 10**9)
+    disk.used = 925
+    site.store.wait_for(lambda snapshot: level_of(snapshot.disk_usage(1)) is DiskLevel.ABOVE_HIGH, TIMEOUT)
+
+    assert site.check_row("A node's disk is above the high watermark", node=1).code == 0
+    check = site.run("etcdmeta check")
+    assert (check.code, "n1 (93 %)" in check.out, "`etcdmeta plan rebalance`" in check.out) == (1, True, True)
+    assert site.run("etcdmeta health -o json").json["summary"]["nodes"]["aboveHighWatermark"] == ["1"]
+    site.follow(site.screens["health"], "plan rebalance")
+    applied = site.follow(site.run("etcdmeta health"), "plan apply")
+    assert "the moves free no space on n1 (93 %)" in applied.messages
+    assert "etcdmeta cluster delete-files 1" in applied.messages
+
+    for command in ("health", "node show 1"):
+        steps = site.run(f"etcdmeta {command}").out.partition("Next:")[2]
+        assert re.findall(r"etcdmeta ([^#\n]*\w)", steps) == ["cluster delete-files 1"]
+    second = site.run("etcdmeta plan rebalance")
+    assert ("nothing to move" in second.out, "cluster delete-files 1" in second.messages) == (True, True)
+    assert "cluster delete-files 1" in site.run("etcdmeta plan rebalance -o json").json["warnings"][0]
+    disk.used = 600
+    site.store.wait_for(lambda snapshot: level_of(snapshot.disk_usage(1)) is DiskLevel.BELOW_LOW, TIMEOUT)
+    assert site.run("etcdmeta health").code == 0
 
 
 def test_catching_up(site: Site) -> None:

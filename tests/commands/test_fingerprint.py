@@ -26,7 +26,7 @@ def sha256(text):
 def with_later_fields(command, **values):
     """The same command in a later release, where it has two more fields."""
     later = create_model(
-        "Later", __base__=type(command), weight=(int, 1), tags=(dict[str, str], Field(default_factory=dict))
+        "Later", __base__=type(command), priority=(int, 1), tags=(dict[str, str], Field(default_factory=dict))
     )
     return later(**dict(command), **values)
 
@@ -43,7 +43,7 @@ def with_later_fields(command, **values):
 def test_the_fingerprint_of_a_release_is_recognised(command, text):
     assert command.has_fingerprint(sha256(text))
     assert with_later_fields(command).has_fingerprint(sha256(text))
-    assert not with_later_fields(command, weight=2).has_fingerprint(sha256(text))
+    assert not with_later_fields(command, priority=2).has_fingerprint(sha256(text))
 
 
 @pytest.mark.parametrize("change", [{"group_ids": (7,)}, {"most": 4}, {"database": "d"}])
@@ -70,4 +70,4 @@ def test_a_later_release_gets_the_stored_result(meta_store):
     first = meta_store.execute(command, operation_id=operation_id)
     assert meta_store.execute(with_later_fields(command), operation_id=operation_id) == first
     with pytest.raises(errors.OperationIdReused):
-        meta_store.execute(with_later_fields(command, weight=2), operation_id=operation_id)
+        meta_store.execute(with_later_fields(command, priority=2), operation_id=operation_id)

@@ -30,7 +30,9 @@ LATER_KEY = b"state/later/0000000000000001"
 
 def fill_newest_cluster(store):
     fill_cluster(store)
-    store.join_node("member:8088", bytes(32), {"zone": "c"})
+    store.join_node("member:8088", bytes(32), {"zone": "c"}, weight=2)
+    store.set_node_weight("member:8088", 2.5)
+    store.create_database("sharded", shards_per_group=7)
     source = read_source(str(FIXTURES / "v0.9.6" / "small.bin"), None, now=NOW, timeout=1)
     source.select_databases({source.metadata.snapshot.databases()[0].name: "imported"})
     run_import(store, ImportRequest(source.name, source.digest, source.metadata, {}))
@@ -90,11 +92,13 @@ def _list_leftovers(store):
 
 
 def _write_directly(store):
-    """Writes what only a recovery, a plan with five failed copies, or a later release would leave."""
+    """Writes what only a recovery, a plan with five failed copies, a full disk, or a later release would leave."""
     snapshot = store.snapshot()
+    plan = snapshot.plans()[-1]
     records = {
         keys.CLUSTER: encode_record(snapshot.cluster.model_copy(update={"ledger_lost_at": 1})),
         keys.node(2): encode_record(snapshot.node(2).model_copy(update={"copies_failed_at": NOW})),
+        keys.plan(plan.id): encode_record(plan.model_copy(update={"relieved": {2: 10**9}})),
         keys.GENERATION: encode_generation(1, []),
         LATER_KEY: b"from a later release",
     }

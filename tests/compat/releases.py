@@ -359,6 +359,7 @@ def test_its_writes_keep_the_new_records_and_fields(old, new, newest):
     lines = ["cluster read-only on --yes", "cluster read-only off --yes"]
     for node in snapshot.nodes():
         lines += [f"node label n{node.id} rack=7", f"node label n{node.id} rack-"]
+    lines += ["rp alter sharded.autogen --replicas 2", "rp alter sharded.autogen --replicas 1"]
     old.run(*lines)
     assert find_lost(before, lasting_records(new)) == []
     assert newest.read_consistent().cluster.stored == snapshot.cluster.stored
@@ -454,6 +455,50 @@ def test_its_agent_passes_a_storage_problem_on(old, new):
             assert [node["condition"] for node in nodes.json["items"]] == ["live", "live"]
 
 
+def test_its_agent_and_commands_keep_a_weight(old, new):
+    with new.agent("db-1", "--weight", "2"):
+        new.run("node weight n1 3", "node join db-2:8088", "db create d --shards-per-group 5")
+    with old.agent("db-1", "--label", "zone=a"):
+        old.run("db create d", "node drain n1 --yes", "node undrain n1 --abort --yes")
+    with new.agent("db-1", "--weight", "2"), MetaStore.open(new.endpoints, cluster=new.cluster) as store:
+        node, policy = store.snapshot().node(1), store.snapshot().policy("d")
+        assert (node.weight, node.agent_weight, node.labels, policy.shards_per_group) == (3, 2, {"zone": "a"}, 5)
+
+
+def test_its_agent_never_drops_a_weight_silently(old, new):
+    with old.agent("db-1") as older, MetaStore.open(new.endpoints, cluster=new.cluster) as store:
+        join = "--join", older.address
+        with new.agent("db-2", *join, "--weight", "2", ready=False) as refused:
+            assert refused.process.wait(SECONDS) != 0
+            assert "cannot set the weight 2 of db-2:8088" in refused.log.read_text()
+        assert len(store.read_consistent().nodes()) == 1
+
+        with new.agent("db-2", *join):
+            pass
+        with new.agent("db-2", *join, "--weight", "2"):  # a member returns, and then reaches etcd itself
+            assert store.read_consistent().node(2).weight == 2
+        with new.agent("db-2", *join, "--weight", "4", "--delegate") as member:
+            member.wait_until(lambda: "cannot set the weight 4 of db-2:8088" in member.log.read_text())
+            assert store.read_consistent().node(2).weight == 2
+
+        client = replace(new, endpoints=(f"agent://{older.address}",))
+        lines = "node weight n2 3", "node join db-3:8088 --weight 3", "db create d --shards-per-group 3"
+        for result in client.run(*lines, check=False):
+            assert result.code != 0
+            assert re.search(r"caller (is )?newer than the agent", result.err)
+
+
+def test_it_names_the_weights_in_a_document(release, old, new):
+    """Without these settings, the document has no key that the release does not know."""
+    new.run("node join db-1:8088", "db create d", "export plain.json")
+    new.run("node weight n1 2", "rp alter d.autogen --shards-per-group 3", "export weights.json")
+    lines = (f"import {name}.json --yes --cluster {new.cluster}-{name}" for name in ("plain", "weights"))
+    plain, weights = old.run(*lines, check=False)
+    assert (plain.code, weights.code) == (0, 2 if release == "7e1ce21" else 0)
+    assert not re.search(r"weight|shardsPerGroup", plain.err + str(plain.json["items"]), re.IGNORECASE)
+    assert "nodes[0].weight" in weights.out + weights.err
+
+
 def test_old_agents_that_delegate(release, old, new):
     with new.agent("db-1") as newer, old.agent("db-2", "--join", newer.address, "--delegate", ready=False) as older:
         expected = "upgrade delegating agents first" if release == "7e1ce21" else "node 2 is live"
@@ -526,3 +571,9 @@ def test_reference_nodes_side_by_side(old, new):
         older.wait_until_ready()
         cluster.write(older, make_lines(range(5), "back"))
         cluster.check_reads([older])
+
+
+@pytest.mark.parametrize("release", ["db753f9"], indirect=True)
+def test_clusters_without_weights_are_placed_as_by_the_last_release(old, new):
+    script = (ROOT / "tests/compat/placements.py").read_text()
+    assert json.loads(new.python("-c", script)) == json.loads(old.python("-c", script))

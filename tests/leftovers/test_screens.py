@@ -47,7 +47,22 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
     assert "asked node 1 to delete its leftover files of 3 shards" in result.out
     site.disks[1].wait_for()
     site.wait_listed()
-    assert "no node lists leftover files" in site.run("cluster", "files").err
+    result = site.run("cluster", "files")
+    assert result.out.split() == ["NODE", "LEFTOVER", "DB.POLICY", "SHARDS", "DELETION"]
+    assert result.err.strip() == "no node lists leftover files"
+
+
+def test_files_that_wait_for_an_owner_that_is_down_lead_to_its_start_not_to_their_loss(site):
+    site.move(1)
+    owners = [owner.node_id for owner in site.store.read_consistent().shard(1).owners]
+    report_live(site.world, site.store, *owners)
+    for node_id in owners:
+        delete_liveness(site.world, node_id)
+    site.report(1, 1, delete_at=NOW, problem=f"node {owners[0]} is down")
+    site.report(1, 1, 90, delete_at=NOW)
+    screen = " ".join(site.run("cluster", "files").out.split())
+    assert screen.index("start its agent there") < screen.index("to free the space now")
+    assert "--discard" not in screen
 
 
 @pytest.mark.long

@@ -1,16 +1,20 @@
 """The evaluation by patterns of owners gives what evaluating every single shard gives, also after commits."""
 
 from collections import Counter
+from itertools import permutations
 
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from etcdmeta.cache.builder import apply_revision
 from etcdmeta.model.advice import advise_on_shards
+from etcdmeta.model.entities import Liveness, Node, StorageProblem, StorageProblemKind
 from etcdmeta.model.health import ShardStatusBuilder, summarise_health, worst_first
-from etcdmeta.model.shard_statuses import evaluate_statuses
+from etcdmeta.model.shard_statuses import evaluate_node_shards, evaluate_statuses
 from etcdmeta.records import codec, keys
 from etcdmeta.records.transaction import DELETE_EVENT, PUT_EVENT, Event, KeyValue
+from etcdmeta.report.shard_overview import find_problems
+from etcdmeta.report.troubles import count_shard_troubles
 from tests.report.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner
 from tests.sizes import examples
 
@@ -99,7 +103,79 @@ def test_patterns_give_the_plain_result(random, deleted, part):
         assert list(fast.count_by_policy().items()) == list(Counter((s.database, s.policy) for s in plain).items())
         assert summarise_health(fast, builder.availability) == summarise_health(plain, builder.availability)
         assert advise_on_shards(snapshot, fast, NOW) == advise_on_shards(snapshot, plain, NOW)
-        assert snapshot.shard_index().count_owners() == {n: k for n, k in snapshot.owner_counts().items() if k}
+        assert snapshot.owner_counts() == Counter(o.node_id for s in plain if not s.is_deleted for o in s.owners)
+
+
+def scattered_cluster(random):
+    """Nearly all owners are active, on any nodes. Each node may be special in one way."""
+    cluster, node_ids = ClusterBuilder(), range(1, random.choice([5, 9]))
+    zones = random.choice([[""], ["a", "b"], ["a", "a", "b", "c", ""]])
+    for node in node_ids:
+        live = random.choice([True] * 4 + [False, None, None])
+        record = Node(
+            id=node,
+            host=f"h{node}:1",
+            labels={"zone": zone} if (zone := random.choice(zones)) else {},
+            state=random.choice(["joined"] * 8 + ["draining", "removed"]),
+            reports_liveness=live is not None,
+            down_since=random.choice([0, NOW - node * DAY]),
+            maintenance_until=random.choice([0, 0, NOW + DAY]),
+        )
+        cluster.put(keys.node(node), record)
+        if live:
+            kinds = random.choice([[]] * 8 + [["full"], ["hangs"]])
+            problems = tuple(StorageProblem(kind=StorageProblemKind(kind), since=NOW - DAY) for kind in kinds)
+            cluster.put(keys.liveness(node), Liveness(node_id=node, instance=1, since=1, storage_problems=problems))
+    for path in POLICIES:
+        cluster.policy(*path, replicas=random.choice([2, 3, 3, 5]))
+
+    def some_owners():
+        nodes = random.sample(node_ids, random.choice([1, 2, 3, 3, 3, 4]))
+        statuses = random.choices(["active", "failed", "leaving"], [60, 1, 1], k=len(nodes))
+        return [owner(node, status, since=random.randrange(9)) for node, status in zip(nodes, statuses, strict=True)]
+
+    for group in range(1, 10):
+        shards = {shard: some_owners() for shard in range(10 * group, 10 * group + 10)}
+        cluster.group(group, POLICIES[group % 3], NOW - group // 3 * WEEK, shards)
+    return cluster.snapshot()
+
+
+@settings(max_examples=examples(30), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.randoms(use_true_random=True), st.slices(90))
+def test_kinds_give_the_plain_result_for_scattered_owners(random, part):
+    snapshot = scattered_cluster(random)
+    builder = ShardStatusBuilder.of(snapshot, NOW)
+    plain, fast = evaluate_each(snapshot, builder, False), evaluate_statuses(snapshot, builder)
+    assert (list(fast), fast[part]) == (plain, plain[part])
+    assert list(map(without_past, fast.outlines())) == list(map(without_past, plain))
+    assert summarise_health(fast, builder.availability) == summarise_health(plain, builder.availability)
+    assert advise_on_shards(snapshot, fast, NOW) == advise_on_shards(snapshot, plain, NOW)
+    assert count_shard_troubles(snapshot, fast, NOW) == count_shard_troubles(snapshot, plain, NOW)
+    assert repr(find_problems(fast)) == repr(find_problems(plain))
+
+    def pattern(status):
+        return status.wanted, *((o.node_id, o.status) for o in status.owners)
+
+    def is_on_node(status):
+        return any(o.node_id == 2 for o in status.owners)
+
+    assert [(pattern(first), size) for first, size in fast.counted()] == list(Counter(map(pattern, plain)).items())
+    assert all(first in plain for first, _ in fast.counted())
+    on_node = list(filter(is_on_node, plain))
+    assert list(fast.where(is_on_node)) == on_node
+    assert list(evaluate_node_shards(snapshot, 2, NOW).of_kind(is_on_node)) == on_node
+
+
+def test_scattered_owners_on_ordinary_nodes_are_evaluated_once():
+    cluster = ClusterBuilder()
+    for node in range(1, 7):
+        cluster.node(node, live=node != 6)
+    cluster.policy(*POLICIES[0])
+    pairs = permutations(range(1, 7), 2)
+    cluster.group(1, POLICIES[0], NOW, {shard: [owner(a), owner(b)] for shard, (a, b) in enumerate(pairs, 1)})
+    snapshot = cluster.snapshot()
+    kinds = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, NOW)).kinds()
+    assert [(first.health, size) for first, size in kinds] == [("degraded", 5), ("degraded", 5), ("ok", 20)]
 
 
 def test_after_a_commit_the_work_does_not_depend_on_the_number_of_groups(monkeypatch):
@@ -130,6 +206,10 @@ def test_index_follows_a_commit_that_changes_most_groups():
             cluster.group(group, POLICIES[0], group * WEEK, {group: [owner(node)]})
         return cluster.snapshot()
 
+    def count_patterns(snapshot):
+        (patterns,) = snapshot.shard_index().sections.values()
+        return {pattern: len(refs) for pattern, refs in patterns.items()}
+
     before = on_node(1)
-    assert before.shard_index().count_owners() == {1: 1200}
-    assert commit_groups(before, on_node(2), range(1, 1101)).shard_index().count_owners() == {1: 100, 2: 1100}
+    assert count_patterns(before) == {(1,): 1200}
+    assert count_patterns(commit_groups(before, on_node(2), range(1, 1101))) == {(1,): 100, (2,): 1100}

@@ -334,6 +334,17 @@ def test_owner_counts(builder: SnapshotBuilder) -> None:
     assert snapshot.owner_counts() == {1: 2, 2: 4, 3: 5}, "the older snapshot is unchanged"
 
 
+@pytest.mark.parametrize("key", [keys.policy_info(1, 1), keys.database_info(1)])
+def test_owners_count_only_while_their_policy_exists(builder: SnapshotBuilder, key: bytes) -> None:
+    snapshot, value = builder.build(), builder.kvs[key].value
+    assert snapshot.owner_counts_by_policy() == {(1, 1): {1: 2, 2: 4, 3: 5}}
+    dropped, _ = apply_events(snapshot, builder.delete(key))
+    assert dropped.cached_owner_counts == {} == builder.build().owner_counts()
+    assert dropped.owner_counts_by_policy() == {}
+    back, _ = apply_events(dropped, builder.put(key, value))
+    assert back.cached_owner_counts == {1: 2, 2: 4, 3: 5}
+
+
 def test_progress(builder: SnapshotBuilder) -> None:
     record = CopyProgress(database_id=1, policy_id=1, shard_id=40, node_id=3, attempt=2, bytes_done=7)
     builder.put(keys.progress(1, 1, 40, 3), record)

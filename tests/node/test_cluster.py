@@ -17,7 +17,8 @@ import pytest
 from aiohttp import web
 
 from etcdmeta import errors
-from etcdmeta.node import DataPoint, Row, writing
+from etcdmeta.node import DataPoint, KeyedPoint, Row, writing
+from etcdmeta.node.rows import FIRST_KEY
 from tests.node.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, Site, make_points, times
 from tests.store.worlds import wait_until
 
@@ -102,6 +103,23 @@ def test_threads_write_through_all_nodes_and_each_node_reads_everything(site):
     for node in site.nodes:
         assert list(node.read(database)) == expected
         assert list(node.read(database, NOW + 7, NOW + HOUR + 1)) == expected[7 * 12 : 9 * 12]
+
+
+def test_point_with_its_key_replaces_the_one_with_its_tags(site):
+    database = site.create_database(replicas=1)
+    first, second, _ = site.nodes
+    hosts = range(9)
+    first.write(database, [DataPoint(NOW, "cpu", {"z": "1", "host": f"{n}"}, {"a": "old"}, 1) for n in hosts])
+    keyed = [KeyedPoint(NOW, f"cpu,host={n},z=1", {"a": "new"}, 2) for n in hosts]
+    asyncio.run(second.write_async(database, keyed, timeout=TIMEOUT))
+    assert list(first.read(database)) == [Row(NOW, point.series, "a", 2, "new") for point in keyed]
+    route = site.store.read_consistent().route
+    shards = [route(database, "", NOW, series=point.series).shard for point in keyed]
+    assert len({shard.id for shard in shards}) == 3
+    for point, shard in zip(keyed, shards, strict=True):
+        (owner,) = (node for node in site.nodes if node.node_id == shard.owners[0].node_id)
+        rows = owner.storage.scan(shard.id, FIRST_KEY, NOW + 1, len(hosts))
+        assert (point.series, "new") in [(row.series, row.value) for row in rows]
 
 
 def test_foreign_event_loop(site):

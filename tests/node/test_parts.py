@@ -10,9 +10,9 @@ from aiohttp import StreamReader
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from etcdmeta import errors
+from etcdmeta import errors, point_hash
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import DataPoint, Row, wire, writing
+from etcdmeta.node import DataPoint, KeyedPoint, Row, wire, writing
 from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.reading import merge_streams
 from etcdmeta.node.rows import compute_checksum
@@ -125,6 +125,9 @@ def test_error_of_another_program(body, text):
     "point",
     [
         tuple(POINT),
+        *(KeyedPoint(NOW, series, {"load": "1"}) for series in ("", b"cpu", None, 7, "cpu,b=1,a=2", "c pu", "\udc80")),
+        KeyedPoint(NOW, "cpu", {}),
+        KeyedPoint(MAX_TIME, "cpu", {"load": "1"}),
         POINT._replace(measurement=""),
         POINT._replace(measurement=b"cpu"),
         POINT._replace(tags=None),
@@ -148,6 +151,14 @@ def test_invalid_points_are_refused(point, monkeypatch):
     extremes = [POINT._replace(time=MIN_TIME, version=-(2**63)), POINT._replace(time=MAX_TIME - 1, version=2**63 - 1)]
     with pytest.raises(errors.PointsRefused, match="point 3 "):
         writing.make_batches([*extremes, point], 0)
+
+
+def test_point_with_its_key_has_the_same_rows_and_hash():
+    tagged = DataPoint(NOW, "c pu", {"z": "ü", "a": "1,2"}, {"load": "1"}, version=3)
+    keyed = KeyedPoint(NOW, r"c\ pu,a=1\,2,z=ü", {"load": "1"}, version=3)
+    ((part,),) = writing.make_batches([keyed], 0)
+    assert writing.make_batches([tagged], 0) == [[part]]
+    assert part.series_hash == point_hash(tagged.measurement, tagged.tags)
 
 
 @settings(max_examples=examples(100))

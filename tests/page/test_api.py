@@ -41,12 +41,12 @@ def test_documents_have_the_items_of_the_command_line(
     for node in nodes.values():  # their reports would change the items
         node.stop(SECONDS)
     agent.store.wait_for(lambda snapshot: not any(map(snapshot.is_live, nodes)))
-    assert len(DOCUMENTED) == 8
+    assert len(DOCUMENTED) == 9
     for path, command in DOCUMENTED:
         with request(agent, path) as response:
             document = json.load(response)
         jsonschema.validate(document, json.loads((ROOT / f"schemas/json/{document['kind']}.json").read_text()))
-        assert document["items"], path
+        assert bool(document["items"]) == (path != "/api/v1/disks"), path
         if command:
             flags = f"--endpoints {agent.client_endpoints} --cluster {agent.config.cluster}"
             printed = json.loads(run(agent, f"{command} -o json {flags}"))
@@ -114,3 +114,24 @@ def test_viewers_share_one_evaluation_that_does_not_block_the_agent(
         assert not any(next_event(stream, "nodes")["items"] for stream in streams)
         etcd_store.add_node("db-1:8088")
         assert all(next_event(stream, "nodes")["items"] for stream in streams)
+
+
+def test_the_summary_does_not_wait_for_the_planning_of_a_rebalance(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_planning, may_end = threading.Event(), threading.Event()
+
+    def plan(*_: Any) -> list[Any]:
+        is_planning.set()
+        may_end.wait(SECONDS)
+        return []
+
+    monkeypatch.setattr(documents, "advise_on_watermarks", plan)
+    agent = serve()
+    agent.store.add_node("db-1:8088")
+    assert (status(agent, "/api/v1/summary"), is_planning.is_set()) == (200, False)
+    with request(agent, "/api/v1/events") as stream:
+        assert is_planning.wait(SECONDS)
+        assert next_event(stream, "summary")["summary"]["verdict"] == "ok"
+        may_end.set()
+        assert next_event(stream, "disks")["summary"] == {"advice": []}

@@ -18,6 +18,7 @@ from etcdmeta.services.copying import Copying, CopyJob
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.proxy import Proxy
 from etcdmeta.testing.transfers import DirectoryTransfer
+from tests.agent.disks import Disk
 from tests.docs.pages import CommandLine
 from tests.page.viewers import SECONDS, Page, create_groups, request, run
 
@@ -99,6 +100,34 @@ def test_etcd_loses_its_majority(page, serve, etcd_cluster_factory, monkeypatch)
     page.wait_for("#advice", f"Start etcd at {etcd.endpoints[1]}")
     page.check_layout("minority")
     agent.stop(SECONDS)
+
+
+@pytest.mark.long
+def test_a_disk_fills(page, serve, etcd_store, tmp_path, monkeypatch):
+    monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")
+    monkeypatch.setattr("etcdmeta.agent.disk_monitor.LOOK_EVERY_SECONDS", 0.02)
+    disk = Disk(tmp_path / "shards", monkeypatch)
+    disk.used = 0
+    disk.write("all shards", 500)
+    agent = serve(data_dir=tmp_path / "db-1", host="db-1:8088", ttl=SECONDS, disk=disk.folder, weight=2.5)
+    serve(data_dir=tmp_path / "db-2", host="db-2:8088", ttl=SECONDS)
+    etcd_store.create_database("metrics", replicas=1)
+    for week in range(6):
+        etcd_store.create_shard_group("metrics", "autogen", week * 7 * 86_400 * 10**9)
+    page.open(agent)
+    page.wait_for("#n1", "weight 2.5")
+    page.wait_for("#n2", "disk unknown")
+    disk.used = 870
+    page.wait_for("#n1", "above the low watermark")
+    page.wait_for("#advice", "Nothing to do")
+    disk.used = 925
+    page.wait_for("#n1", "disk 93")
+    page.wait_for("#verdict", "disk above the high watermark: n1 (93 %)")
+    page.wait_for("#advice", "plan rebalance")
+    page.wait_for("#advice", "cluster delete-files 1")
+    page.check_layout("disks")
+    disk.used = 500
+    page.wait_for("#advice", "Nothing to do")
 
 
 def test_database_down_and_catching_up(page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path) -> None:

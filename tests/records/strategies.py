@@ -10,6 +10,7 @@ from etcdmeta.model.entities import (
     ContinuousQuery,
     CopyProgress,
     Database,
+    DiskUsage,
     EpochStart,
     Grant,
     Import,
@@ -127,6 +128,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         undoes=ids,
         undone_by=ids,
         note=words,
+        relieved=st.dictionaries(ids, ids, max_size=2),
     ),
     Import: st.builds(
         Import,
@@ -163,6 +165,8 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         reports_liveness=st.booleans(),
         joined_at=times,
         down_since=times,
+        weight=st.just(1.0) | st.floats(allow_nan=False),
+        agent_weight=_optional(st.just(1.0) | st.floats(allow_nan=False)),
     ),
     User: st.builds(User, id=ids, name=names, admin=st.booleans()),
     Database: st.builds(Database, id=ids, name=names, default_policy_id=ids),
@@ -174,6 +178,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         replicas=u32,
         duration=durations,
         group_duration=durations,
+        shards_per_group=u32,
     ),
     ShardGroup: groups,
     ContinuousQuery: st.builds(ContinuousQuery, database_id=ids, name=names, query=names, place=u32),
@@ -245,6 +250,9 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
             st.builds(StorageProblem, kind=st.sampled_from([*StorageProblemKind, "later"]), detail=words, since=times),
             unique_by=lambda problem: problem.kind,
         ).map(tuple),
+        disk=_optional(
+            st.builds(DiskUsage, used_bytes=ids, free_bytes=ids, database_bytes=_optional(ids), revision=times)
+        ),
     ),
     CopyProgress: st.builds(
         CopyProgress,

@@ -54,13 +54,15 @@ class Machine:
         self.page = f"127.0.0.1:{http_port}"
         self.etc = site.folder / f"etc-{number}"
         self.node.shards = self.etc / "state" / "etcdmeta" / "shards"
+        self.launcher: list[str] = []
+        """A command that runs the node's, such as one that gives it a disk of its own."""
 
     def run(self, block: str) -> str:
         """Runs commands of the guide, except those that need systemd or run etcdmeta. Returns their output."""
         for old, new in {
             r"(?m)^(systemctl|etcdmeta|install .* scripts/).*": "",
             "/etc/etcdmeta|/etc/systemd/system|%d": str(self.etc),
-            "%S": str(self.etc / "state"),
+            "%S|/var/lib(?=/etcdmeta)": str(self.etc / "state"),
             "~/etcdmeta-ca": str(self.site.folder / "ca"),
             "/opt/etcdmeta/current/bin/python": sys.executable,
             r'http://etcd-1[^"]*': f"http://{self.site.etcd.endpoints[0]}",
@@ -101,7 +103,7 @@ class Machine:
         drop_in = (self.etc / "etcdmeta-agent.service.d" / "node.conf").read_text().replace("\\\n", "")
         _, command = re.findall("^ExecStart=(.*)", drop_in, re.MULTILINE)
         command = re.sub(r"\$(\w+)", lambda name: variables[name[1]], command)
-        self.node.launch(shlex.split(command), self.etc, **variables, **more_variables)
+        self.node.launch([*self.launcher, *shlex.split(command)], self.etc, **variables, **more_variables)
 
     def as_client(self) -> ssl.SSLContext:
         """The machine's present certificate."""
@@ -142,20 +144,24 @@ class Site:
         credentials = {"user": ETCD_USER, "password": PASSWORDS[ETCD_USER]}
         return MetaStore.open(self.etcd.endpoints, cluster="prod", timeout=SECONDS, **credentials)
 
+    def open_terminal(self, **more_variables: str) -> CommandLine:
+        """That of an operator."""
+        return CommandLine(
+            {
+                "ETCDMETA_CONFIG": os.devnull,
+                "ETCDMETA_ENDPOINTS": self.etcd.endpoints[0],
+                "ETCDMETA_CLUSTER": "prod",
+                "ETCDMETA_USER": ETCD_USER,
+                "ETCDMETA_PASSWORD": PASSWORDS[ETCD_USER],
+                **more_variables,
+            }
+        )
+
     def operate(self, lines: str) -> None:
         """Runs command lines of etcdmeta. A new user gets the password in `PASSWORDS`."""
         for line in lines.splitlines():
             user = re.match(r"etcdmeta user create (\w+)", line)
-            terminal = CommandLine(
-                {
-                    "ETCDMETA_CONFIG": os.devnull,
-                    "ETCDMETA_ENDPOINTS": self.etcd.endpoints[0],
-                    "ETCDMETA_CLUSTER": "prod",
-                    "ETCDMETA_USER": ETCD_USER,
-                    "ETCDMETA_PASSWORD": PASSWORDS[ETCD_USER],
-                    "ETCDMETA_USER_PASSWORD": PASSWORDS[user[1]] if user else "",
-                }
-            )
+            terminal = self.open_terminal(ETCDMETA_USER_PASSWORD=PASSWORDS[user[1]] if user else "")
             printed = terminal.run(f"{line} --timeout {SECONDS:g}s")
             assert terminal.exit_code == 0, f"$ {line}\n{printed}"
 

@@ -199,3 +199,10 @@ def test_main_puts_own_routes_before_the_refusal_of_all_others(monkeypatch):
     with pytest.raises(SystemExit) as ended:
         reference.main(routes=lambda _node: [web.get("/count", count)])
     assert ended.value.code[:3] == ["/count", "/write", "/read"]
+
+
+def test_the_node_reports_the_disk_of_its_shards_unless_another_is_named(program):
+    _, (config, storage, _) = program(*REQUIRED)
+    assert config.disk == storage.folder
+    _, (config, _, _) = program(*REQUIRED, "--disk", "other", "--weight", "2.5")
+    assert (config.disk.name, config.weight) == ("other", 2.5)

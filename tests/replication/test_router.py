@@ -75,6 +75,23 @@ def test_many_routers_mark_each_shard_once_and_store_no_text_of_errors(db):
     assert len([entry for entry in db.store.history() if "must catch up" in entry.summary]) == 1
 
 
+def test_points_that_bring_their_series_need_no_tags(db):
+    db.create(nodes=3, replicas=1)
+    stored = {}
+    router = db.make_router(send=lambda to, points: stored.update({point.time: to.ticket.shard_id for point in points}))
+    points = [SimpleNamespace(time=NOW + number, key=f"cpu,host={number}") for number in range(20)]
+    router.write("metrics", "", points, timeout=TIMEOUT, series=lambda point: point.key)
+    route = db.store.snapshot().route
+    assert stored == {NOW + n: route("metrics", "", NOW + n, "cpu", {"host": f"{n}"}).shard.id for n in range(20)}
+    assert len(set(stored.values())) == 3
+    stored.clear()
+    for wrong, text in (({"key": None}, "by the series None"), ({"time": "now"}, "point 2 cannot be routed")):
+        batch = [points[0], SimpleNamespace(**vars(points[1]) | wrong)]
+        with pytest.raises(errors.NotAcknowledged, match=text) as raised:
+            router.write("metrics", "", batch, timeout=TIMEOUT, series=lambda point: point.key)
+        assert (raised.value.points, raised.value.is_retryable, stored) == (batch, False, {})
+
+
 def test_points_of_wrong_types_are_refused_before_anything_is_sent(db):
     db.create(nodes=1, replicas=1)
     good = {"time": NOW, "measurement": "cpu", "tags": {"host": "a"}}

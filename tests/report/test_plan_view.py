@@ -118,7 +118,11 @@ def test_the_json() -> None:
     validate(make_envelope("MovePlanList", [item], SNAPSHOT_INFO, {}, ()))
     validate(make_envelope("MoveList", item["moveList"], SNAPSHOT_INFO, {}, ()))
     assert (item["undoes"], item["undoneBy"], item["createdAt"]) == (None, "9", "2026-11-25T11:00:00Z")
-    assert item["balance"]["nodes"][0] == {"nodeId": "1", "host": "db-1:8088", "zone": "a", "before": 10, "after": 2}
+    assert item["balance"]["nodes"][0] == {
+        "nodeId": "1", "host": "db-1:8088", "zone": "a", "before": 10, "after": 2,
+        "weight": 1, "share": None, "hotChange": 0, "diskUsedPercent": None, "diskLevel": None,
+        "wasRelieved": False,
+    }  # fmt: skip
     once = dict.fromkeys(("copying", "failed", "copied", "leaving"), 1)
     assert item["moveStates"] == once | {"done": 2, "waiting": 3, "void": 2}
     assert item | {"moveList": None} == describe_plan(snapshot, snapshot.plan(3)).to_dict()

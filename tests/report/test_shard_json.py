@@ -62,6 +62,7 @@ def test_json_matches_the_schema() -> None:
             {"kind": "copying", "shards": 1, "nodes": [{"nodeId": "2", "owners": 1}], "reasons": []},
         ],
         "where": [{"database": "logs", "shards": 1}, {"database": "metrics", "shards": 1}],
+        "underusedNodes": [{"nodeId": "4", "owners": 2, "share": 6.0}],
         "moving": {
             "troubles": [],
             "plans": [],

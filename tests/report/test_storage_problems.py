@@ -85,7 +85,9 @@ def test_only_the_ways_out_that_can_work_are_offered():
     cluster = report(gated(owner(1), owner(2)), FULL, 2)
     assert commands(cluster) == ["node drain 2", "cluster delete-files 2"]
     cluster.put(keys.leftovers(2), Leftovers(node_id=2, epoch=1, batches=(LeftoverBatch(shards=(7,)),)))
-    assert commands(cluster) == ["cluster delete-files 2", "node drain 2", "cluster delete-files 2"]
+    assert commands(cluster) == ["cluster delete-files 2", "node drain 2"]
+    *_, last = advise_on_storage(cluster.snapshot(), cluster.snapshot().node(2), NOW)
+    assert last.remark.startswith("Afterwards, delete the files again")
     assert "node drain 2" not in commands(report(cluster, FULL, 3, 4))
     assert commands(report(gated(owner(1), owner(2)), HANGS, 2)) == ["node drain 2"]
     assert commands(report(gated(owner(2)), HANGS, 2)) == [], "there is no other source"

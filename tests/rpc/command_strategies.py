@@ -10,8 +10,10 @@ from typing import Any, Union, get_args, get_origin
 from hypothesis import strategies as st
 
 from etcdmeta.commands.base import Command
+from etcdmeta.commands.node import Weight
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.names import text_from_bytes
+from etcdmeta.model.shares import MAX_WEIGHT, MIN_WEIGHT
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.rpc.commands import TIME_FIELDS
 
@@ -22,6 +24,7 @@ TEXTS = st.one_of(
 )
 KEYS = st.text(st.characters(exclude_categories=("Cs",)), max_size=10) | st.just("base64")
 INTS = st.integers(-(2**63), 2**64 - 1) | st.sampled_from([0, 2**53 - 1, 2**53, 2**53 + 1, -(2**53) - 1])
+WEIGHTS = st.floats(MIN_WEIGHT, MAX_WEIGHT)
 
 
 def commands_of(kind: type[Command]) -> st.SearchStrategy[Command]:
@@ -52,6 +55,8 @@ def _values(annotation: Any) -> st.SearchStrategy[Any]:
         bool: st.booleans(),
         bytes: st.binary(max_size=70),
         int: INTS,
+        float: WEIGHTS,
+        Weight: WEIGHTS,
         str: TEXTS,
         Duration: st.integers(0, 2**63 - 1).map(Duration),
         type(None): st.none(),

@@ -30,6 +30,7 @@ from etcdmeta.commands.node import (
     FinishNodeRemoval,
     LabelNode,
     RecordDowntime,
+    SetNodeWeight,
     UndrainNode,
     UpdateNode,
 )
@@ -291,6 +292,7 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         RecordDowntime(node_id=8),
         UndrainNode(node_id=leaving),
         LabelNode(node_id=8, labels={"rack": "7"}, without=("zone",)),
+        SetNodeWeight(node_id=8, weight=2.5),
         BeginNodeRemoval(node_id=another),
         BeginNodeRemoval(node_id=source),
         FinishNodeRemoval(node_id=5),

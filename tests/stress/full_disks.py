@@ -6,10 +6,13 @@ import itertools
 import os
 import shutil
 import subprocess
+import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+
+from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE
 
 
 def no_space():
@@ -88,6 +91,20 @@ class SmallDisk:
         """The way to its files from outside."""
         self._names = itertools.count()
 
+    def usage(self):
+        return shutil.disk_usage(self.view)
+
+    def fraction(self):
+        """The used part."""
+        usage = self.usage()
+        return usage.used / usage.total
+
+    def launch(self, node, *options):
+        """Starts a reference node whose folder is this disk. Does not wait."""
+        place = ["--data-dir", str(node.folder), "--host", node.host, "--listen", node.agent]
+        command = [*self.enter, sys.executable, "-m", "etcdmeta.reference", *place, *options]
+        node.launch(command, **{DISK_REPORT_VARIABLE: "on"})
+
     def fill(self):
         """Takes every free block and inode."""
         with suppress(OSError), (self.view / "filler").open("ab", buffering=0) as filler:
@@ -103,10 +120,10 @@ class SmallDisk:
 
 
 @contextmanager
-def small_disk(folder):
-    """Mounts 8 MB in a namespace of its own, which ends with its last process. So no mount can be left behind."""
+def small_disk(folder, megabytes=8, inodes=200):
+    """Mounts it in a namespace of its own, which ends with its last process. So no mount can be left behind."""
     folder.mkdir(parents=True)
-    script = 'mount -t tmpfs -o size=8m,nr_inodes=200,mode=700 small "$0" && echo mounted && exec cat'
+    script = f'mount -t tmpfs -o size={megabytes}m,nr_inodes={inodes},mode=700 small "$0" && echo mounted && exec cat'
     give_up = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
     if not (shutil.which("unshare") and shutil.which("nsenter")):
         give_up("install util-linux, for unshare and nsenter")

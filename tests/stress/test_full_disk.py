@@ -3,7 +3,6 @@
 import os
 import re
 import sqlite3
-import sys
 import threading
 from contextlib import ExitStack, closing, contextmanager
 from itertools import pairwise
@@ -208,8 +207,7 @@ def test_reference_node_on_a_real_full_disk(etcd_cluster, etcd_prefix, tmp_path)
         options = ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name]
 
         def start_on_small_disk():
-            place = ["--data-dir", str(full.folder), "--host", full.host, "--listen", full.agent]
-            full.launch([*disk.enter, sys.executable, "-m", "etcdmeta.reference", *place, *options])
+            disk.launch(full, *options)
             full.wait_until_ready()
 
         def write(database, first=0):

@@ -1,9 +1,10 @@
-"""A cluster on a simulated clock. Store, commands and services are real; etcd is in-process; nodes have no files."""
+"""A cluster on a simulated clock. Store, commands and services are real; etcd is in-process; files are only numbers."""
 
 import hashlib
 import threading
 import time
 from collections import Counter
+from typing import NamedTuple
 
 from etcdmeta.agent.config import SERVICE_CLASSES
 from etcdmeta.commands.join import JoinNode
@@ -20,6 +21,7 @@ from etcdmeta.services.base import PassContext
 from etcdmeta.services.catching_up import CatchingUp
 from etcdmeta.services.copy_requests import RequestedCopies
 from etcdmeta.store import Fence, MetaStore
+from tests.year.disks import Disk, Disks
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400
 START = 1_700_006_400 + 17 * MINUTE
@@ -28,10 +30,18 @@ QUIET_INTERVALS = {"ledger": DAY, "stuck": DAY, "repair": DAY}
 """These scan everything, so they run less often than in an agent. Repair does so only while all is well."""
 
 
-class SimulatedCluster:
-    """``seconds`` count from the start. ``up`` and ``full``: ids of nodes. ``notes``: requests for an operator."""
+class Machine(NamedTuple):
+    disk_bytes: int = 10**12
+    weight: float = 1.0
 
-    def __init__(self, nodes):
+
+class SimulatedCluster:
+    """``seconds`` count from the start. ``notes``: requests for an operator. ``count_bytes``: see `Disks`.
+
+    ``up`` and ``full`` are ids of nodes. The latter have reached a quota, which the reports of their disks do not show.
+    """
+
+    def __init__(self, machines, count_bytes=lambda _group, _now: 0):
         self.seconds = 0
         self.up, self.full, self.notes, self.counts = set(), set(), [], Counter()
         self.etcd = LocalCluster(clock=self.monotonic)
@@ -39,9 +49,9 @@ class SimulatedCluster:
         self.store.wait_live(TIMEOUT)
         self._copiers, self._rounds, self._is_busy, self._reported_at = {}, None, False, 0
         self.store.internal.tap(self._on_publication)
-        for node in range(1, nodes + 1):
-            self.start(node)
-            self.store.execute(SetGateUse(node_id=node, uses_gate=True))
+        self.disks = Disks(self.store, count_bytes)
+        for machine in machines:
+            self.add_node(machine)
         self._elect()
 
     def now(self):
@@ -54,11 +64,19 @@ class SimulatedCluster:
         self._rounds.close()
         self.store.close()
 
+    def add_node(self, machine):
+        node = len(self.disks) + 1
+        self.disks[node] = Disk(machine.disk_bytes)
+        self.start(node)
+        self.store.execute(SetGateUse(node_id=node, uses_gate=True))
+        self.store.set_node_weight(node, machine.weight)
+        return node
+
     def start(self, node):
         identity = hashlib.sha256(bytes(node)).digest()
         self.store.execute(JoinNode(host=f"db-{node}:8088", identity_hash=identity, cluster_id=1, epoch=1))
         self.up.add(node)
-        self._report_clocks()
+        self.report()
         self._is_busy = True
 
     def stop(self, node):
@@ -74,17 +92,33 @@ class SimulatedCluster:
         while self.seconds < end:
             self.seconds = min(end, self.seconds + (2 * MINUTE if self._is_busy or self.full else 3 * HOUR))
             if self.seconds - self._reported_at >= 5 * MINUTE:
-                self._report_clocks()
+                self.report()
             self._run_services()
             for node in sorted(self.full & self.up):
                 self._miss_writes(node, "no space left")
             if self._is_busy:
                 self._work()
 
+    def apply(self, draft):
+        """Carries out the plan of an operator."""
+        if not draft.moves:
+            return
+        self.counts["plans of the operator"] += 1
+        plan = self.store.start_plan(self.store.propose(draft).id)
+        self._work()
+        assert self.store.latest().plan(plan.id).state == "done", f"the {plan.kind} has not ended"
+        self.report()
+
     def write_points(self):
         """Every database gets a point for the present."""
         for database in self.store.latest().databases():
             self.store.create_shard_group(database.name, "autogen", self.now())
+
+    def write_history(self, database):
+        """Creates the groups that the database would have if it were older than its retention."""
+        policy = self.store.latest().policy(database)
+        for time_of_point in range(self.now() - policy.duration + 1, self.now(), policy.group_duration):
+            self.store.create_shard_group(database, "autogen", time_of_point)
 
     def suffer_outage(self, seconds):
         """Nothing runs, and nothing is written."""
@@ -92,15 +126,21 @@ class SimulatedCluster:
         self._elect()
         self.write_points()
 
+    def report(self):
+        """Each node that is up reports its clock, its leftovers and its disk."""
+        self.disks.update_files(self.up, self.full, self.now())
+        self._reported_at, absolute = self.seconds, self.store.keyspace.absolute
+        revision = self.store.latest().revision
+        reports = [
+            Liveness(node_id=node, instance=1, since=1, clock=self.now(), disk=self.disks[node].measure(revision))
+            for node in self.up
+        ]
+        self._write(*(Put(absolute(keys.liveness(r.node_id)), encode_record(r)) for r in reports))
+
     def _write(self, *writes, is_watched=True):
         revision = self.etcd.transact(Transaction((), writes)).header.revision
         self.store.wait_for(lambda snapshot: not is_watched or snapshot.revision >= revision, TIMEOUT)
         return revision
-
-    def _report_clocks(self):
-        self._reported_at, absolute = self.seconds, self.store.keyspace.absolute
-        reports = [Liveness(node_id=node, instance=1, since=1, clock=self.now()) for node in self.up]
-        self._write(*(Put(absolute(keys.liveness(r.node_id)), encode_record(r)) for r in reports))
 
     def _elect(self):
         """Another agent takes over all services, and remembers nothing."""

@@ -69,6 +69,7 @@ class AgentServer:
             "VerifyPassword": unary.verify_password,
             "PruneLedger": unary.prune_ledger,
             "Join": unary.join,
+            "JoinWithWeight": unary.join_with_weight,
             "Leave": unary.leave,
             "Lease": node_keys.lease,
             "Advise": node_keys.advise,

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from etcdmeta.cli.runtime.app import command_group, subcommand
+from etcdmeta.cli.runtime.parse import parse_weight
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.runtime.settings import parse_seconds
 from etcdmeta.errors import ConfigurationInvalid
@@ -78,6 +79,22 @@ class AgentOptions:
     ] = None
     label: Annotated[
         _OptionalList, typer.Option(metavar="KEY=VALUE", help="Label of the node, such as zone=a; repeatable.")
+    ] = None
+    weight: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NUMBER",
+            help="The node's share of the shards is in proportion to it. Applied when it has changed since the last "
+            "start.  [default: the node keeps its weight; 1 for a new one]",
+        ),
+    ] = None
+    disk: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DIR",
+            help="Directory with the database's shards. The agent reports how full its disk is, and new shards avoid "
+            "a full one.",
+        ),
     ] = None
     ttl: Annotated[
         str | None,
@@ -244,6 +261,8 @@ def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:
         timeout=settings.timeout or CONNECT_SECONDS,
         sync=settings.sync,
         reconnect_delay=parse_seconds(options.reconnect_delay or "1s", "--reconnect-delay"),
+        weight=None if options.weight is None else parse_weight(options.weight),
+        disk=Path(options.disk) if options.disk else None,
     )
 
 

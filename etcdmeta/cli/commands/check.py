@@ -37,6 +37,8 @@ STATUS_WORDS = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 _OK, _WARNING, _CRITICAL, _UNKNOWN = range(4)
 _VERDICT_STATUS = {Health.OK: _OK, Health.UNAVAILABLE: _CRITICAL, Health.UNKNOWN: _UNKNOWN}
 _MAX_TEXT_LENGTH = 2048  # characters; older monitoring systems read at most 4 KiB
+_RELIEF = "`etcdmeta health` says whether `etcdmeta plan rebalance` or `etcdmeta cluster delete-files` relieves a disk"
+"""To know which one helps, a rebalance must be planned. That can take longer than a monitoring system waits."""
 
 
 class _CheckCommand(Subcommand):
@@ -98,6 +100,8 @@ def describe_health(found: ClusterHealth) -> tuple[int, str]:
     """
     verdict, reasons = judge_health(found)
     status = _VERDICT_STATUS.get(verdict, _WARNING)
+    if found.nodes.filling_disks:
+        reasons.append(_RELIEF)
     if problems := [*reasons, *found.warnings]:
         return status or _WARNING, "; ".join(problems)
     facts = [f"{len(found.answering)} of {len(found.members)} {'agents' if found.are_agents else 'members'} answer"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 from functools import partial
 from typing import Annotated
@@ -42,20 +43,20 @@ def files(session: CliSession) -> None:
     snapshot, info = session.read_snapshot()
     output, listing = session.output, make_files_listing(snapshot)
     rows = [row for item in listing.items for row in make_leftover_rows(snapshot, item.node, item.leftovers or [])]
-    if not output.is_table or not rows:
+    if not output.is_table:
         output.print_listing(listing, info)
     elif was_restored(snapshot):
         output.print_listing(listing, info)
-        output.print_lines([""])
-    if output.is_table and rows:
+        output.print_lines([""] if rows else [])
+    if output.is_table and (rows or not was_restored(snapshot)):
         problems = [PROBLEM_COLUMN] if any(row.item.problem for row in rows) else []
         output.print_table([*LEFTOVER_COLUMNS, *problems], rows)
-    elif output.is_table:
+    if output.is_table and not rows:
         session.note("no node lists leftover files")
     advice = advise_on_hold(snapshot)
     if not advice and any(item.kept for item in listing.items):
         advice = [Advice("etcdmeta cluster release-files", "if you do not need them")]
-    advice += advise_on_leftovers(rows)
+    advice += advise_on_leftovers(snapshot, rows, time.time_ns())
     if output.is_table and not session.quiet and advice:
         output.print_lines(["", *next_lines(advice, output.render_options())])
 

@@ -6,9 +6,11 @@ from typing import Annotated
 
 import typer
 
+from etcdmeta.cli.commands.rp import ShardsPerGroup
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
+from etcdmeta.cli.runtime.parse import parse_shards_per_group
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
@@ -59,6 +61,7 @@ def create(
         str | None,
         typer.Option(metavar="DURATION", help="Time range of a shard group.  [default: derived from --duration]"),
     ] = None,
+    shards_per_group: ShardsPerGroup = None,
 ) -> None:
     """Create a database with a default retention policy named autogen."""
     command = CreateDatabase(
@@ -66,6 +69,7 @@ def create(
         duration=to_optional_duration(duration),
         replicas=replicas,
         group_duration=to_optional_duration(shard_duration),
+        shards_per_group=parse_shards_per_group(shards_per_group),
     )
     execute(session, command, show=lambda snap: make_database_listing([snap.database(name)]))
 
@@ -101,6 +105,8 @@ def format_details(view: DatabaseView) -> list[str]:
         kept = "forever" if policy.duration == 0 else policy.duration.influxql()
         copies = pluralize(policy.replicas, "copy", "copies")
         groups = f"shard groups of {policy.group_duration.influxql()}"
+        if policy.shards_per_group:
+            groups += f" with {pluralize(policy.shards_per_group, 'shard')}"
         pairs.append(("Policy", f"{quote_name(policy.name)}  keeps {kept}, {copies}, {groups}"))
     pairs.extend(("Query", f"{query.name}  {query.query}") for query in view.queries())
     pairs.extend(("User", f"{users.get(grant.user_id, '?')}  {grant.privilege}") for grant in view.grants())

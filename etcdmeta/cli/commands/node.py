@@ -1,4 +1,4 @@
-"""``etcdmeta node``: lists and shows database nodes, and adds and labels them.
+"""``etcdmeta node``: lists and shows database nodes, adds them, and sets their labels and weights.
 
 The commands that move shards off nodes or remove nodes are in `etcdmeta.cli.commands.node_drain`.
 """
@@ -18,12 +18,12 @@ from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, ExitCode, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.exit_codes import DEGRADED, UNAVAILABLE
-from etcdmeta.cli.runtime.parse import new_random_id
+from etcdmeta.cli.runtime.parse import new_random_id, parse_weight
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
-from etcdmeta.commands.node import AddNode, LabelNode
+from etcdmeta.commands.node import AddNode, LabelNode, SetNodeWeight, format_weight
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.advice import advise_on_lost_node, advise_on_storage
+from etcdmeta.model.advice import advise_on_lost_node
 from etcdmeta.model.health import NodeCondition, shown_reason
 from etcdmeta.model.labels import find_label_warnings, parse_label_changes, parse_labels, show_label
 from etcdmeta.model.names import format_policy, pluralize
@@ -31,7 +31,17 @@ from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import format_time
-from etcdmeta.report.nodes import NodeItem, format_node_state, format_since, list_nodes, make_node_listing, or_unknown
+from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
+from etcdmeta.report.nodes import (
+    NodeItem,
+    describe_disk,
+    format_node_state,
+    format_since,
+    is_waiting_to_report,
+    list_nodes,
+    make_node_listing,
+    or_unknown,
+)
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.text import format_time_to_second
 
@@ -48,9 +58,12 @@ def list_(
 
     STATE is live, down, draining, joining (for 10 seconds), unknown (the node never reported), removing or removed. A
     node that lost its lease or was restarted three times in ten minutes is flapping. GENERATION is the one that the
-    node last reported; LAG is how far that is behind. Exit code with --exit-code: 10 if a node is down, 11 if all nodes
-    are down. "(database)" means that the agent runs, but its check of the database fails. "(storage hangs)" and
-    "(disk full)" are what a live node reports about its storage; node show has the ways out.
+    node last reported; LAG is how far that is behind, or "current" if the node is up to date and waits for its turn to
+    report. Exit code with --exit-code: 10 if a node is down, 11 if all nodes are down. "(database)" means that the
+    agent runs, but its check of the database fails. "(storage hangs)" and "(disk full)" are what a live node reports
+    about its storage; node show has the ways out. DISK is how full the disk with its shards is, or ? if that is
+    unknown. Above the low watermark (85 %, "> low"), a node gets new shards only if no other can take them. Above the
+    high one (90 %, "> high"), plan rebalance moves shards away from it.
     """
     is_current = session.store(or_agents=True).freshness().state == "live"
     snapshot, info = session.read_snapshot()
@@ -75,13 +88,16 @@ def show(
     snapshot, info = session.read_snapshot()
     listing = make_node_listing(snapshot, map(snapshot.node, nodes), is_current=is_current)
     options = session.output.render_options()
+    now = time.time_ns()
+    shows_advice = session.output.is_table and session.at_generation is None
+    reliefs = find_reliefs_of(snapshot, [item.id for item in listing.items], now) if shows_advice else []
 
     def draw(item: NodeItem) -> list[str]:
         below = []
         if item.live is False and item.state != NodeState.REMOVED and session.at_generation is None:
             below = ["", *next_lines(advise_on_lost_node(snapshot, snapshot.node(item.id), time.time_ns()), options)]
-        elif item.storage_problems and session.at_generation is None:
-            below = ["", *next_lines(advise_on_storage(snapshot, snapshot.node(item.id), time.time_ns()), options)]
+        elif shows_advice and (advice := advise_on_disks(snapshot, [item.id], reliefs, now)):
+            below = ["", *next_lines(advice, options)]
         height = None if options.wide or options.height is None else options.height - options.count_rows(below)
         return [*format_node_details(snapshot, item, height, is_current=is_current), *below]
 
@@ -100,6 +116,9 @@ def join(
     label: Annotated[
         list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label, such as zone=a; can be repeated.")
     ] = None,
+    weight: Annotated[
+        str | None, typer.Option(metavar="NUMBER", help="Its share of the shards is in proportion to it.  [default: 1]")
+    ] = None,
 ) -> None:
     """Add a node to the cluster; it takes new shards from now on."""
     hosts = {given for given in (address, host) if given is not None}
@@ -111,7 +130,13 @@ def join(
             remedy="give it as the argument, such as db-1:8088",
         )
     host = hosts.pop()
-    command = AddNode(host=host, labels=parse_labels(label or []), cluster_id=new_random_id(), epoch=new_random_id())
+    command = AddNode(
+        host=host,
+        labels=parse_labels(label or []),
+        cluster_id=new_random_id(),
+        epoch=new_random_id(),
+        weight=None if weight is None else parse_weight(weight),
+    )
     for warning in find_label_warnings(command.labels):
         session.note(warning, level="warning")
     execute(session, command, show=list_nodes(host))
@@ -137,6 +162,27 @@ def label(
     execute(session, LabelNode(node_id=node_id, labels=values, without=removed), show=list_nodes(node_id))
 
 
+@subcommand(
+    app,
+    "weight",
+    DRY_RUN,
+    epilog="A node with weight 2 gets twice as many shards as one with 1, as far as zones and replicas allow. The "
+    "weight stays when the node's agent restarts, unless the agent's own --weight has changed.",
+)
+def set_weight(
+    session: CliSession,
+    node: Annotated[str, typer.Argument(metavar="NODE", help="The node, by id or host.")],
+    weight: Annotated[str, typer.Argument(metavar="WEIGHT", help="From 0.01 to 10000. Nodes have 1 by default.")],
+) -> None:
+    """Set the weight of a node, which decides its share of the shards."""
+    number = parse_weight(weight)
+    snapshot, _ = session.read_snapshot()
+    before = snapshot.node(node)
+    execute(session, SetNodeWeight(node_id=before.id, weight=number), show=list_nodes(before.id))
+    if number != before.weight and any(snapshot.owner_counts().values()):
+        session.note("existing shards stay until `etcdmeta plan rebalance` moves them")
+
+
 # --- One node in full, for `node show`
 
 
@@ -148,6 +194,7 @@ def format_node_details(
     ``height``: number of lines of the terminal; None: no limit. ``is_current``: see `make_node_listing`.
     """
     remark = "" if is_current else " (last known)"
+    usage, *meaning = describe_disk(item)
     fields: list[tuple[str, str | int]] = [
         ("Node", f"n{item.id}"),
         ("Host", item.host),
@@ -157,6 +204,9 @@ def format_node_details(
         ("Record", item.state),
         ("Labels", ", ".join(starmap(show_label, item.labels.items())) or "none"),
         ("Gate", "used" if item.uses_gate else "not used"),
+        ("Weight", format_weight(item.weight)),
+        ("Disk", usage + remark if item.disk_level and not is_current else usage),
+        *(("", line) for line in meaning),
     ]
     if item.maintenance_until:
         until = f"until {format_time(item.maintenance_until)}"
@@ -170,7 +220,7 @@ def format_node_details(
         fields += [
             ("Version", item.version or "?"),
             ("Agent", item.agent_address or "none"),
-            ("Generation", or_unknown(item.generation) + (remark or f" ({or_unknown(item.lag)} behind)")),
+            ("Generation", or_unknown(item.generation) + (remark or f" ({_format_lag(snapshot, item)})")),
             ("Cache", _format_cache_age(item) if is_current else "unknown without etcd"),
             ("Restarts", f"{item.interruptions or 0} in the last 10 minutes, including lost leases"),
         ]
@@ -180,6 +230,12 @@ def format_node_details(
     max_shard_lines = None if height is None else height - len(fields) - 2  # an empty line, and the shell's prompt
     fields += owned_shard_fields(snapshot, item.id, max_shard_lines)
     return format_fields(fields)
+
+
+def _format_lag(snapshot: Snapshot, item: NodeItem) -> str:
+    if is_waiting_to_report(snapshot, item):
+        return "last reported; it waits for its turn to report again"
+    return f"{or_unknown(item.lag)} behind"
 
 
 def _format_cache_age(item: NodeItem) -> str:

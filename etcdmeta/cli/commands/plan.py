@@ -92,7 +92,8 @@ def show(
 ) -> None:
     """Show plans: state, balance before and after, and moves.
 
-    Of a large plan, 20 moves are shown, those with problems first.
+    Of a large plan, 20 moves are shown, those with problems first. If the weights of the nodes differ, SHARE is the
+    number of owners that a node should have. HOT is the part of CHANGE that concerns hot shards.
     """
     output = session.output
     snapshot, info = session.read_snapshot()
@@ -122,10 +123,12 @@ _DRAFT_EPILOG = (
 
 @subcommand(app, "rebalance", YES, DRY_RUN, epilog=_DRAFT_EPILOG)
 def rebalance(session: CliSession, options: PlanOptions) -> int:
-    """Create a plan that spreads the shards evenly over the nodes.
+    """Create a plan that gives each node its share of the shards.
 
-    It also moves owners of the same shard to different zones. Nodes that are down, draining or being removed keep their
-    shards.
+    The shares follow the weights of the nodes. The plan also moves owners of the same shard to different zones, moves
+    shards off nodes above the high watermark (90 %), and levels the copies of hot shards between nodes that use the
+    gate. Nodes that are down, draining or being removed keep their shards. Moved files take up space for a day, or
+    until `cluster delete-files`.
     """
     snapshot = read_current_snapshot(session)
     with session.show_progress("planning"):

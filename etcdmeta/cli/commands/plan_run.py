@@ -27,10 +27,11 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.moves import move_state
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import Move, MovePlan, PlanLimits, PlanState
+from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import PlanDraft
+from etcdmeta.report.disk_advice import find_rebalance_warnings
 from etcdmeta.report.plan_review import (
     removal_question,
     review_plan,
@@ -159,6 +160,7 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
         snapshot, draft, reason=options.reason, limits=options.limits, plan=plan, zone_label=options.zone_label
     )
     notices = describe_other_plans(snapshot, draft)
+    warnings = find_rebalance_warnings(snapshot, time.time_ns()) if draft.kind == PlanKind.REBALANCE else []
     will_run = plan is not None and options.starts
     if output.is_table:
         if is_empty:
@@ -168,13 +170,15 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
         )
         for notice in notices:
             session.note(notice)
+        for warning in warnings:
+            session.note(warning, level="warning")
         if dry_run is not None:
             output.print_lines(["", *output.fit(format_dry_run(dry_run))])
             session.note("dry run: nothing was written")
         output.stream.flush()
     elif not will_run:  # otherwise the plan is printed when it has run
         summary = {"dryRun": dry_run.to_dict()} if dry_run else {}
-        output.print_listing(make_plan_listing([item], summary, notices), session.read_snapshot()[1])
+        output.print_listing(make_plan_listing([item], summary, [*notices, *warnings]), session.read_snapshot()[1])
     return None if plan is None else plan.id
 
 

@@ -8,7 +8,7 @@ import typer
 
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
-from etcdmeta.cli.runtime.parse import parse_full_policy
+from etcdmeta.cli.runtime.parse import parse_full_policy, parse_shards_per_group
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.errors import InvalidInput
@@ -34,6 +34,13 @@ ShardDuration = Annotated[
     str | None,
     typer.Option(
         "--shard-duration", metavar="DURATION", help="Time range of a shard group.  [default: derived from --duration]"
+    ),
+]
+ShardsPerGroup = Annotated[
+    str | None,
+    typer.Option(
+        metavar="N|auto",
+        help="Number of shards in each new group. A new policy has auto: as many as the nodes and their weights need.",
     ),
 ]
 Default = Annotated[bool, typer.Option("--default", help="Make it the default policy of the database.")]
@@ -64,6 +71,7 @@ def create(
     duration: Annotated[str, typer.Option(metavar="DURATION", help="How long data is kept, such as 30d, 1w or INF.")],
     replicas: Annotated[int, typer.Option(metavar="N", help="Number of copies of each shard.")],
     shard_duration: ShardDuration = None,
+    shards_per_group: ShardsPerGroup = None,
     default: Default = False,
 ) -> None:
     """Create a retention policy."""
@@ -75,6 +83,7 @@ def create(
         replicas=replicas,
         group_duration=to_optional_duration(shard_duration),
         default=default,
+        shards_per_group=parse_shards_per_group(shards_per_group),
     )
     execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
@@ -91,6 +100,7 @@ def alter(
     shard_duration: Annotated[
         str | None, typer.Option("--shard-duration", metavar="DURATION", help="Time range of new shard groups.")
     ] = None,
+    shards_per_group: ShardsPerGroup = None,
     default: Default = False,
 ) -> None:
     """Change a retention policy. Existing shard groups do not change.
@@ -98,9 +108,10 @@ def alter(
     Asks for confirmation if a shorter duration lets shard groups expire.
     """
     database, name = parse_full_policy(policy)
-    if (new_name, duration, replicas, shard_duration, default) == (None, None, None, None, False):
+    if (new_name, duration, replicas, shard_duration, shards_per_group) == (None,) * 5 and not default:
         raise InvalidInput(
-            "there is nothing to change", remedy="add --name, --duration, --replicas, --shard-duration or --default"
+            "there is nothing to change",
+            remedy="add --name, --duration, --replicas, --shard-duration, --shards-per-group or --default",
         )
     command = AlterPolicy(
         database=database,
@@ -110,6 +121,7 @@ def alter(
         replicas=replicas,
         group_duration=to_optional_duration(shard_duration),
         default=default,
+        shards_per_group=parse_shards_per_group(shards_per_group),
     )
     before = session.read_snapshot()[0].policy(database, name)
     question = _describe_expiry(before, command.duration)

@@ -11,16 +11,17 @@ from typing import Any
 
 from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii, wrap_text
+from etcdmeta.model.disks import AMPLE_ROOM_UP_TO
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import ENDED_PLAN_STATES, PlanKind, PlanState
+from etcdmeta.report.disks import ABOVE_HIGH, HIGH, format_disk_cell
 from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
+from etcdmeta.report.plan_balance import BalanceItem, NodeBalanceItem, ZoneBalanceItem
 from etcdmeta.report.plan_view import (
     LeftOutItem,
     MoveCondition,
     MoveItem,
     MovePlanItem,
-    NodeBalanceItem,
-    ZoneBalanceItem,
     describe_move_counts,
     format_limits,
     format_policy_of,
@@ -145,16 +146,17 @@ def _left_out_lines(left_out: Sequence[LeftOutItem], options: RenderOptions, *, 
 def balance_lines(plan: MovePlanItem, options: RenderOptions, *, show_all: bool = False) -> list[str]:
     """Return the number of owners per node and zone, before and after the plan."""
     balance = plan.balance
-    before_range = _format_range(balance.least_before, balance.most_before)
-    after_range = _format_range(balance.least_after, balance.most_after)
-    lines = wrap_text(f"owners per node: {before_range} before, {after_range} after", options.width)
+    sentences = [_describe_spread(balance)]
+    if plan.kind == PlanKind.REBALANCE:
+        sentences += _describe_other_aims(plan)
+    lines = [line for sentence in sentences for line in wrap_text(sentence, options.width)]
     nodes = shown = changed = balance.nodes
     if not show_all and len(nodes) > MAX_ROWS:
-        changed = [node for node in nodes if node.after != node.before]
+        changed = [node for node in nodes if node.after != node.before or node.hot_change]
         shown = sorted(changed, key=lambda node: (-abs(node.after - node.before), node.node_id))[:MAX_ROWS]
         shown.sort(key=lambda node: node.node_id)
     if shown:
-        lines += render_table(_NODE_COLUMNS, shown, options)
+        lines += render_table(_node_columns(nodes), shown, options)
     if hidden := len(nodes) - len(shown):
         change = "change less" if len(changed) > len(shown) else "do not change"
         lines.append(f"{hidden:,} {'more ' if shown else ''}nodes {change} (-o wide lists all)")
@@ -163,10 +165,96 @@ def balance_lines(plan: MovePlanItem, options: RenderOptions, *, show_all: bool 
     return lines
 
 
+def _has_unequal_weights(nodes: Sequence[NodeBalanceItem]) -> bool:
+    return len({node.weight for node in nodes if node.weight is not None}) > 1
+
+
+def _describe_spread(balance: BalanceItem) -> str:
+    """With unequal weights, the counts should differ. What matters then is how far each is from the node's share."""
+    if not _has_unequal_weights(balance.nodes):
+        before = _format_range(balance.least_before, balance.most_before)
+        after = _format_range(balance.least_after, balance.most_after)
+        return f"owners per node: {before} before, {after} after"
+    distances_before = [abs(node.before - node.share) for node in balance.nodes if node.share is not None]
+    distances_after = [abs(node.after - node.share) for node in balance.nodes if node.share is not None]
+    if not distances_before:
+        return "owners per node, and the weight that each has now:"
+    return (
+        f"owners per node: at most {_format_share(max(distances_before))} from its share before, "
+        f"{_format_share(max(distances_after))} after"
+    )
+
+
+def _describe_other_aims(plan: MovePlanItem) -> list[str]:
+    """Why a rebalance has moves that the counts do not explain, or lacks some that they call for."""
+    nodes = plan.balance.nodes
+    senders = {move.from_node for move in plan.move_list or ()}
+    keeping = [node for node in nodes if node.node_id not in senders]
+    giving = [node for node in nodes if node.node_id in senders]
+    sentences = (
+        _describe_relief(giving),
+        _describe_hot_moves(nodes),
+        _describe_earlier_relief(keeping),
+        _describe_lack_of_room(keeping),
+    )
+    return [sentence for sentence in sentences if sentence]
+
+
+def _describe_relief(nodes: Sequence[NodeBalanceItem]) -> str:
+    names = [f"n{node.node_id}" for node in nodes if node.disk_level == ABOVE_HIGH]
+    return f"shards leave {list_some(names)}, above {HIGH}" if names else ""
+
+
+def _describe_hot_moves(nodes: Sequence[NodeBalanceItem]) -> str:
+    names = [f"n{node.node_id}" for node in nodes if (node.hot_change or 0) > 0]
+    return f"hot shards move, which brings their writes to {list_some(names)}" if names else ""
+
+
+def _describe_earlier_relief(nodes: Sequence[NodeBalanceItem]) -> str:
+    names = [f"n{node.node_id}" for node in nodes if node.was_relieved and node.after == node.before]
+    return f"no shards go to {list_some(names)}, which an earlier rebalance had to relieve" if names else ""
+
+
+def _describe_lack_of_room(nodes: Sequence[NodeBalanceItem]) -> str:
+    names = [f"n{node.node_id}" for node in nodes if _lacks_room_for_share(node)]
+    if not names:
+        return ""
+    full = f"more than {100 * AMPLE_ROOM_UP_TO:.0f} % full"
+    if len(names) == 1:
+        return f"{names[0]} stays below its share, and its disk is {full}"
+    return f"{list_some(names)} stay below their shares, and their disks are {full}"
+
+
+def _lacks_room_for_share(node: NodeBalanceItem) -> bool:
+    has_little_room = node.disk_used_percent is not None and node.disk_used_percent > 100 * AMPLE_ROOM_UP_TO
+    return has_little_room and node.share is not None and node.after + 1 <= node.share
+
+
+def _node_columns(nodes: Sequence[NodeBalanceItem]) -> list[Column[NodeBalanceItem]]:
+    """Weights and hot copies are shown only if they help to explain the counts, and disks only if any is known."""
+    columns = list(_NODE_COLUMNS)
+    if any(node.hot_change for node in nodes):
+        columns.append(Column("HOT", lambda node: _format_change(node.hot_change or 0), right=True))
+    if _has_unequal_weights(nodes):
+        columns.append(Column("WEIGHT", lambda node: f"{node.weight:g}" if node.weight else None, right=True))
+        columns.append(Column("SHARE", lambda node: _format_share(node.share), right=True, drop_priority=1))
+    if any(node.disk_used_percent is not None for node in nodes):
+        columns.append(Column("DISK", lambda node: format_disk_cell(node.disk_used_percent, node.disk_level)))
+    return columns
+
+
+def _format_change(change: int) -> str:
+    return f"{change:+,}" if change else ""
+
+
+def _format_share(share: float | None) -> str:
+    return "" if share is None else f"{share:,.1f}"
+
+
 _COUNTS: tuple[Column[Any], ...] = (
     Column("BEFORE", lambda item: item.before, right=True),
     Column("AFTER", lambda item: item.after, right=True),
-    Column("CHANGE", lambda item: f"{item.after - item.before:+,}" if item.after != item.before else "", right=True),
+    Column("CHANGE", lambda item: _format_change(item.after - item.before), right=True),
 )
 _NODE_COLUMNS: tuple[Column[NodeBalanceItem], ...] = (
     Column("NODE", lambda node: f"n{node.node_id}", right=True),

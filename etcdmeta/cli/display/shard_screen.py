@@ -72,7 +72,7 @@ def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
 def status_lines(view: StatusView, options: RenderOptions) -> Iterable[str]:
     """Like `status_screen`, but the lines of a long table are made when they are read."""
     advice = [] if options.quiet else view.advise(max_nodes=1 if _is_small_terminal(options) else 3)
-    stalled = view.statuses.where(lambda s: any(owner.stalled for owner in s.owners))  # its shard may well be ok
+    stalled = view.statuses.of_kind(lambda s: any(owner.stalled for owner in s.owners))  # its shard may well be ok
     summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
     above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
     below = [] if options.quiet else _footer(view, advice, options)
@@ -186,7 +186,7 @@ def _footer(view: StatusView, advice: Sequence[Advice], options: RenderOptions, 
 
 
 def _legend(view: StatusView, *, only_used: bool) -> list[str]:
-    used = {owner.condition for status, _ in view.statuses.counted() for owner in status.owners}
+    used = {owner.condition for status, _ in view.statuses.kinds() for owner in status.owners}
     return [
         f"{OWNER_SYMBOLS[condition].mark} {CONDITION_NAMES.get(condition, condition)}"
         for condition in legend_conditions(used)
@@ -199,7 +199,7 @@ def _legend(view: StatusView, *, only_used: bool) -> list[str]:
 
 def _table_rows(view: StatusView, options: RenderOptions) -> list[ShardStatus]:
     """Only the wide columns show the past of owners, and only of those that are not active."""
-    unusual = view.statuses.where(lambda s: options.wide and any(o.status != OwnerStatus.ACTIVE for o in s.owners))
+    unusual = view.statuses.of_kind(lambda s: options.wide and any(o.status != OwnerStatus.ACTIVE for o in s.owners))
     complete = {status.shard_id: status for status in unusual}
     return [complete.get(status.shard_id, status) for status in view.statuses.outlines()]
 

@@ -1,4 +1,4 @@
-"""Parses arguments that only commands accept: policies and sizes."""
+"""Parses arguments that only commands accept: policies, weights and sizes."""
 
 from __future__ import annotations
 
@@ -34,6 +34,33 @@ def select_policies(snapshot: Snapshot, texts: Sequence[str]) -> Iterator[Policy
         name, policy = parse_policy(text)
         found = snapshot.database(name)
         yield from [found.policy(policy)] if policy else found.policies()
+
+
+def parse_weight(text: str) -> float:
+    """Parse the weight of a node. Raises `InvalidInput`."""
+    from etcdmeta.commands.node import check_weight
+
+    try:
+        number = float(text)
+    except ValueError:
+        return check_weight(text)
+    return check_weight(number)
+
+
+def parse_shards_per_group(text: str | None) -> int | None:
+    """Parse ``--shards-per-group``, where ``auto`` becomes 0. The command checks the upper limit."""
+    if text is None:
+        return None
+    if text.lower() == "auto":
+        return 0
+    if re.fullmatch(r"[0-9]{1,18}", text) and int(text) > 0:
+        return int(text)
+    raise InvalidInput(
+        f"invalid number of shards per group: {text[:60]!r}",
+        value=text[:60],
+        rule="a shard group has a whole number of shards, and at least 1",
+        remedy="give such a number, or auto for as many as the nodes and their weights need",
+    )
 
 
 def new_random_id() -> int:

@@ -30,7 +30,7 @@ class Setting(NamedTuple):
 class _SettingSpec(NamedTuple):
     """``etcdctl``: whether the setting is also read from the variable of etcdctl.
 
-    ``is_list``: the configuration file may contain a list instead of a string.
+    ``is_list``: the configuration file may contain a list instead of a string. ``is_number``: or a number.
     """
 
     name: str
@@ -38,6 +38,7 @@ class _SettingSpec(NamedTuple):
     etcdctl: bool = False
     is_path: bool = False
     is_list: bool = False
+    is_number: bool = False
     choices: tuple[str, ...] = ()
 
 
@@ -57,12 +58,13 @@ _SETTING_SPECS = (
 )
 
 _AGENT_SPECS = (
-    *(_SettingSpec(name, is_path=True) for name in ("data-dir", "tls-cert", "tls-key", "tls-client-ca")),
+    *(_SettingSpec(name, is_path=True) for name in ("data-dir", "disk", "tls-cert", "tls-key", "tls-client-ca")),
     *(_SettingSpec(name) for name in ("host", "listen", "advertise", "ttl", "max-age", "metrics", "services")),
     _SettingSpec("reconnect-delay"),
     _SettingSpec("data-url"),
     _SettingSpec("login-grace"),
     _SettingSpec("database-check"),
+    _SettingSpec("weight", is_number=True),
     *(_SettingSpec(name, is_list=True) for name in ("join", "label", "allow-read", "allow-execute", "allow-join")),
 )
 """The table ``[agent]``: options of ``etcdmeta agent run`` that are not given as flags.
@@ -307,9 +309,14 @@ def _parse_table(
         if spec.choices == _BOOLEAN and isinstance(value, bool):
             values[key] = str(value).lower()
             continue
+        if spec.is_number and type(value) in (int, float):
+            values[key] = str(value)
+            continue
         is_list = isinstance(value, list) and all(isinstance(item, str) for item in value)
         if not isinstance(value, str) and not (spec.is_list and is_list):
             kind = "neither a string nor a list of strings" if spec.is_list else "not a string"
+            if spec.is_number:
+                kind = "not a number"
             raise ConfigurationInvalid(f"{location}: {key} is {kind}", value=value, remedy=f'write {key} = "…"')
         if "\0" in value:
             raise ConfigurationInvalid(f"{location}: {key} contains the character U+0000", value=key)

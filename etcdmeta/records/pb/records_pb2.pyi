@@ -88,7 +88,7 @@ class NameRef(_message.Message):
     def __init__(self, id: _Optional[int] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at", "down_since", "uses_gate", "agent_labels", "copies_failed_at", "maintenance_until", "maintenance_reason")
+    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at", "down_since", "uses_gate", "agent_labels", "copies_failed_at", "maintenance_until", "maintenance_reason", "weight", "agent_weight")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -116,6 +116,8 @@ class Node(_message.Message):
     COPIES_FAILED_AT_FIELD_NUMBER: _ClassVar[int]
     MAINTENANCE_UNTIL_FIELD_NUMBER: _ClassVar[int]
     MAINTENANCE_REASON_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    AGENT_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     id: int
     host: str
     labels: _containers.ScalarMap[str, str]
@@ -129,7 +131,9 @@ class Node(_message.Message):
     copies_failed_at: int
     maintenance_until: int
     maintenance_reason: str
-    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: bool = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: bool = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ...) -> None: ...
+    weight: float
+    agent_weight: float
+    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: bool = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: bool = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ..., weight: _Optional[float] = ..., agent_weight: _Optional[float] = ...) -> None: ...
 
 class FileReport(_message.Message):
     __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure", "packed")
@@ -306,18 +310,20 @@ class Database(_message.Message):
     def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., default_policy_id: _Optional[int] = ...) -> None: ...
 
 class RetentionPolicy(_message.Message):
-    __slots__ = ("id", "name", "replicas", "duration", "group_duration")
+    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     DURATION_FIELD_NUMBER: _ClassVar[int]
     GROUP_DURATION_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_PER_GROUP_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: bytes
     replicas: int
     duration: int
     group_duration: int
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ...) -> None: ...
+    shards_per_group: int
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ...) -> None: ...
 
 class ShardGroup(_message.Message):
     __slots__ = ("id", "start", "end", "deleted_at", "truncated_at", "shards")
@@ -414,7 +420,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -430,6 +436,7 @@ class Liveness(_message.Message):
     DATABASE_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     DATABASE_DOWN_SINCE_FIELD_NUMBER: _ClassVar[int]
     STORAGE_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    DISK_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -445,7 +452,20 @@ class Liveness(_message.Message):
     database_problem: str
     database_down_since: int
     storage_problems: _containers.RepeatedCompositeFieldContainer[StorageProblem]
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ...) -> None: ...
+    disk: DiskUsage
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ...) -> None: ...
+
+class DiskUsage(_message.Message):
+    __slots__ = ("used_bytes", "free_bytes", "database_bytes", "revision")
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    used_bytes: int
+    free_bytes: int
+    database_bytes: int
+    revision: int
+    def __init__(self, used_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class StorageProblem(_message.Message):
     __slots__ = ("kind", "detail", "since")
@@ -472,7 +492,7 @@ class Progress(_message.Message):
     def __init__(self, attempt: _Optional[int] = ..., bytes_done: _Optional[int] = ..., bytes_total: _Optional[int] = ..., bytes_per_second: _Optional[int] = ..., updated: _Optional[int] = ...) -> None: ...
 
 class Plan(_message.Message):
-    __slots__ = ("id", "kind", "state", "reason", "author", "created_at", "changed_at", "moves", "pages", "per_target", "per_source", "at_once", "subjects", "replacement", "remove_subjects", "prior_states", "before", "after", "undoes", "undone_by", "note")
+    __slots__ = ("id", "kind", "state", "reason", "author", "created_at", "changed_at", "moves", "pages", "per_target", "per_source", "at_once", "subjects", "replacement", "remove_subjects", "prior_states", "before", "after", "undoes", "undone_by", "note", "relieved")
     class PriorStatesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -488,6 +508,13 @@ class Plan(_message.Message):
         value: int
         def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     class AfterEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class RelievedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -515,6 +542,7 @@ class Plan(_message.Message):
     UNDOES_FIELD_NUMBER: _ClassVar[int]
     UNDONE_BY_FIELD_NUMBER: _ClassVar[int]
     NOTE_FIELD_NUMBER: _ClassVar[int]
+    RELIEVED_FIELD_NUMBER: _ClassVar[int]
     id: int
     kind: str
     state: str
@@ -536,7 +564,8 @@ class Plan(_message.Message):
     undoes: int
     undone_by: int
     note: str
-    def __init__(self, id: _Optional[int] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., author: _Optional[str] = ..., created_at: _Optional[int] = ..., changed_at: _Optional[int] = ..., moves: _Optional[int] = ..., pages: _Optional[int] = ..., per_target: _Optional[int] = ..., per_source: _Optional[int] = ..., at_once: _Optional[int] = ..., subjects: _Optional[_Iterable[int]] = ..., replacement: _Optional[int] = ..., remove_subjects: bool = ..., prior_states: _Optional[_Mapping[int, str]] = ..., before: _Optional[_Mapping[int, int]] = ..., after: _Optional[_Mapping[int, int]] = ..., undoes: _Optional[int] = ..., undone_by: _Optional[int] = ..., note: _Optional[str] = ...) -> None: ...
+    relieved: _containers.ScalarMap[int, int]
+    def __init__(self, id: _Optional[int] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., author: _Optional[str] = ..., created_at: _Optional[int] = ..., changed_at: _Optional[int] = ..., moves: _Optional[int] = ..., pages: _Optional[int] = ..., per_target: _Optional[int] = ..., per_source: _Optional[int] = ..., at_once: _Optional[int] = ..., subjects: _Optional[_Iterable[int]] = ..., replacement: _Optional[int] = ..., remove_subjects: bool = ..., prior_states: _Optional[_Mapping[int, str]] = ..., before: _Optional[_Mapping[int, int]] = ..., after: _Optional[_Mapping[int, int]] = ..., undoes: _Optional[int] = ..., undone_by: _Optional[int] = ..., note: _Optional[str] = ..., relieved: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Moves(_message.Message):
     __slots__ = ("moves",)

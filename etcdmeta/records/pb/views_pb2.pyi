@@ -50,3 +50,25 @@ class ShardIdsView(_message.Message):
     deleted_at: int
     shards: ShardIdsView.Shards
     def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., deleted_at: _Optional[int] = ..., shards: _Optional[_Union[ShardIdsView.Shards, _Mapping]] = ...) -> None: ...
+
+class NodeIdsView(_message.Message):
+    __slots__ = ("shards",)
+    class Owners(_message.Message):
+        __slots__ = ("node_ids", "statuses", "reasons", "damages")
+        NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+        STATUSES_FIELD_NUMBER: _ClassVar[int]
+        REASONS_FIELD_NUMBER: _ClassVar[int]
+        DAMAGES_FIELD_NUMBER: _ClassVar[int]
+        node_ids: _containers.RepeatedScalarFieldContainer[int]
+        statuses: _containers.RepeatedScalarFieldContainer[bytes]
+        reasons: _containers.RepeatedScalarFieldContainer[bytes]
+        damages: _containers.RepeatedScalarFieldContainer[bytes]
+        def __init__(self, node_ids: _Optional[_Iterable[int]] = ..., statuses: _Optional[_Iterable[bytes]] = ..., reasons: _Optional[_Iterable[bytes]] = ..., damages: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    class Shards(_message.Message):
+        __slots__ = ("owners",)
+        OWNERS_FIELD_NUMBER: _ClassVar[int]
+        owners: NodeIdsView.Owners
+        def __init__(self, owners: _Optional[_Union[NodeIdsView.Owners, _Mapping]] = ...) -> None: ...
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    shards: NodeIdsView.Shards
+    def __init__(self, shards: _Optional[_Union[NodeIdsView.Shards, _Mapping]] = ...) -> None: ...

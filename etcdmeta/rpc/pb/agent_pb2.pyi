@@ -303,7 +303,7 @@ class PruneLedgerResponse(_message.Message):
     def __init__(self, forgotten: _Optional[int] = ..., unreadable: _Optional[_Iterable[str]] = ..., unreadable_count: _Optional[int] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("cluster", "host", "labels", "secret", "node_id", "cluster_id", "operation_id", "delegate")
+    __slots__ = ("cluster", "host", "labels", "secret", "node_id", "cluster_id", "operation_id", "delegate", "weight")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -319,6 +319,7 @@ class JoinRequest(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     DELEGATE_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     host: str
     labels: _containers.ScalarMap[str, str]
@@ -327,7 +328,8 @@ class JoinRequest(_message.Message):
     cluster_id: int
     operation_id: str
     delegate: bool
-    def __init__(self, cluster: _Optional[str] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., secret: _Optional[bytes] = ..., node_id: _Optional[int] = ..., cluster_id: _Optional[int] = ..., operation_id: _Optional[str] = ..., delegate: bool = ...) -> None: ...
+    weight: float
+    def __init__(self, cluster: _Optional[str] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., secret: _Optional[bytes] = ..., node_id: _Optional[int] = ..., cluster_id: _Optional[int] = ..., operation_id: _Optional[str] = ..., delegate: bool = ..., weight: _Optional[float] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
     __slots__ = ("node_id", "cluster_id", "participates", "etcd_endpoints", "agents", "known", "position", "generation", "cluster")

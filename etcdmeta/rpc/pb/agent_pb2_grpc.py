@@ -74,6 +74,11 @@ class MetadataStub(object):
                 request_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinRequest.SerializeToString,
                 response_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinResponse.FromString,
                 _registered_method=True)
+        self.JoinWithWeight = channel.unary_unary(
+                '/etcdmeta.agent.v1.Metadata/JoinWithWeight',
+                request_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinRequest.SerializeToString,
+                response_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinResponse.FromString,
+                _registered_method=True)
         self.Leave = channel.unary_unary(
                 '/etcdmeta.agent.v1.Metadata/Leave',
                 request_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.LeaveRequest.SerializeToString,
@@ -167,6 +172,14 @@ class MetadataServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def JoinWithWeight(self, request, context):
+        """The same as Join, for a caller that relies on `weight`. Agents of release 0.2.0 and earlier ignore that field, but
+        they refuse this method. Requires the right to join.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Leave(self, request, context):
         """Removes a database node that owns no shards. Its id is never used again. Requires the right to join.
         """
@@ -252,6 +265,11 @@ def add_MetadataServicer_to_server(servicer, server):
             ),
             'Join': grpc.unary_unary_rpc_method_handler(
                     servicer.Join,
+                    request_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinRequest.FromString,
+                    response_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinResponse.SerializeToString,
+            ),
+            'JoinWithWeight': grpc.unary_unary_rpc_method_handler(
+                    servicer.JoinWithWeight,
                     request_deserializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinRequest.FromString,
                     response_serializer=etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinResponse.SerializeToString,
             ),
@@ -500,6 +518,33 @@ class Metadata(object):
             request,
             target,
             '/etcdmeta.agent.v1.Metadata/Join',
+            etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinRequest.SerializeToString,
+            etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def JoinWithWeight(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdmeta.agent.v1.Metadata/JoinWithWeight',
             etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinRequest.SerializeToString,
             etcdmeta_dot_agent_dot_v1_dot_agent__pb2.JoinResponse.FromString,
             options,

@@ -113,7 +113,8 @@ def test_invalid_requests_are_refused(client: Client, method: str) -> None:
 
 @pytest.mark.parametrize("method", METHODS)
 def test_requests_for_another_cluster_are_refused(client: Client, method: str) -> None:
-    cls = getattr(pb, f"{method}Request")
+    request = pb.DESCRIPTOR.pool.FindServiceByName(SERVICE_NAME).methods_by_name[method].input_type
+    cls = getattr(pb, request.name)
     message = cls(cluster="elsewhere").SerializeToString()
     error, _ = expect_error(lambda: send_raw(client, f"/{SERVICE_NAME}/{method}", message, stream=method in STREAMS))
     assert isinstance(error, WrongCluster)

@@ -136,6 +136,19 @@ def test_missing_required_option(
 JOIN = ["agent", "run", "--data-dir", "d", "--host", "h:1", "--join", "a:1"]
 
 
+def test_weight_and_disk(environ: dict[str, str], started_configs: list[AgentConfig]) -> None:
+    assert run(CliSession(environ), JOIN) == 0
+    for value in ("2", "0.5", '"1.5"'):
+        path = write_config(environ, f"[agent]\nweight = {value}\ndisk = 'shards'")
+        assert run(CliSession(environ), JOIN) == 0
+    assert run(CliSession(environ), [*JOIN, "--weight", "4", "--disk", "/data"]) == 0
+    for value in ("0", "true", "nan", '"2TB"'):
+        write_config(environ, f"[agent]\nweight = {value}")
+        assert run(CliSession(environ), JOIN) == 2
+    assert [config.weight for config in started_configs] == [None, 2, 0.5, 1.5, 4]
+    assert [config.disk for config in started_configs] == [None, *[path.parent / "shards"] * 3, Path("/data")]
+
+
 def test_connection_options_take_effect_with_join(environ: dict[str, str], started_configs: list[AgentConfig]) -> None:
     environ["ETCDMETA_PASSWORD"] = "secret"
     assert run(CliSession(environ), [*JOIN, "--user", "ann", "--no-sync", "--reconnect-delay", "3s"]) == 0

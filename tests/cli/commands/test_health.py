@@ -253,6 +253,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
         "databasesDown": [],
         "storageProblems": [],
         "inMaintenance": [],
+        "aboveHighWatermark": [],
     }
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")

@@ -18,12 +18,13 @@ from tests.report.snapshots import DAY, SNAPSHOT_INFO, ClusterBuilder, at, owner
 
 SINCE = at("2026-11-25T11:00:00Z")
 MINUTE = 60 * 10**9
-COLUMNS = ["NODE", "STATE", "SINCE", "HOST", "LABELS", "SHARDS", "GENERATION", "LAG", "VERSION"]
-WIDE = ["ADDRESS", "INSTANCE", "FLAPPING", "RECORD"]
+COLUMNS = ["NODE", "STATE", "SINCE", "HOST", "LABELS", "SHARDS", "GENERATION", "LAG", "VERSION", "WEIGHT", "DISK"]
+WIDE = ["ADDRESS", "INSTANCE", "FLAPPING", "RECORD", "FREE"]
 KEYS = [
     "id", "host", "state", "labels", "live", "liveSince", "version", "owners", "condition", "joinedAt", "generation",
     "lag", "cacheAgeSeconds", "agentAddress", "instance", "flapping", "interruptions", "schemaVersion", "downSince",
     "databaseProblem", "usesGate", "maintenanceUntil", "maintenanceReason", "damagedShards", "storageProblems",
+    "weight", "diskUsedPercent", "diskLevel", "diskUsedBytes", "diskFreeBytes", "diskDatabaseBytes",
 ]  # fmt: skip
 
 
@@ -64,6 +65,8 @@ def render(format: str) -> str:  # noqa: A002
 def test_the_table() -> None:
     header, *rows = [line.split() for line in render("table").replace("live (flapping)", "live(flapping)").splitlines()]
     since = "2026-11-25T11:00:00Z"
+    assert {tuple(row[-2:]) for row in rows} == {("1", "?")}, "the default weight, and an unknown disk"
+    rows = [row[:-2] for row in rows]
     assert header == COLUMNS
     assert rows[0] == ["n1", "live", since, "h1:8088", "zone=a", "1", "1284", "0", "0.1.0"]
     assert rows[1] == ["n2", "down", "?", "h2:8088", "-", "1", "?", "?", "?"]
@@ -79,9 +82,20 @@ def test_the_table() -> None:
 def test_the_wide_table() -> None:
     lines = render("wide").splitlines()
     assert lines[0].split() == [*COLUMNS, *WIDE]
-    assert lines[1].split("0.1.0")[1].split() == ["h1:8188", "0000000000000abc", "no", "(0", "in", "10m)", "joined"]
+    assert lines[1].split("0.1.0")[1].split() == [
+        "1",
+        "?",
+        "h1:8188",
+        "0000000000000abc",
+        "no",
+        "(0",
+        "in",
+        "10m)",
+        "joined",
+        "?",
+    ]
     assert "yes (3 in 10m)" in lines[6]
-    assert lines[8].split()[-1] == "removed"
+    assert lines[8].split()[-2] == "removed"
 
 
 def test_the_json() -> None:
@@ -162,7 +176,7 @@ def test_a_node_with_many_shards_fits_the_terminal() -> None:
     (item,) = make_node_listing(cluster.snapshot(), cluster.snapshot().nodes()).items
     for height in (5, 24, 40):
         lines = format_node_details(cluster.snapshot(), item, height)
-        assert len(lines) <= max(height - 2, 8 + 8)
+        assert len(lines) <= max(height - 2, 10 + 8)  # ten fields, and the least lines for shards
         named = sum(line.startswith("Shard:") for line in lines)
         assert named >= 3
         assert f"and {40 - named} more; " in lines[-1]

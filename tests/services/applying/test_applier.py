@@ -360,7 +360,8 @@ def test_source_of_a_copy_is_not_removed_until_the_copy_ends(local: World, end: 
             store.abort_plan(plan.id)
         expected = {
             "done": {new: "active", other: "active"},
-            "failed": {2: "active", new: "active", other: "failed"},
+            # The failed copy starts again at once, from node 2, because its source is gone.
+            "failed": {2: "active", new: "active", other: "copying"},
             "cancelled": {2: "active", new: "active"},
             "aborted": {2: "active", new: "active"},
         }
@@ -370,6 +371,10 @@ def test_source_of_a_copy_is_not_removed_until_the_copy_ends(local: World, end: 
     history.close()
     history.check_service([shard])
     history.check_sources()
+    if end == "failed":
+        # This state lasts for one commit, so `wait_for` could miss it.
+        source_is_removed = {2: "active", new: "active", other: "failed"}
+        assert source_is_removed in [owner_statuses(snapshot, shard) for snapshot in history.snapshots]
 
 
 def test_blocked_move_continues_when_its_target_can_take_shards(local: World) -> None:

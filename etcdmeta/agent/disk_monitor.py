@@ -1,0 +1,261 @@
+"""Measures how full the disk of a node's database is, for the node's liveness record.
+
+Each new result costs a write to etcd, which every cache of the cluster gets. So the result changes only if:
+
+- the used space, the database's part of it, or the size of the disk has changed by one percent of the disk;
+- the disk has risen above a watermark, or has stayed below one for a minute;
+- the usage has become known or unknown;
+- the disk is above the high watermark, and the node's list of leftover files is newer than the result. The planner
+  subtracts those files from the usage, so it waits for a result that is at least as new as the list.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from etcdmeta.agent.disk_space import FolderWalk, read_space
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
+from etcdmeta.model.disks import DiskLevel, level_of
+from etcdmeta.model.entities import DiskUsage
+from etcdmeta.model.snapshot import Position, Snapshot
+
+log = logging.getLogger("etcdmeta.agent")
+
+DISK_REPORT_VARIABLE = "ETCDMETA_DISK_REPORT"
+"""``off`` keeps the usage unknown. It is for trials and tests, whose nodes share a disk that may be nearly full. It is
+not a flag, because it must also reach a program that embeds its agent."""
+
+LOOK_EVERY_SECONDS = 1.0
+HANG_SECONDS = 10.0
+"""While a look takes longer, the usage is unknown."""
+SETTLE_SECONDS = 60.0
+"""A disk that is only just below a watermark must stay there for so long, because it may hover around it."""
+WALK_EVERY_SECONDS = 3600.0
+"""Without a change of the used space, the database's part changes only if other files make up for it."""
+_RELEVANT_PART = 0.01
+_REST_PER_BUSY_SECOND = 20
+"""The pause after a walk through the database's files, unless the planner waits for the next one."""
+
+
+def is_disk_report_on() -> bool:
+    """Reads `DISK_REPORT_VARIABLE`. Raises `ConfigurationInvalid`."""
+    value = os.environ.get(DISK_REPORT_VARIABLE) or "on"
+    if value not in ("on", "off"):
+        raise ConfigurationInvalid(
+            f"invalid value for {DISK_REPORT_VARIABLE}: {value!r}",
+            value=value,
+            rule="it is on or off",
+            remedy="unset it, unless several nodes share one disk",
+        )
+    return value == "on"
+
+
+class WatchedDisk(NamedTuple):
+    """``folder`` is on the disk. ``has_all_shards``: whether the files below it are those of the database."""
+
+    folder: Path
+    has_all_shards: bool
+
+
+class _Measurement(NamedTuple):
+    """``position``: that of the cache before anything in ``usage`` was measured."""
+
+    usage: DiskUsage
+    position: Position
+
+
+class DiskMonitor:
+    """Looks at the disk in a thread of its own, because a look may hang.
+
+    ``snapshot`` returns the cache's latest one. ``on_change`` is called in that thread when `usage` has a new result.
+    """
+
+    def __init__(
+        self,
+        disk: WatchedDisk,
+        node_id: int,
+        snapshot: Callable[[], Snapshot],
+        on_change: Callable[[], None],
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._folder = disk.folder
+        self._database = _DatabaseSize(disk.folder, monotonic) if disk.has_all_shards else None
+        self._node_id = node_id
+        self._snapshot = snapshot
+        self._on_change = on_change
+        self._monotonic = monotonic
+        self._published: _Measurement | None = None
+        self._looking_since = math.inf
+        self._has_hung = False
+        self._lower_since = math.inf  # since when the disk is below a watermark that the result is above
+        self._problem = ""
+        self._has_looked = threading.Event()
+        self._closed = threading.Event()
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="etcdmeta-disk-usage", daemon=True).start()
+
+    def wait_for_first_look(self, timeout: float) -> None:
+        self._has_looked.wait(timeout)
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def usage(self) -> DiskUsage | None:
+        """The result to publish; None if the usage is unknown. Thread-safe, and never waits."""
+        published = self._published
+        if self._monotonic() - self._looking_since <= HANG_SECONDS:
+            return None if published is None else published.usage
+        if not self._has_hung:
+            self._has_hung = True
+            log.warning("the usage of the disk is unknown: a look at %s hangs", self._folder)
+        return None
+
+    def look(self) -> None:
+        """Blocks, and the calls must not overlap. Raises `EtcdMetaError` if there is no snapshot."""
+        snapshot = self._snapshot()
+        before = self._published
+        self._looking_since = self._monotonic()
+        try:
+            self._update(snapshot)
+        except OSError as error:
+            self._forget(error.strerror or str(error))
+        finally:
+            self._looking_since = math.inf
+        if self._published != before or self._has_hung:
+            self._has_hung = False
+            self._on_change()
+
+    def _run(self) -> None:
+        while not self._closed.is_set():
+            try:
+                self.look()
+            except StoreClosed:
+                break
+            except EtcdMetaError as error:
+                self._forget(error.message)
+            except Exception as error:
+                if not self._problem:
+                    log.exception("unexpected error while measuring the disk")
+                self._forget(type(error).__name__)
+            self._has_looked.set()
+            self._closed.wait(LOOK_EVERY_SECONDS)
+        if self._database is not None:
+            self._database.close()
+
+    def _forget(self, problem: str) -> None:
+        if problem != self._problem:
+            log.warning("the usage of the disk is unknown: cannot measure %s: %s", self._folder, problem)
+        self._problem = problem
+        self._published = None
+
+    def _update(self, snapshot: Snapshot) -> None:
+        space = read_space(self._folder)
+        usage = DiskUsage(used_bytes=space.used_bytes, free_bytes=space.free_bytes, revision=snapshot.revision)
+        if not usage.total_bytes:
+            self._forget("its file system has no size")
+            return
+        if self._problem:
+            log.info("the usage of the disk of %s is known now", self._folder)
+        self._problem = ""
+
+        old, new = self._published, _Measurement(usage, snapshot.position)
+        is_awaited = old is not None and self._is_awaited(old, snapshot)
+        if self._database is not None:
+            new = self._database.add_to(new, is_awaited=is_awaited)
+        if old is None or self._matters(old.usage, new.usage) or (is_awaited and new.position != old.position):
+            self._published = new
+            self._lower_since = math.inf
+
+    def _is_awaited(self, published: _Measurement, snapshot: Snapshot) -> bool:
+        """Whether the planner needs a result with a later revision, even if nothing has changed."""
+        if published.position.epoch != snapshot.position.epoch:
+            return True  # after a restore, the revision means nothing
+        if level_of(published.usage) is not DiskLevel.ABOVE_HIGH:
+            return False
+        leftovers = snapshot.leftovers(self._node_id)
+        return leftovers is not None and leftovers.mod_revision > published.usage.revision
+
+    def _matters(self, old: DiskUsage, new: DiskUsage) -> bool:
+        old_level, new_level = DiskLevel.of_fraction(old.fraction), DiskLevel.of_fraction(new.fraction)
+        now = self._monotonic()
+        self._lower_since = min(self._lower_since, now) if new_level < old_level else math.inf
+        if new_level > old_level or now - self._lower_since >= SETTLE_SECONDS:
+            return True
+        return _has_space_changed(old, new) or _has_database_changed(old, new)
+
+
+class _DatabaseSize:
+    """Walks through the database's files when the used space has changed, one step at each look."""
+
+    def __init__(self, folder: Path, monotonic: Callable[[], float]) -> None:
+        self._folder = folder
+        self._monotonic = monotonic
+        self._walk: FolderWalk | None = None
+        self._at_start: _Measurement | None = None  # of the running walk, or else of the last one
+        self._position: Position | None = None  # at the start of the last walk that has ended
+        self._bytes: int | None = None
+        self._ended_at = -math.inf
+        self._rest_seconds = 0.0
+        self._problem = ""
+
+    def add_to(self, measured: _Measurement, *, is_awaited: bool) -> _Measurement:
+        """Adds the result of the last walk. The whole is then only as new as the start of that walk."""
+        if self._walk is None and (is_awaited or self._is_due(measured.usage)):
+            self._walk, self._at_start = FolderWalk(self._folder), measured
+        if self._walk is not None:
+            self._continue(self._walk)
+        position = self._position or measured.position
+        # Files may have been deleted since the walk, and some file systems count shared blocks for each file.
+        size = None if self._bytes is None else min(self._bytes, measured.usage.used_bytes)
+        usage = measured.usage.model_copy(update={"database_bytes": size, "revision": position.revision})
+        return _Measurement(usage, position)
+
+    def close(self) -> None:
+        if self._walk is not None:
+            self._walk.close()
+
+    def _is_due(self, usage: DiskUsage) -> bool:
+        rested = self._monotonic() - self._ended_at
+        if self._at_start is None or rested >= max(WALK_EVERY_SECONDS, self._rest_seconds):
+            return True
+        return rested >= self._rest_seconds and _has_space_changed(self._at_start.usage, usage)
+
+    def _continue(self, walk: FolderWalk) -> None:
+        try:
+            walk.step()
+        except OSError as error:
+            if str(error) != self._problem:
+                log.warning("the size of the database's files is unknown: %s", error)
+            self._problem = str(error)
+            self._end(walk, None)
+        else:
+            if walk.is_finished:
+                self._problem = ""
+                self._end(walk, walk.total_bytes)
+
+    def _end(self, walk: FolderWalk, size: int | None) -> None:
+        assert self._at_start is not None
+        self._walk = None
+        self._bytes, self._position = size, self._at_start.position
+        self._ended_at = self._monotonic()
+        self._rest_seconds = walk.busy_seconds * _REST_PER_BUSY_SECOND
+
+
+def _has_space_changed(old: DiskUsage, new: DiskUsage) -> bool:
+    """The size needs a margin, too: on ZFS and Btrfs it changes with almost every write."""
+    has_other_size = abs(new.total_bytes - old.total_bytes) >= _RELEVANT_PART * old.total_bytes
+    return has_other_size or abs(new.fraction - old.fraction) >= _RELEVANT_PART
+
+
+def _has_database_changed(old: DiskUsage, new: DiskUsage) -> bool:
+    if old.database_bytes is None or new.database_bytes is None:
+        return old.database_bytes != new.database_bytes
+    return abs(new.database_bytes - old.database_bytes) >= _RELEVANT_PART * new.total_bytes

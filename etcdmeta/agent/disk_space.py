@@ -1,0 +1,93 @@
+"""Reads how much space a file system has, and how much of it the files below a folder take. Everything here blocks."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Generator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+_STAT_BLOCK_BYTES = 512
+"""The unit of ``st_blocks``, whatever the file system's own blocks are."""
+_FILES_PER_STEP = 5000
+_SECONDS_PER_STEP = 0.5
+"""Ends a step early on a disk that has to seek for each file."""
+
+
+class DiskSpace(NamedTuple):
+    """The numbers of a file system. Some have no limit for blocks or for inodes, and give 0 as their total.
+
+    ``free_bytes`` are for every user, and ``reserved_bytes`` are free, too, but only for root.
+    """
+
+    used_bytes: int
+    free_bytes: int
+    reserved_bytes: int
+    total_inodes: int
+    free_inodes: int
+
+    @property
+    def total_bytes(self) -> int:
+        return self.used_bytes + self.free_bytes + self.reserved_bytes
+
+
+def read_space(folder: Path) -> DiskSpace:
+    """The space of the file system that has ``folder``. Raises OSError."""
+    disk = os.statvfs(folder)
+    return DiskSpace(
+        used_bytes=(disk.f_blocks - disk.f_bfree) * disk.f_frsize,
+        free_bytes=disk.f_bavail * disk.f_frsize,
+        reserved_bytes=(disk.f_bfree - disk.f_bavail) * disk.f_frsize,
+        total_inodes=disk.f_files,
+        free_inodes=disk.f_favail,
+    )
+
+
+class FolderWalk:
+    """Adds up the blocks of the files below a folder, in short steps, so that the caller can pause between them.
+
+    Like ``du -x``, it follows no symbolic link, and stays on the folder's file system.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.total_bytes = 0
+        self.is_finished = False
+        self.busy_seconds = 0.0
+        """How long all steps have taken."""
+        self._sizes = _read_sizes(folder)
+
+    def step(self) -> None:
+        """Raises OSError if a folder cannot be read, because the sum would be too small."""
+        started = time.monotonic()
+        for count, size in enumerate(self._sizes, start=1):
+            self.total_bytes += size
+            if count >= _FILES_PER_STEP or time.monotonic() - started >= _SECONDS_PER_STEP:
+                break
+        else:
+            self.is_finished = True
+        self.busy_seconds += time.monotonic() - started
+
+    def close(self) -> None:
+        self._sizes.close()
+
+
+def _read_sizes(top: Path) -> Generator[int, None, None]:
+    """Yields the bytes of each file and folder. The database may delete any of them meanwhile."""
+    device = top.stat().st_dev
+    folders = [str(top)]
+    while folders:
+        with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folders.pop()) as entries:
+            for entry in entries:
+                try:
+                    status = entry.stat(follow_symlinks=False)
+                except FileNotFoundError:
+                    continue
+                size = status.st_blocks * _STAT_BLOCK_BYTES
+                if not entry.is_dir(follow_symlinks=False):
+                    # Each hard link counts for its part, so a snapshot of the files does not double the sum.
+                    yield size // max(1, status.st_nlink)
+                elif status.st_dev == device and entry.name != "lost+found":  # which only root may read
+                    folders.append(entry.path)
+                    yield size

@@ -1,0 +1,48 @@
+"""The two watermarks of a disk, and how far a rebalance fills one."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final
+
+from etcdmeta.model.entities import DiskUsage
+
+LOW_WATERMARK: Final = 0.85
+"""Above this part of its disk, a node gets new shards only if no other node can take them."""
+HIGH_WATERMARK: Final = 0.90
+"""Above this part of its disk, a rebalance moves shards away from a node."""
+AMPLE_ROOM_UP_TO: Final = 0.75
+"""Up to this part, a disk has room for shards that are much larger than a plan has estimated."""
+_AS_FULL_WITHIN: Final = 0.05
+"""Disks that differ by less count as equally full. Nodes that share a disk must be able to exchange shards."""
+
+
+class DiskLevel(IntEnum):
+    """Which watermarks a disk is above. A higher level is worse."""
+
+    BELOW_LOW = 0
+    ABOVE_LOW = 1
+    ABOVE_HIGH = 2
+
+    @classmethod
+    def of_fraction(cls, fraction: float) -> DiskLevel:
+        if fraction > HIGH_WATERMARK:
+            return cls.ABOVE_HIGH
+        return cls.ABOVE_LOW if fraction > LOW_WATERMARK else cls.BELOW_LOW
+
+
+def level_of(disk: DiskUsage | None) -> DiskLevel | None:
+    """None if the usage is unknown."""
+    return None if disk is None else DiskLevel.of_fraction(disk.fraction)
+
+
+def levelling_limit(old_owner: DiskUsage | None) -> float:
+    """Up to which part a target's disk may be filled, only to level the numbers of shards.
+
+    The sizes of shards are estimates, so larger ones must not take the target above a watermark. A move from a disk
+    that is as full needs no such margin: the shard is no safer where it is.
+    """
+    if old_owner is None:
+        return AMPLE_ROOM_UP_TO
+    as_full = old_owner.fraction + _AS_FULL_WITHIN
+    return min(LOW_WATERMARK, max(AMPLE_ROOM_UP_TO, as_full))
