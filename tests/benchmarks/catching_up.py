@@ -37,8 +37,9 @@ def run(scale):
         etcd = stack.enter_context(Cluster(1, unsafe_no_fsync=True))
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="etcdmeta-bench-")))
         ours = stack.enter_context(two_owners(etcd, folder / "today", rows, start_today))
-        start_release = unpack_release(folder / "source")
-        theirs = start_release and stack.enter_context(two_owners(etcd, folder / "release", rows, start_release))
+        release = unpack_release(folder / "source")
+        start_release = release and (lambda node, options: release.start_node(node, *options))
+        theirs = release and stack.enter_context(two_owners(etcd, folder / "release", rows, start_release))
         pairs, percents = [], []
         for number in range(min(scale.rounds, MAX_ROUNDS)):
             our_seconds = ours.miss_and_catch_up(number)
@@ -56,16 +57,16 @@ def start_today(node, options):
 
 
 def unpack_release(folder):
-    """Returns a function like `start_today`. None if the repository lacks its history."""
+    """Returns the release as a `Version`. None if the repository lacks its history."""
     archive = subprocess.run(["git", "archive", RELEASE, "etcdmeta"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode != 0:
-        print(f"no baseline for the catch-up without commit {RELEASE}: git fetch --unshallow", file=sys.stderr)
+        print(f"no baseline without commit {RELEASE}: git fetch --unshallow", file=sys.stderr)
         return None
     folder.mkdir()
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
     release = Version(folder, folder.parent, (), "")
     assert release.python("-c", "import etcdmeta; print(etcdmeta.__file__)").startswith(str(folder))
-    return lambda node, options: release.start_node(node, *options)
+    return release
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import random
 import socket
 import subprocess
 import sys
@@ -21,7 +22,6 @@ from typing import NamedTuple
 
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import Liveness
-from etcdmeta.placement.new_groups import choose_group_owners
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_id_counter, encode_record
 from etcdmeta.records.keys import Keyspace
@@ -30,8 +30,9 @@ from etcdmeta.store import MetaStore, new_operation_id
 from tests.benchmarks.dataset import FIRST, HOUR, put_all
 from tests.benchmarks.measure import Pair, Result, Scale, Spread, ratio
 
-_ROW = 31
-_SMALL, _NODES, _DATABASES, _SHARDS_PER_GROUP = 100, 30, 10, 10
+_ROW, _ROW_OF_SCATTERED = 31, 45
+_SMALL, _NODES, DATABASES, _SHARDS_PER_GROUP = 100, 30, 10, 10
+_REPLICAS = 3
 _GOALS_UP_TO = 100_000
 _TIMEOUT = 300
 _CASES = (
@@ -42,6 +43,14 @@ _CASES = (
     ("shard status", False, 4, 150),
     ("shard status -o json", False, 10, 150),
     ("node show 7", False, 2.5, 120),
+)
+_SCATTERED_CASES = (
+    # arguments, on a terminal, goal for the ratio
+    ("shard status", True, 1.5),
+    ("shard status", False, 1.5),
+    ("shard status -o json", False, None),
+    ("health", False, None),
+    ("node show 7", False, None),
 )
 # The peak that wait4 reports includes the memory of the parent.
 _COMMAND = """
@@ -79,6 +88,28 @@ def run(scale: Scale) -> Iterator[Result]:
         yield ratio(_ROW, "`shard explain` ÷ the same, empty ledger", f"{entries:,} entries", pairs, unit="s", goal=2)
 
 
+def run_scattered(scale: Scale) -> Iterator[Result]:
+    """The baseline here is the same number of shards, placed in turn."""
+    shards, rounds = scale.groups, min(scale.rounds, 3)
+    with Cluster(members=1, unsafe_no_fsync=True) as etcd:
+        for down in (False, True) if shards > _SMALL else (True,):
+            scattered = LargeCluster(etcd.endpoints[0], shards, down, scattered=True)
+            in_turn = LargeCluster(etcd.endpoints[0], shards, down)
+            setting = f"{shards:,} shards" + ", n7 down" * down
+            for arguments, terminal, goal in _SCATTERED_CASES if down and shards > _SMALL else _SCATTERED_CASES[:1]:
+                pairs = [
+                    Pair(scattered.run(arguments, terminal).seconds, in_turn.run(arguments, terminal).seconds)
+                    for _ in range(rounds)
+                ]
+                what = f"`{arguments}` {'on a terminal' if terminal else 'into a pipe'}, owners scattered ÷ in turn"
+                yield ratio(_ROW_OF_SCATTERED, what, setting, pairs, unit="s", goal=goal)
+        if shards > _SMALL:
+            costs = zip(scattered.ask_agent(rounds), in_turn.ask_agent(rounds), strict=True)
+            _, *pairs = (Pair(ours.seconds, baseline.seconds) for ours, baseline in costs)
+            what = "`/api/v1/summary` after a commit, owners scattered ÷ in turn"
+            yield ratio(_ROW_OF_SCATTERED, what, setting, pairs, unit="s", goal=None)
+
+
 def _report(what, setting, costs, goal=None, megabytes=None) -> Iterator[Result]:
     """``costs``: for each round those of the clusters, the smallest first."""
     pairs = [Pair(each[-1].seconds, each[0].seconds) for each in costs]
@@ -87,18 +118,21 @@ def _report(what, setting, costs, goal=None, megabytes=None) -> Iterator[Result]
 
 
 class LargeCluster:
-    """30 nodes and 10 databases, with daily groups of 10 shards that have 3 owners, placed as by the commands."""
+    """30 nodes and 10 databases, with daily groups of 10 shards that have 3 owners.
 
-    def __init__(self, endpoint: str, shards: int, down: bool) -> None:
-        self.endpoint, self.name = endpoint, f"shards-{shards}" + "-down" * down
+    The nodes take turns, as they do in new groups. With ``scattered``, each shard has three random owners instead.
+    """
+
+    def __init__(self, endpoint: str, shards: int, down: bool, *, scattered: bool = False) -> None:
+        self.endpoint, self.name = endpoint, f"shards-{shards}" + "-down" * down + "-scattered" * scattered
         self.flags = ["--endpoints", endpoint, "--cluster", self.name]
         with MetaStore.open([endpoint], cluster=self.name) as store:
             nodes = [store.add_node(f"node-{number}.example.com:8088") for number in range(_NODES)]
-            for number in range(_DATABASES):
-                store.create_database(f"db{number}", replicas=3, group_duration="1d")
+            for number in range(DATABASES):
+                store.create_database(f"db{number}", replicas=_REPLICAS, group_duration="1d")
             self._policies = [(db.id, db.default_policy.id) for db in store.snapshot().databases()]
-        zones = {node.id: node.zone() for node in nodes}
-        self._placements = [choose_group_owners(zones, 3, position, {}) for position in range(_NODES)]
+        self._node_ids = [node.id for node in nodes]
+        self._random = random.Random(1) if scattered else None
         self._put(map(self._make_group, range(shards // _SHARDS_PER_GROUP)))
         self._put((keys.id_counter(kind), encode_id_counter(shards)) for kind in ("group", "shard"))
         self._put((keys.node(n.id), encode_record(n.model_copy(update={"reports_liveness": True}))) for n in nodes)
@@ -109,12 +143,20 @@ class LargeCluster:
         put_all(self.endpoint, Keyspace(self.name), records)
 
     def _make_group(self, number: int) -> tuple[bytes, bytes]:
-        day, database = divmod(number, _DATABASES)
+        day, database = divmod(number, DATABASES)
         start = FIRST + day * 24 * HOUR
         group = pb.ShardGroup(id=number + 1, start=start, end=start + 24 * HOUR)
-        for shard_id, owners in enumerate(self._placements[(day + database) % _NODES], number * _SHARDS_PER_GROUP + 1):
+        for shard_id, owners in enumerate(self._place(day + database), number * _SHARDS_PER_GROUP + 1):
             group.shards.add(id=shard_id, owners=[{"node_id": node, "since": start + number} for node in owners])
         return keys.group(*self._policies[database], start, group.id), group.SerializeToString()
+
+    def _place(self, turn: int) -> list[list[int]]:
+        """The owners of each shard of a group."""
+        if self._random is not None:
+            return [self._random.sample(self._node_ids, _REPLICAS) for _ in range(_SHARDS_PER_GROUP)]
+        first = turn % _NODES
+        in_turn = self._node_ids[first:] + self._node_ids[:first]
+        return [in_turn[start : start + _REPLICAS] for start in range(0, _NODES, _REPLICAS)]
 
     def fill_ledger(self, entries: int) -> None:
         """Adds operations on other groups of the first policy."""
