@@ -121,13 +121,11 @@ class ChangeStream(Iterator[Change | Lagged]):
         self._items: deque[Change | Lagged] = deque()
 
     def __next__(self) -> Change | Lagged:
-        deadline = time.monotonic() + self._timeout
-        while not self.closed:
-            if (item := self.poll()) is not None:
-                return item
-            if not self._changed.wait_until(lambda: bool(self._items) or self.closed, deadline):
-                self.close()
-        raise StopIteration
+        item = self.wait(self._timeout)
+        if item is None:
+            self.close()
+            raise StopIteration
+        return item
 
     def __enter__(self) -> Self:
         return self
@@ -139,6 +137,19 @@ class ChangeStream(Iterator[Change | Lagged]):
         """The next item if there is one already, otherwise None."""
         with self._mutex:
             return next(self.missed, None) or (self._items.popleft() if self._items else None)
+
+    def wait(self, timeout: float) -> Change | Lagged | None:
+        """The next item, or None if the stream is closed or none comes within ``timeout`` seconds.
+
+        Unlike the iteration, this leaves the stream open, so a reader can do other work and miss no change.
+        """
+        deadline = time.monotonic() + timeout
+        while not self.closed:
+            if (item := self.poll()) is not None:
+                return item
+            if not self._changed.wait_until(lambda: bool(self._items) or self.closed, deadline):
+                break
+        return None
 
     def close(self) -> None:
         """End the iteration, also if it is waiting in another thread."""

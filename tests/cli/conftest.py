@@ -155,3 +155,24 @@ def timing_out(after: str = "") -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(CliSession, "watch_snapshots", watch)
         yield
+
+
+@contextmanager
+def idle_steps(*steps: Callable[[CliSession], None]) -> Iterator[None]:
+    """Take one step whenever a command that follows changes has printed all. After the last one, let an hour pass."""
+    watch_changes, remaining = CliSession.watch_changes, list(steps)
+
+    def take_steps(session: CliSession, changes: Iterator[Any]) -> Iterator[Any]:
+        for change in changes:
+            yield change
+            if change is None and remaining:
+                remaining.pop(0)(session)
+            elif change is None:
+                session._started_at -= 3600
+
+    def watch(session: CliSession, snapshot: Snapshot) -> Iterator[Any]:
+        return take_steps(session, watch_changes(session, snapshot))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CliSession, "watch_changes", watch)
+        yield

@@ -121,9 +121,11 @@ def watch_json(session: CliSession, make_view: Callable[[Snapshot], StatusView])
 
     Ends with ``--timeout`` or Ctrl-C.
     """
-    view = make_view(session.store().snapshot())
+    snapshot = session.store().snapshot()
+    changes = session.watch_changes(snapshot)
+    view = make_view(snapshot)
     known = _print_changes(session.output, view, {}, new="present")
-    for change in session.watch_changes(view.snapshot):
+    for change in changes:
         if change is None:
             if session.store().freshness().problem is None:
                 continue

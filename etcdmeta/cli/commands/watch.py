@@ -48,8 +48,9 @@ def watch(
     kinds = frozenset(kind or ())
     store = session.store()
     snapshot = store.snapshot()  # not `read_snapshot`: the cluster may still have to be created
+    changes = session.watch_changes(snapshot)
     session.note(f"watching cluster {store.cluster_name!r} from generation {snapshot.generation}; press Ctrl-C to stop")
-    for change in session.watch_changes(snapshot):
+    for change in changes:
         if isinstance(change, Lagged):
             skipped = f"changes before generation {change.snapshot.generation} were skipped"
             session.note(f"output is too slow: {skipped}", level="warning")

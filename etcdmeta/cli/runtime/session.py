@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from etcdmeta.model.snapshot import Snapshot
     from etcdmeta.report.listing import SnapshotInfo
     from etcdmeta.store import MetaStore
+    from etcdmeta.store.listeners import ChangeStream
 
 
 CONNECT_SECONDS = 5.0
@@ -291,16 +292,16 @@ class CliSession:
     def watch_changes(self, snapshot: Snapshot) -> Iterator[Change | Lagged | None]:
         """Return each change after ``snapshot``, and None after each second without one.
 
-        Ends after ``--timeout``, or when nobody reads stdout any more.
+        It subscribes now, not at the first iteration. Call it before you print anything, because earlier changes come
+        only as one difference. Ends after ``--timeout``, or when nobody reads stdout any more.
         """
         self._old_data = ""
-        while (left := self.remaining_seconds(math.inf)) and has_reader(self.stdout):
-            for change in self.store().changes(since=snapshot, timeout=min(left, _REFRESH_SECONDS)):
-                snapshot = change.snapshot
-                yield change
-                if not self.remaining_seconds(math.inf) or not has_reader(self.stdout):
-                    return
-            yield None
+        stream = self._resources.enter_context(self.store().changes(since=snapshot))
+        return self._read_changes(stream)
+
+    def _read_changes(self, stream: ChangeStream) -> Iterator[Change | Lagged | None]:
+        while (left := self.remaining_seconds(math.inf)) and has_reader(self.stdout) and not stream.closed:
+            yield stream.wait(min(left, _REFRESH_SECONDS))
 
     def wait_for(self, goal: str, find_missing: Callable[[Snapshot], str], remedy: str) -> None:
         """Wait until ``find_missing`` returns "". Meanwhile, show the text that it returns.

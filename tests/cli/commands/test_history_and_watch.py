@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.store import MetaStore
-from tests.cli.conftest import Cli, validate
+from tests.cli.conftest import Cli, idle_steps, validate
 from tests.cli.processes import Process
 
 NOON = 1_795_435_200 * 10**9
@@ -78,6 +79,31 @@ def test_watch_prints_changes_in_order(cluster_environ: dict[str, str], store: M
     for sentence in SENTENCES:
         position = watching.out.index(sentence, position) + len(sentence)
     assert "secret one" not in watching.out
+
+
+@pytest.mark.parametrize("moment", ["start", "idle"])
+def test_watch_misses_nothing_while_it_is_not_reading(
+    etcd_cli: Cli, store: MetaStore, monkeypatch: pytest.MonkeyPatch, moment: str
+) -> None:
+    """The difference between two snapshots would not show a database that came and went."""
+    store.add_node("a:8088")
+    note = CliSession.note
+
+    def change(session: CliSession) -> None:
+        session.store().create_database("brief")
+        session.store().drop_database("brief")
+
+    def note_and_change(session: CliSession, text: str, level: str = "info") -> None:
+        note(session, text, level)
+        if text.startswith("watching"):
+            change(session)
+
+    if moment == "start":
+        monkeypatch.setattr(CliSession, "note", note_and_change)
+    with idle_steps(*([change] if moment == "idle" else [])):
+        result = etcd_cli("watch", "--kind", "database", "--timeout", "30m")
+    messages = [line.split(maxsplit=2)[-1] for line in result.lines]
+    assert (result.code, messages) == (0, ["database brief created", "database brief removed"])
 
 
 @pytest.mark.long

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Iterator
+from datetime import datetime
 
 import pytest
 
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
-from tests.cli.conftest import Cli, timing_out
+from tests.cli.conftest import Cli, idle_steps, timing_out
 from tests.cli.processes import Process
 
 NOW = "2026-11-23T12:00:00Z"
@@ -195,6 +197,18 @@ def test_watch_as_json_lines(environ_of: dict[str, str], owners: tuple[str, str,
     assert [line["action"] for line in lines] == ["present", "changed", "disappeared"]
     assert lines[1]["shard"]["owners"][-1]["status"] == "copying"
     assert lines[0]["generation"] + 2 == lines[1]["generation"]
+
+
+def test_watch_as_json_lines_misses_nothing_while_it_is_not_reading(metrics: Cli) -> None:
+    def create_and_drop(session: CliSession) -> None:
+        session.store().create_database("brief", replicas=3)
+        session.store().create_shard_group("brief", "autogen", datetime.fromisoformat(NOW))
+        session.store().drop_database("brief")
+
+    with idle_steps(create_and_drop):
+        result = metrics("shard", "status", "--watch", "-o", "jsonl", "--timeout", "30m")
+    actions = [json.loads(line)["action"] for line in result.lines]
+    assert (result.code, actions) == (0, ["present", "appeared", "disappeared"])
 
 
 def test_watch_on_a_terminal(environ_of: dict[str, str], owners: tuple[str, str, str], store: MetaStore) -> None:
