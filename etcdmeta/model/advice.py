@@ -15,6 +15,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
+from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Liveness, Node, StorageProblem, StorageProblemKind
 from etcdmeta.model.health import (
@@ -460,9 +461,20 @@ def mend_storage(snapshot: Snapshot, node: Node, now: int) -> Advice:
     problems = snapshot.storage_problems(node.id)
     step = "Check its disk and the log of its database."
     if problems[0].kind == StorageProblemKind.FULL:
-        step = "Free space there, or enlarge the disk."
+        step = _first_step_for_full_disk(snapshot, node)
     facts = "; ".join(_describe_storage_problem(problem, now) for problem in problems)
     return Advice(remark=f"n{node.id} ({node.host}): {facts}. {step} It then catches up by itself.")
+
+
+def _first_step_for_full_disk(snapshot: Snapshot, node: Node) -> str:
+    level = level_of(snapshot.disk_usage(node.id))
+    if level is None or level is DiskLevel.ABOVE_HIGH:
+        return "Free space there, or enlarge the disk."
+    # A node ends its report only after the room has lasted some seconds. Nobody should give data up meanwhile.
+    return (
+        "But its disk has room now. If space was just freed, wait 10 s and look again before you do anything else. "
+        "If this stays, check its inodes and quota."
+    )
 
 
 def _describe_storage_problem(problem: StorageProblem, now: int) -> str:

@@ -80,6 +80,16 @@ def test_health_has_one_finding_and_the_steps_that_are_due(phase):
         assert step.command == f"etcdmeta {words}" if step.command else words in step.remark, advice
 
 
+@pytest.mark.parametrize(("percent", "says_wait"), [(73, True), (90, True), (91, False), (None, False)])
+def test_a_disk_that_is_called_full_but_has_room_is_no_reason_to_act_at_once(percent, says_wait):
+    """The report outlasts its cause by some seconds, just when the operator checks whether the last step has helped."""
+    cluster = cluster_with(20, 20) if percent is None else filling(n1=percent)
+    (verdict, _), (first, *_) = assess(report(cluster, StorageProblemKind.FULL, 1))
+    assert verdict == "degraded"
+    assert ("wait 10 s and look again" in first.remark) is says_wait
+    assert ("Free space there" in first.remark) is not says_wait
+
+
 def test_the_low_watermark_is_no_trouble():
     assert assess(filling(n1=90)) == (("ok", []), [])
     assert view_of(filling(n1=90)).advise() == []
