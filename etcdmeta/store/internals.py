@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -19,7 +18,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.committer import Committer
 from etcdmeta.store.ids import read_counters
-from etcdmeta.store.listeners import Publication
+from etcdmeta.store.listeners import Publication, deadline_after
 from etcdmeta.store.local_cache import LocalCache
 from etcdmeta.store.operations import Operation, Outcome, check_operation_id, operation_time
 
@@ -38,7 +37,7 @@ class StoreInternals:
 
     def deadline(self, timeout: float | None) -> float:
         """The time in ``timeout`` seconds, or in the store's default timeout, on the clock ``time.monotonic()``."""
-        return time.monotonic() + (self._timeout if timeout is None else timeout)
+        return deadline_after(self._timeout if timeout is None else timeout)
 
     def tap(self, callback: Callable[[Publication], None]) -> Callable[[], None]:
         """Call ``callback`` with every new snapshot and its raw events, starting with the current snapshot.

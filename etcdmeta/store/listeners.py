@@ -13,11 +13,13 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from numbers import Real
 from typing import NamedTuple, Self
 from weakref import WeakSet
 
 from etcdmeta.cache.changes import Change, Lagged
 from etcdmeta.cache.diff import changes_to_events, diff_snapshots
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.transaction import RawEvent
 
@@ -143,7 +145,7 @@ class ChangeStream(Iterator[Change | Lagged]):
 
         Unlike the iteration, this leaves the stream open, so a reader can do other work and miss no change.
         """
-        deadline = time.monotonic() + timeout
+        deadline = deadline_after(timeout)
         while not self.closed:
             if (item := self.poll()) is not None:
                 return item
@@ -298,6 +300,23 @@ def acquire_reporting_delay(lock: threading.Lock, deadline: float, on_late: Call
     """Wait for a lock until the deadline, and call ``on_late`` every `WATCH_LATE_SECONDS` meanwhile."""
     while not lock.acquire(timeout=min(seconds_until(deadline), WATCH_LATE_SECONDS)) and time.monotonic() < deadline:
         on_late()
+
+
+def deadline_after(timeout: float) -> float:
+    """The time in ``timeout`` seconds, on the clock ``time.monotonic()``. Raises `InvalidInput`."""
+    if not _is_number(timeout):
+        raise InvalidInput(
+            f"invalid timeout: {timeout!r}",
+            value=timeout,
+            rule="it is a number of seconds",
+            remedy="for example timeout=5, or math.inf to wait without a limit",
+        )
+    return time.monotonic() + timeout
+
+
+def _is_number(value: object) -> bool:
+    """NaN does not count, because such a deadline never passes."""
+    return isinstance(value, (float, int, Real)) and not math.isnan(value)  # `Real` alone is slow
 
 
 def seconds_until(deadline: float) -> float:

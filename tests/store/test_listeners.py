@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
 from typing import Any
 
 import pytest
 
-from etcdmeta import MetaStore
+from etcdmeta import MetaStore, errors
 from etcdmeta.model.entities import Node
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -53,6 +54,25 @@ def test_changes_since_a_snapshot_that_is_just_being_published(
         meta_store.add_node("a:1")
         monkeypatch.undo()
     assert streams[-1].result().poll() is None
+
+
+def test_waiting_in_vain_leaves_the_stream_open(etcd_store: MetaStore) -> None:
+    etcd_store.init_cluster()
+    with etcd_store.changes(since=etcd_store.snapshot()) as stream:
+        assert stream.wait(0) is None
+        etcd_store.add_node("a:1")
+        change = stream.wait(60)
+        assert (change.kind, change.action, change.joined) == ("node", "created", False)
+    assert stream.wait(3600) is None
+
+
+@pytest.mark.parametrize("timeout", ["1s", float("nan")])
+def test_timeout_must_be_a_number(meta_store: MetaStore, timeout: Any) -> None:
+    with meta_store.changes() as stream:
+        for call in (stream.wait, meta_store.read_consistent, partial(meta_store.add_node, "a:1")):
+            with pytest.raises(errors.InvalidInput, match="invalid timeout"):
+                call(timeout=timeout)
+    assert not list(meta_store.read_consistent().nodes())
 
 
 def test_stream_ends_if_the_store_was_closed_just_before() -> None:
