@@ -95,13 +95,13 @@ def test_nodes_that_are_down(cli: Cli) -> None:
         assert "all nodes that report their liveness are down: n1, n2" in _check(cli, connection, "CRITICAL")
         assert cli("health", *connection).code == 11
 
-        _report_live(store, 1)
+        _report_live(store, agent, 1)
         assert "- down: n2" in _check(cli, connection, "WARNING")
         result = cli("health", *connection)
         assert result.code == 10
         assert "1 of 2 nodes live" in result.lines[0]
 
-        _report_live(store, 2)
+        _report_live(store, agent, 2)
         assert "2 of 2 nodes live" in _check(cli, connection, "OK")
 
 
@@ -111,11 +111,13 @@ def _check(cli: Cli, connection: tuple[str, ...], word: str) -> str:
     return result.out
 
 
-def _report_live(store: MetaStore, node_id: int) -> None:
+def _report_live(store: MetaStore, agent: InProcessAgent, node_id: int) -> None:
+    """Returns when the agent serves the report, which is a moment after its own store has it."""
     record = Liveness(node_id=node_id, instance=1, since=1)
     key = store.keyspace.absolute(keys.liveness(node_id))
     store.strategy.transact(Transaction((), (Put(key, encode_record(record)),)), deadline=time.monotonic() + 20)
-    store.wait_for(lambda snapshot: snapshot.is_live(node_id), 20)
+    with MetaStore.open(f"agent://{agent.address}", cluster=NAME, timeout=20) as client:
+        client.wait_for(lambda snapshot: snapshot.is_live(node_id), 20)
 
 
 def test_warning_if_agent_lost_its_connection_to_etcd(cli: Cli) -> None:
