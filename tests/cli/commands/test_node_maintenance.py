@@ -132,6 +132,8 @@ def test_bad_input_changes_nothing(etcd_store, etcd_cli):
 def test_absence_alone_raises_no_alert_until_the_period_ends(site):
     site.create(nodes=2)
     agent = site.store.snapshot().liveness(1).agent_address
+    with MetaStore.open(f"agent://{agent}", cluster=site.store.cluster_name, timeout=20) as client:
+        client.read_consistent()  # the command gets the agent's data, which may not have the second node yet
     assert site.run(f"etcdmeta node start-maintenance 2 --for 40m --reason fan --endpoints agent://{agent}").code == 0
     site.store.add_node("db-3:8088")
     site.store.begin_copy(1, 2, 3)
