@@ -60,7 +60,7 @@ class MemberStatus:
 
     endpoint: str
     version: str
-    """Empty if etcd shows its status only to root. Then all other fields are unknown, too."""
+    """Empty if etcd shows its status only to root. Then all other fields but ``alarms`` are unknown, too."""
     revision: int
     member_id: int
     leader: int

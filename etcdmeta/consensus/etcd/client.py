@@ -107,6 +107,8 @@ def decode_range(response: Any) -> ReadResult:
 
 # --- Members
 
+_ALARM_NAMES = {1: "NOSPACE", 2: "CORRUPT"}
+"""The values of etcd's ``AlarmType``."""
 _ALARM = re.compile(r"alarm:(\w+)")
 
 
@@ -274,12 +276,23 @@ class EtcdStrategy(Strategy):
             return
 
     def status(self, endpoint: str, *, deadline: float) -> MemberStatus:
-        """The status that a member reports. Raises `Unavailable` if it does not answer."""
+        """The status that a member reports. Raises `Unavailable` if it does not answer.
+
+        Some releases of etcd, such as 3.5.30, show the status only to root. Other users then get only the alarms, and
+        `Unavailable` from a member that has no leader.
+        """
         try:
             response = self._call("status", rpc.StatusRequest(), deadline, endpoint)
-        except PermissionDenied:  # since 3.5.28 and 3.6.0, etcd shows it only to root
-            return MemberStatus(endpoint, version="", revision=0, member_id=0, leader=0)
+        except PermissionDenied:
+            alarms = self._read_alarms(endpoint, deadline)
+            return MemberStatus(endpoint, version="", revision=0, member_id=0, leader=0, alarms=alarms)
         return decode_status(endpoint, response)
+
+    def _read_alarms(self, endpoint: str, deadline: float) -> tuple[str, ...]:
+        """Every signed-in user may ask for them. Unlike the status, this needs a majority."""
+        request = rpc.AlarmRequest(action=rpc.AlarmRequest.GET)
+        response = self._call("alarm", request, deadline, endpoint)
+        return tuple(sorted({_ALARM_NAMES.get(found.alarm, str(found.alarm)) for found in response.alarms}))
 
     def peers(self, *, deadline: float) -> tuple[str, ...]:
         """The client URLs of all members, without duplicates.

@@ -31,6 +31,9 @@ _HAS_LEADER = ("hasleader", "true")
 _METHODS_WITHOUT_LEADER = frozenset({"txn", "status"})
 """Methods that are sent without `_HAS_LEADER`. A transaction may wait for an election, and a member can report its
 status without a leader."""
+_METHODS_ABOUT_ONE_MEMBER = frozenset({"status", "alarm"})
+"""These examine a member, so no other one could answer instead. They are sent with the present token, because a new
+sign-in needs a majority."""
 _PROBE_REQUEST = rpc.RangeRequest(key=b"\0", count_only=True)
 _SUSPICIOUS_SILENCE = 0.15
 """If a call fails after at least these seconds, the member may be waiting for the index in its token."""
@@ -80,6 +83,7 @@ class EtcdTransport(Transport):
             keep_alive=partial(_first_response, lease.LeaseKeepAlive),
             revoke_lease=lease.LeaseRevoke,
             status=rpc.MaintenanceStub(channel).Status,
+            alarm=rpc.MaintenanceStub(channel).Alarm,
             member_list=rpc.ClusterStub(channel).MemberList,
             watch=partial(_open_stream, rpc.WatchStub(channel).Watch),
         )
@@ -94,7 +98,7 @@ class EtcdTransport(Transport):
         return errors.call_error(error, endpoint, repeatable=repeatable)
 
     def call(self, endpoint: str, method: str, request: Any, deadline: float, *, repeatable: bool = True) -> Any:
-        if method == "status":  # no other member could answer instead
+        if method in _METHODS_ABOUT_ONE_MEMBER:
             return super().call(endpoint, method, request, deadline, repeatable=repeatable)
         self.check_usable()
         with self.watchdog.observing(endpoint):
@@ -110,8 +114,7 @@ class EtcdTransport(Transport):
         Such a request had no effect, because etcd checks the token before it proposes a change, and again before it
         applies it.
         """
-        # A member reports its status even without the majority that a new sign-in needs.
-        token = self._token if method == "status" and self._token else self.sign_in(endpoint, deadline)
+        token = self._token if method in _METHODS_ABOUT_ONE_MEMBER and self._token else self.sign_in(endpoint, deadline)
         for _ in range(TOKEN_RENEWALS):
             sent_at = time.monotonic()
             try:
