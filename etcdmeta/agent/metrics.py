@@ -222,6 +222,8 @@ def _service_metrics(services: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:
     yield counter("service_passes", "Runs at this agent.", passes, "service")
     failures = by_service(lambda service: service.failures)
     yield counter("service_failures", "Failed runs at this agent.", failures, "service")
+    text = "Failed runs in a row at the leader, except those that etcd or a cluster that refuses all changes explains."
+    yield gauge("service_failing", text, by_service(lambda service: service.failures_in_a_row), "service")
     text = "Items that the last run left for an operator, for example stuck copies."
     waiting = by_service(lambda service: sum(note.things for note in service.notes))
     yield gauge("service_waiting", text, waiting, "service")

@@ -160,5 +160,7 @@ def _service_to_wire(status: ServiceStatus) -> pb.ServiceStatus:
         problem=status.problem,
         problem_at=status.problem_at,
         failing=status.last_error is not None,
+        failures_in_a_row=status.failures_in_a_row,
+        waits_for_etcd=status.waits_for_etcd,
         notes=[pb.ServiceStatus.Note(text=note.text, things=note.things) for note in status.notes],
     )

@@ -13,12 +13,13 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from etcdmeta.errors import EtcdMetaError, Fenced, StoreClosed
+from etcdmeta.errors import EtcdMetaError, Fenced, NoSpace, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.returning import RETURN_TIME, find_returning_nodes
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 from etcdmeta.services.election import LeaderLock
+from etcdmeta.services.failures import is_etcd_well, points_to_etcd, refuses_all_changes
 from etcdmeta.store import MetaStore, SystemClock
 from etcdmeta.store.operations import Clock
 
@@ -43,7 +44,10 @@ class ServiceStatus:
     - ``last_error``: the error of the last pass, None if it succeeded. After an error that is not an `EtcdMetaError`,
       which is a defect, the service does not run any more.
     - ``did``: the result of the last pass that changed something.
-    - ``notes``: what the last pass found for the operator.
+    - ``notes``: what the last pass found for the operator. Only the leader has any.
+    - ``failures_in_a_row``: the failed passes since the last success, while this process is the leader. Those that a
+      trouble of the whole cluster explains do not count: see `etcdmeta.services.failures`.
+    - ``waits_for_etcd``: whether the last pass, or the election, failed because etcd is away or full.
     """
 
     name: str
@@ -61,6 +65,8 @@ class ServiceStatus:
     problem_at: int = 0
     last_error: Exception | None = None
     notes: tuple[ServiceNote, ...] = ()
+    failures_in_a_row: int = 0
+    waits_for_etcd: bool = False
 
 
 @dataclass
@@ -68,8 +74,15 @@ class _Worker:
     service: ClusterService
     lock: LeaderLock
     status: ServiceStatus
-    failures_in_a_row: int = 0
+    failed_tries: int = 0
+    """In a row, whatever their cause."""
+    timed_out_passes: int = 0
+    """Passes in a row that began with an answer of etcd, and ended without one."""
     thread: threading.Thread | None = None
+
+    def forget_failures(self) -> None:
+        self.failed_tries = self.timed_out_passes = 0
+        self.status.failures_in_a_row, self.status.waits_for_etcd, self.status.last_error = 0, False, None
 
 
 class ServiceRunner:
@@ -134,7 +147,9 @@ class ServiceRunner:
             log.info("the service %s ends, because the store was closed", worker.service.name)
         except Exception as error:
             log.exception("the service %s ended with an unexpected error", worker.service.name)
-            worker.status.last_error = error
+            status = worker.status
+            status.problem = f"it ended with an unexpected {type(error).__name__}; see the log, and restart the agent"
+            status.last_error, status.problem_at, status.waits_for_etcd = error, self._clock.now(), False
         finally:
             worker.status.leads = False
             worker.lock.release()
@@ -153,42 +168,51 @@ class ServiceRunner:
 
     def _try_pass(self, worker: _Worker) -> float:
         """Make a pass if this process is or becomes the leader. Returns the seconds until the next call."""
-        service, status = worker.service, worker.status
+        service, status, has_begun = worker.service, worker.status, False
         try:
-            leads = worker.lock.try_acquire(0.0)
-            leader = worker.lock.last_seen_leader
-            status.leader, status.since = ("", 0) if leader is None else (leader.name, leader.since)
-            if not leads:
-                status.leads, status.notes, status.last_error = False, (), None
+            if not self._try_to_lead(worker):
+                worker.forget_failures()
                 # At least twice per time to live, at random times, so that the agents do not all ask at once.
                 return self._ttl * random.uniform(0.3, 0.5)
-            if not status.leads:
-                log.info("this process runs the service %s now", service.name)
-                status.leads = True
             self._store.read_consistent()
             self._wait_for_returning_nodes()
             context = PassContext(
                 self._store, service.name, worker.lock.fence, self._stopping, self._clock, self._node_id
             )
-            status.pass_began = self._clock.now()
-            if not service.interval:
-                status.last_error = None  # this pass does not end while all is well
+            status.pass_began, has_begun = self._clock.now(), True
+            if not service.interval:  # this pass does not end while all is well
+                status.failures_in_a_row, status.waits_for_etcd, status.last_error = 0, False, None
             did = service.run(context)
         except Fenced as lost:
-            status.leads, status.notes = False, ()
+            status.leads = False
+            worker.forget_failures()
             log.warning("service %s: %s", service.name, lost.message)
             return 0.0
         except StoreClosed:
             raise
         except EtcdMetaError as error:
-            return self._record_failure(worker, error)
+            return self._record_failure(worker, error, has_begun=has_begun)
+        worker.forget_failures()
+        status.notes, status.pass_ended = tuple(context.notes), self._clock.now()
         status.passes += 1
-        worker.failures_in_a_row = 0
-        status.last_error, status.notes, status.pass_ended = None, tuple(context.notes), self._clock.now()
         if did:
             status.did, status.did_at = did, status.pass_ended
             log.info("service %s: %s", service.name, did)
         return service.interval
+
+    def _try_to_lead(self, worker: _Worker) -> bool:
+        """Whether this process is or becomes the leader. Raises the errors of `LeaderLock.try_acquire`."""
+        status = worker.status
+        if not status.leads or worker.lock.fence() is None:
+            # Another leader may have dealt with all that this one had found.
+            status.leads, status.notes, status.failures_in_a_row = False, (), 0
+        leads = worker.lock.try_acquire(0.0)
+        leader = worker.lock.last_seen_leader
+        status.leader, status.since = ("", 0) if leader is None else (leader.name, leader.since)
+        if leads and not status.leads:
+            log.info("this process runs the service %s now", status.name)
+        status.leads = leads
+        return leads
 
     def _wait_for_returning_nodes(self) -> None:
         """After an outage, a pass would take the nodes that get their leases back a moment later for dead."""
@@ -203,22 +227,46 @@ class ServiceRunner:
         # While no node is live, only one that this process runs shows that they have not all been stopped.
         return bool(returning) if snapshot.tables.liveness else self._node_id in returning
 
-    def _record_failure(self, worker: _Worker, error: EtcdMetaError) -> float:
-        """Returns the seconds until the next try."""
+    def _record_failure(self, worker: _Worker, error: EtcdMetaError, *, has_begun: bool) -> float:
+        """Returns the seconds until the next try. ``has_begun``: whether the error came from the service's pass."""
         service, status = worker.service, worker.status
-        worker.failures_in_a_row += 1
-        status.failures += 1
+        worker.failed_tries += 1
+        worker.timed_out_passes = worker.timed_out_passes + 1 if has_begun and points_to_etcd(error) else 0
+        waits_for_etcd = self._is_caused_by_etcd(worker, error)
+        status.notes = _current_notes(status.notes)
         if status.last_error is None or type(status.last_error) is not type(error):
             log.warning("service %s: %s", service.name, error.message)
         status.last_error, status.problem, status.problem_at = error, error.message, self._clock.now()
+        is_explained = waits_for_etcd or refuses_all_changes(error)
+        status.failures_in_a_row = 0 if is_explained else status.failures_in_a_row + 1
+        status.waits_for_etcd = waits_for_etcd
+        status.failures += 1
         maximum = min(MAX_RETRY_DELAY_SECONDS, service.interval or MAX_RETRY_DELAY_SECONDS)
-        return backoff_delay(worker.failures_in_a_row, random.random(), first=2.0, maximum=maximum)
+        return backoff_delay(worker.failed_tries, random.random(), first=2.0, maximum=maximum)
+
+    def _is_caused_by_etcd(self, worker: _Worker, error: EtcdMetaError) -> bool:
+        """A pass that times out again and again while etcd is well asks too much, and no other alert would tell."""
+        if not points_to_etcd(error):
+            return False
+        if isinstance(error, NoSpace) or worker.timed_out_passes < 2:
+            return True
+        return not is_etcd_well(self._store)
+
+
+def _current_notes(notes: Sequence[ServiceNote]) -> tuple[ServiceNote, ...]:
+    """The notes without those whose cause has ended. If that cannot be checked, they all stay."""
+    try:
+        return tuple(note for note in notes if not (note.is_outdated and note.is_outdated()))
+    except EtcdMetaError:
+        return tuple(notes)
 
 
 def _current_status(worker: _Worker) -> ServiceStatus:
     """A copy of the status. If the leadership has become uncertain, it does not wait for the thread to notice it."""
     status = replace(worker.status)
     status.leads = status.leads and worker.lock.fence() is not None
+    if not status.leads:
+        status.notes, status.failures_in_a_row = (), 0
     if not status.leads and (lost_at := worker.lock.lost_at):
         status.leader, status.since = "", lost_at
     progress = worker.service.describe_progress() if status.leads else ""

@@ -35,7 +35,7 @@ def measured_store() -> Iterator[tuple[MetaStore, AgentMetrics]]:
         ServiceStatus(
             "retention", leads=True, passes=7, pass_ended=1795392000 * 10**9, notes=(ServiceNote("look", 213),)
         ),
-        ServiceStatus("plans", failures=2),
+        ServiceStatus("plans", failures=2, failures_in_a_row=1),
     )
     runner = mock.Mock()
     runner.status.return_value = services
@@ -93,6 +93,7 @@ def test_metrics_of_cluster_services(measured_store: tuple[MetaStore, AgentMetri
     assert [found["etcdmeta_service_leads", name] for name in ("retention", "plans")] == [1, 0]
     assert found["etcdmeta_service_passes_total", "retention"] == 7
     assert found["etcdmeta_service_failures_total", "plans"] == 2
+    assert [found["etcdmeta_service_failing", name] for name in ("retention", "plans")] == [0, 1]
     assert found["etcdmeta_service_waiting", "retention"] == 213
     assert found["etcdmeta_service_pass_ended_timestamp_seconds", "retention"] == 1795392000
     assert found["etcdmeta_service_pass_began_timestamp_seconds", "plans"] == 0
