@@ -37,7 +37,7 @@ from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.body import with_decompression
 from etcdmeta.agent.http.query import InfluxApi
-from etcdmeta.agent.http.server import HttpServer, monitoring_routes
+from etcdmeta.agent.http.server import HttpServer, discovery_route, monitoring_routes
 from etcdmeta.agent.incidents import IncidentFiles
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
@@ -53,6 +53,7 @@ from etcdmeta.agent.sources import (
     save_sources,
 )
 from etcdmeta.agent.status import AgentInfo
+from etcdmeta.agent.targets import ScrapeTargets
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.cache.config import FollowerConfig
@@ -73,7 +74,7 @@ ATTEMPT_TIMEOUT_SECONDS = 5.0
 FIRST_LOOK_TIMEOUT_SECONDS = 1.0
 """How long the start waits for the usage of the disk, so that the first liveness record has it."""
 CHECK_INTERVAL_SECONDS = 0.25
-"""How often the agent looks in its own memory whether etcd has lost data."""
+"""How often the agent looks in its own memory whether etcd has lost data, or a file is outdated."""
 DRAIN_TIMEOUT_SECONDS = 2.0
 """Timeouts of the steps of a shutdown: ending clients' requests, revoking leases, closing the store. The first two
 steps run at the same time."""
@@ -116,6 +117,9 @@ class Agent:
         """A subclass that has shards sets it. While that file exists, the agent does not join as a new node."""
         self._disk = None if config.disk is None else WatchedDisk(Path(config.disk), has_all_shards=True)
         """A subclass that has shards may set it, if the configuration does not."""
+        self._is_database_unchecked = False
+        """A subclass sets it if the database is another process, and nothing checks it."""
+        self._targets = ScrapeTargets(None)
         self._membership: NodeMembership | None = None
         self._incident_files: IncidentFiles | None = None
         self._certificates: ServerCertificates | None = None
@@ -192,7 +196,7 @@ class Agent:
 
     @property
     def metrics_port(self) -> int | None:
-        """Port of ``/metrics``, ``/health`` and ``/ready``. None if they are not served."""
+        """Port of ``/metrics``, ``/health``, ``/ready`` and ``/targets``. None if they are not served."""
         return self._http_server.port if self._http_server is not None else None
 
     async def reload(self) -> None:
@@ -301,6 +305,11 @@ class Agent:
         if not is_disk_report_on() and self._disk is not None:
             log.info("the usage of the disk is not reported, because %s is off", DISK_REPORT_VARIABLE)
             self._disk = None
+        if self._is_database_unchecked:
+            log.warning(
+                "nothing checks the database, so the node counts as live even if no database runs: "
+                "set --database-check, for example to http://127.0.0.1:8086/ping"
+            )
         self._create_task(self.health.run())
         if config.tls is not None:
             self._load_certificates()
@@ -315,6 +324,8 @@ class Agent:
             self._info.node_id = self._membership.identity.node_id
         self._sources = await self._find_sources()
         self._open_store()
+        if self._http_server is not None:
+            self._follow_targets()
         if self._directory is not None:
             self._incident_files = IncidentFiles(self.store, self._directory.path)
             self._create_task(self._keep_incident_files(self._incident_files))
@@ -358,9 +369,19 @@ class Agent:
         more: Sequence[web.AbstractRouteDef] = self._routes(self, self._authenticator) if self._routes else ()
         return [
             *monitoring_routes(self._metrics.registry, self.health),
+            discovery_route(lambda: self._targets.addresses(self.node_id, self._metrics_address())),
             *(with_decompression(route) if isinstance(route, web.RouteDef) else route for route in more),
             *self._influx_api.routes(),
         ]
+
+    def _metrics_address(self) -> str:
+        """Empty if the agent has no HTTP port."""
+        return self.config.metrics_address(self.metrics_port or 0)
+
+    def _follow_targets(self) -> None:
+        self._targets = ScrapeTargets(None if self._directory is None else self._directory.targets_file)
+        self.store.internal.tap(self._targets.observe)
+        self._create_task(self._keep_targets_file())
 
     async def _find_sources(self) -> MetadataSources:
         """Returns the endpoints for the store: from the configuration, or from the agents through which the node joins.
@@ -470,6 +491,8 @@ class Agent:
                 database=lambda: self._info.database,
                 storage_problems=self._info.storage_problems.current,
                 disk=self._info.disk_usage,
+                metrics_address=self._metrics_address(),
+                database_unchecked=self._is_database_unchecked,
             )
             heartbeat.start()
             self._create_task(self._stay_member(membership))
@@ -543,6 +566,12 @@ class Agent:
                 await run_in_daemon_thread(files.save)
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
+    async def _keep_targets_file(self) -> None:
+        while True:
+            if self._targets.has_unsaved_changes:
+                await run_in_daemon_thread(self._targets.save)
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+
     async def _stay_member(self, membership: NodeMembership) -> None:
         """Joins again if the node's record, address or weight is missing.
 
@@ -611,6 +640,7 @@ class Agent:
                 steps.append(self._run_with_timeout(action, stop, REVOKE_TIMEOUT_SECONDS))
         if (files := self._incident_files) is not None:
             steps.append(self._run_with_timeout("keeping the lost metadata", files.save, DRAIN_TIMEOUT_SECONDS))
+        steps.append(self._run_with_timeout("saving the targets", self._targets.save, DRAIN_TIMEOUT_SECONDS))
         await asyncio.gather(*steps)
         if self._info.store is not None:
             await self._run_with_timeout("closing the store", self._info.store.close, CLOSE_TIMEOUT_SECONDS)

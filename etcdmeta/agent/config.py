@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -216,7 +217,7 @@ class AgentConfig:
     @property
     def host_names(self) -> frozenset[str]:
         """Names, in lower case, at which clients reach the agent's HTTP server."""
-        addresses = (self.metrics_listen, self.advertise, self.host)
+        addresses = (self.metrics_listen, self.advertise, self.host, self.metrics_address(0))
         return frozenset({"localhost", *(address.rpartition(":")[0].lower() for address in addresses if address)})
 
     @property
@@ -231,6 +232,37 @@ class AgentConfig:
             return self.advertise
         address = self.host if self.listens_on_all_addresses else self.listen
         return f"{address.rpartition(':')[0]}:{port}"
+
+    def metrics_address(self, port: int) -> str:
+        """Returns the address at which Prometheus reaches the HTTP port, or an empty string if there is none.
+
+        ``port``: the port on which it listens.
+        """
+        if self.metrics_listen is None:
+            return ""
+        host, _ = parse_host_port(self.metrics_listen)
+        ip = _parse_ip(host)
+        if not host or (ip is not None and ip.is_unspecified):
+            host = self._own_host(None if ip is None else ip.version)
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+    def _own_host(self, ip_version: int | None) -> str:
+        """The name or IP address of this machine, for a port on all addresses of this version of IP (None: of both)."""
+        addresses = (self.advertise, self.host, None if self.listens_on_all_addresses else self.listen)
+        hosts = [address.rpartition(":")[0].strip("[]") for address in addresses if address]
+        for host in hosts:
+            ip = _parse_ip(host)
+            if ip is None or ip_version in (None, ip.version):
+                return host
+        return hosts[0]
+
+
+def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Returns None for a name."""
+    try:
+        return ipaddress.ip_address(host)
+    except ValueError:
+        return None
 
 
 def parse_host_port(address: str) -> tuple[str, int]:

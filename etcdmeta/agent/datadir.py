@@ -9,6 +9,7 @@
 ``sources.json``          endpoints that the node used last (`etcdmeta.agent.sources`)
 ``members.json``          etcd's members, from its member list (`etcdmeta.agent.sources`)
 ``starts.json``           times at which the node became live (`InterruptionHistory`)
+``targets.json``          last known HTTP ports of all agents (`etcdmeta.agent.targets`)
 ``lock``                  locked by the running agent; holds its pid
 ========================  =============================================================================
 """
@@ -71,6 +72,7 @@ class DataDirectory:
         self.sources_file = self.path / "sources.json"
         self.members_file = self.path / "members.json"
         self.starts_file = self.path / "starts.json"
+        self.targets_file = self.path / "targets.json"
         self._lock: int | None = None
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -92,6 +92,8 @@ class Heartbeat:
         database: Callable[[], DatabaseState] = DatabaseState,
         storage_problems: Callable[[], tuple[StorageProblem, ...]] = tuple,
         disk: Callable[[], DiskUsage | None] = lambda: None,
+        metrics_address: str = "",
+        database_unchecked: bool = False,
     ) -> None:
         """Arguments:
 
@@ -103,6 +105,7 @@ class Heartbeat:
         - ``database``: returns the state of the node's database, without waiting. Call `wake` when it changes.
         - ``storage_problems``: the same for the problems of the node's storage.
         - ``disk``: the same for the usage of its disk. Each new result costs a write.
+        - ``metrics_address``, ``database_unchecked``: see `Liveness`.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -141,6 +144,8 @@ class Heartbeat:
         self._database = database
         self._storage_problems = storage_problems
         self._disk = disk
+        self._metrics_address = metrics_address
+        self._database_unchecked = database_unchecked
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._stored_record: Liveness | None = None  # value of the key; None: not known
@@ -412,6 +417,8 @@ class Heartbeat:
             database_down_since=database.down_since,
             storage_problems=self._storage_problems(),
             disk=self._disk(),
+            metrics_address=self._metrics_address,
+            database_unchecked=self._database_unchecked,
         )
 
 

@@ -10,7 +10,11 @@ import sys
 import threading
 from collections.abc import Callable
 
+from aiohttp import web
+
 from etcdmeta.agent.agent import Agent
+from etcdmeta.agent.config import AgentConfig
+from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.service.server import raise_open_files
 from etcdmeta.agent.systemd import SystemdNotifier
 
@@ -18,6 +22,14 @@ log = logging.getLogger("etcdmeta.agent")
 
 MAX_SHUTDOWN_SECONDS = 4.8
 """The process ends this long after a signal, even if a part of it hangs."""
+
+
+class StandaloneAgent(Agent):
+    """An agent whose process contains no database. Unlike one that does, it outlives its database."""
+
+    def __init__(self, config: AgentConfig, *, routes: Callable[[Agent, Authenticator], list[web.RouteDef]]) -> None:
+        super().__init__(config, routes=routes)
+        self._is_database_unchecked = config.data_dir is not None and config.database_check is None
 
 
 def run(agent: Agent, on_ready: Callable[[], None] = lambda: None) -> None:

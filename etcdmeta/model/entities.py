@@ -549,6 +549,9 @@ class Liveness(Record):
     - ``epoch``: the one that ``generation`` belongs to, 0 if unknown.
     - ``storage_problems``: at most one of each kind, the worst first. The node stays live.
     - ``disk``: None if the agent does not know how full the database's disk is.
+    - ``metrics_address``: ``host:port`` of the agent's HTTP port. Empty if it has none, None for an older release.
+    - ``database_unchecked``: the agent is a process of its own and has no check of its database, so the node is live
+      even if no database runs. False for an older release.
     """
 
     node_id: Id
@@ -568,6 +571,8 @@ class Liveness(Record):
     epoch: Id = 0
     storage_problems: tuple[StorageProblem, ...] = ()
     disk: DiskUsage | None = None
+    metrics_address: str | None = None
+    database_unchecked: bool = False
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

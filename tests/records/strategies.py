@@ -242,6 +242,8 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         generation=ids,
         cache_age=times,
         agent_address=words,
+        metrics_address=_optional(words),
+        database_unchecked=st.booleans(),
         interruptions=st.lists(times, max_size=4).map(tuple),
         lease_seconds=u32,
         clock=times,

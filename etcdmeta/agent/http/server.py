@@ -1,4 +1,4 @@
-"""The agent's HTTP server, and its routes for monitoring: ``/metrics``, ``/health`` and ``/ready``.
+"""The agent's HTTP server, and its routes for monitoring: ``/metrics``, ``/health``, ``/ready`` and ``/targets``.
 
 Anybody may be able to connect to the port, so the server protects itself:
 
@@ -196,3 +196,13 @@ def monitoring_routes(registry: CollectorRegistry, health: HealthMonitor) -> lis
         web.get("/health", report(health.health_report)),
         web.get("/ready", report(health.readiness_report)),
     ]
+
+
+def discovery_route(find_addresses: Callable[[], list[str]]) -> web.RouteDef:
+    """``/targets``, in the format of Prometheus's ``http_sd_configs``."""
+
+    async def targets(_: web.Request) -> web.Response:
+        # There are no labels, because Prometheus merges the targets of several answers only if theirs are equal.
+        return web.json_response(text=json.dumps([{"targets": find_addresses()}]) + "\n")
+
+    return web.get("/targets", targets)

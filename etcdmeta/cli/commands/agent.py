@@ -115,8 +115,8 @@ class AgentOptions:
         str | None,
         typer.Option(
             metavar="[HOST:]PORT",
-            help="The HTTP port: the status page, /query for clients of InfluxDB, /metrics, /health and /ready; only "
-            "on loopback without HOST.",
+            help="The HTTP port: the status page, /query for clients of InfluxDB, /metrics, /targets, /health and "
+            "/ready; only on loopback without HOST.",
         ),
     ] = None
     http_auth: Annotated[
@@ -140,7 +140,7 @@ class AgentOptions:
         typer.Option(
             metavar="URL",
             help="Check the database, for example at http://127.0.0.1:8086/ping. While it does not answer with a 2xx "
-            "status, the node is down.",
+            "status, the node is down. Without a check, the node is live even if no database runs.",
         ),
     ] = None
     delegate: Annotated[
@@ -195,12 +195,13 @@ def run(session: CliSession, options: AgentOptions) -> None:
 
     The agent joins the cluster, reports that the node is live, and serves the metadata to other processes.
     """
-    from etcdmeta.agent import Agent
+    from etcdmeta.agent.process import StandaloneAgent
     from etcdmeta.agent.process import run as run_process
     from etcdmeta.page import page_routes
 
     with logging_to_stderr(session):
-        run_process(Agent(configure_agent(session, complete_options(session, options)), routes=page_routes))
+        config = configure_agent(session, complete_options(session, options))
+        run_process(StandaloneAgent(config, routes=page_routes))
 
 
 def logging_to_stderr(session: CliSession) -> AbstractContextManager[None]:
