@@ -30,6 +30,7 @@ import grpc
 
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.errors import ConfigurationInvalid, PermissionDenied, Unauthenticated
+from etcdmeta.model.names import split_list
 
 if TYPE_CHECKING:
     from typing import Self
@@ -181,7 +182,7 @@ class CertificateAuthorizer:
 
 
 def _parse_patterns(texts: Iterable[str]) -> tuple[str, ...]:
-    return tuple(check_pattern(part.strip()) for text in texts for part in text.split(","))
+    return tuple(check_pattern(part) for text in texts for part in split_list(text))
 
 
 def _check_rules_have_effect(rules: Rules, tls: ServerTls | None) -> None:

@@ -14,7 +14,7 @@ import grpc
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, Unavailable
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.certificates import read_validities
-from etcdmeta.model.names import is_loopback, mask_passwords
+from etcdmeta.model.names import is_loopback, mask_passwords, split_list
 from etcdmeta.model.outages import no_leader
 from etcdmeta.model.times import format_time
 from etcdmeta.reading import read_pem
@@ -68,7 +68,7 @@ def parse_endpoints(given: str | Iterable[str], *, secure: bool = False) -> tupl
     ``secure``: endpoints without a scheme use TLS.
     """
     texts = [given] if isinstance(given, str) else list(given)
-    parts = [part.strip() for text in texts for part in text.split(",")]
+    parts = [part for text in texts for part in split_list(text)]
     if not any(parts):
         _raise_invalid(",".join(texts), "no endpoint is given")
     return tuple(dict.fromkeys(_parse(part, "https" if secure else "http") for part in parts))

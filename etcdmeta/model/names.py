@@ -234,6 +234,14 @@ def _invalid_destination(url: str, rule: str) -> InvalidAddress:
     )
 
 
+def split_list(text: str) -> list[str]:
+    """The entries between commas. The list may end with a comma, as one that a shell's loop has built does.
+
+    Other empty entries are returned, for the caller to refuse: they usually stand for a variable that is not set.
+    """
+    return [entry.strip() for entry in text.strip().removesuffix(",").split(",")]
+
+
 def pluralize(count: int, noun: str, plural: str = "") -> str:
     """``1 shard``, ``2 shards``, ``3 policies``, ``10,000 shards``."""
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"

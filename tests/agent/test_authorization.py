@@ -100,10 +100,11 @@ def test_invalid_patterns_are_refused(text: str) -> None:
 
 
 def test_one_text_can_contain_several_patterns() -> None:
-    rules = Rules.parse(execute=["a.example, b.example", "c.example"])
+    rules = Rules.parse(execute=["a.example, b.example", "c.example,"])
     assert list(rules.execute) == ["a.example", "b.example", "c.example"]
-    with pytest.raises(ConfigurationInvalid):
-        Rules.parse(read=["a.example,,b.example"])
+    for text in ("a.example,,b.example", ","):
+        with pytest.raises(ConfigurationInvalid):
+            Rules.parse(read=[text])
 
 
 # --- Rights.

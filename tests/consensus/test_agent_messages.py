@@ -83,6 +83,7 @@ def test_responses_contain_the_age_of_the_agents_snapshot() -> None:
         (["h1:1", "https://h2:2"], ["h1:1", "https://h2:2"]),
         ("agent://[::1],[::2]:7/", ["[::1]:8188", "[::2]:7"]),
         ("agent://h1:1,h1:1", ["h1:1"]),
+        ("agent://h1,h2,", ["h1:8188", "h2:8188"]),
     ],
 )
 def test_valid_agents(given: str | list[str], expected: list[str]) -> None:

@@ -13,7 +13,7 @@ from etcdmeta.consensus.channels import ClientTls, Endpoint, drop_traceback, par
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.transport import Metadata, Transport
 from etcdmeta.errors import InvalidAddress
-from etcdmeta.model.names import mask_passwords
+from etcdmeta.model.names import mask_passwords, split_list
 from etcdmeta.rpc.forwarding import current_forwarded_call, escape_address, via_metadata
 from etcdmeta.rpc.pb.agent_pb2_grpc import MetadataStub
 
@@ -35,7 +35,7 @@ def parse_agents(given: str | Iterable[str], *, secure: bool = False) -> tuple[E
     """
     texts = [given] if isinstance(given, str) else list(given)
     urls, tls = [], secure
-    for part in (part.strip() for text in texts for part in text.split(",")):
+    for part in (part for text in texts for part in split_list(text)):
         scheme = _SCHEME.match(part)
         if scheme is not None:
             tls = secure or scheme[1].lower() in {"agents", "https"}
