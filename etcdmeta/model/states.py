@@ -40,14 +40,12 @@ class OwnerSymbol(NamedTuple):
     - ``letter`` replaces ``mark`` if the terminal cannot show it. A capital: the owner should serve, but does not.
     - ``colour``: a number of an SGR escape sequence, "" for none.
     - ``severity``: if there is room for only one of several owners, the one with the highest number is shown.
-    - ``common``: legends always explain it. Otherwise they do so only if such an owner is shown.
     """
 
     mark: str
     letter: str
     colour: str
     severity: int
-    common: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +93,7 @@ def _describe(status: OwnerStatus) -> OwnerStatusInfo:
                 serves_reads=True,
                 takes_writes=True,
                 is_replica=True,
-                symbol=OwnerSymbol("●", "a", "32", severity=0, common=True),
+                symbol=OwnerSymbol("●", "a", "32", severity=0),
                 meaning="can serve the shard",
                 problem="",
             )
@@ -109,7 +107,7 @@ def _describe(status: OwnerStatus) -> OwnerStatusInfo:
                 serves_reads=False,
                 takes_writes=False,
                 is_replica=False,
-                symbol=OwnerSymbol("◐", "c", "35", severity=2, common=True),
+                symbol=OwnerSymbol("◐", "c", "35", severity=2),
                 meaning="is receiving a copy, and cannot serve yet",
                 problem="{node} copies",
             )
@@ -124,7 +122,7 @@ def _describe(status: OwnerStatus) -> OwnerStatusInfo:
                 serves_reads=True,
                 takes_writes=True,
                 is_replica=False,
-                symbol=OwnerSymbol("◑", "l", "35", severity=1, common=True),
+                symbol=OwnerSymbol("◑", "l", "35", severity=1),
                 meaning="still serves, until another owner has a copy",
                 problem="{node} is leaving",
             )
@@ -139,7 +137,7 @@ def _describe(status: OwnerStatus) -> OwnerStatusInfo:
                 serves_reads=False,
                 takes_writes=False,
                 is_replica=False,
-                symbol=OwnerSymbol("✖", "F", "1;31", severity=5, common=True),
+                symbol=OwnerSymbol("✖", "F", "1;31", severity=5),
                 meaning="its copy failed, or its data is lost",
                 problem="{node}: failed{reason}",
             )
@@ -165,7 +163,7 @@ UNKNOWN_STATUS: Final = OwnerStatusInfo(
     serves_reads=False,
     takes_writes=False,
     is_replica=False,
-    symbol=OwnerSymbol("?", "?", "", severity=3, common=True),
+    symbol=OwnerSymbol("?", "?", "", severity=3),
     meaning="status unknown to this version",
     problem="{node}: status {status!r} is unknown to this version",
 )

@@ -258,8 +258,7 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
     owners = pluralize(len(status.owners), "owner")
     serving = f"{status.ready} of its {owners} {'serve' if status.ready > 1 else 'serves'} it; {policy_wants}."
     used = {owner.condition for owner in status.owners}
-    conditions = [name for name, info in OWNER_STATUSES.items() if info.symbol.common or name in used]
-    serving_statuses = " or ".join(condition for condition in conditions if condition in SERVING_STATUSES)
+    serving_statuses = " or ".join(name for name in OWNER_STATUSES if name in SERVING_STATUSES)
     serving_rule = f"An owner serves a shard when it is {serving_statuses} and its node is live."
     if DAMAGED in used:
         serving_rule += " A damaged owner does not count."

@@ -297,7 +297,7 @@ OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
     **{status: info.symbol for status, info in OWNER_STATUSES.items()},
     CATCHING_UP: OwnerSymbol("◕", "u", "35", severity=2),
     DAMAGED: OwnerSymbol("▲", "X", "1;31", severity=6),
-    "down": OwnerSymbol("○", "D", "31", severity=4, common=True),
+    "down": OwnerSymbol("○", "D", "31", severity=4),
     "unknown": UNKNOWN_STATUS.symbol,
     "gone": OwnerSymbol("⊘", "G", "31", severity=7),
 }

@@ -8,13 +8,13 @@ them and shows the worst state, so that a single failed owner among thousands is
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING
 
 from etcdmeta.cli.commands.shard import ShardIds, app
 from etcdmeta.cli.commands.shard_options import ShardOptions, make_status_view
-from etcdmeta.cli.display.shard_screen import MARK_COLOURS, legend_conditions
+from etcdmeta.cli.display.shard_screen import MARK_COLOURS
 from etcdmeta.cli.display.table import COLUMN_GAP as _GAP
 from etcdmeta.cli.display.table import HEALTH_COLOURS, RenderOptions
 from etcdmeta.cli.display.text import display_width, escape_unprintable, to_ascii, wrap_text
@@ -44,6 +44,12 @@ def _symbol(condition: str, options: RenderOptions) -> str:
 
 def _worst_first(conditions: Iterable[str]) -> list[str]:
     return sorted(conditions, key=lambda condition: -OWNER_SYMBOLS[condition].severity)
+
+
+def _explain_symbols(drawn: Collection[str], options: RenderOptions) -> list[str]:
+    """Return the entries of a legend for the owners' symbols that were drawn."""
+    symbols = {condition: _symbol(condition, options) for condition in _worst_first(OWNER_SYMBOLS)}
+    return [f"{symbol} {condition}" for condition, symbol in symbols.items() if symbol in drawn]
 
 
 @subcommand(app, "map", epilog="If there are more shards than columns, a column shows the worst of several shards.")
@@ -97,8 +103,9 @@ def map_lines(statuses: Sequence[ShardStatus], nodes: Sequence[ShardMapItem], op
     columns = [ordered[first : first + per_column] for first in range(0, len(ordered), per_column)]
     indent = " " * heading_width + _GAP
     lines = [indent + line for line in _column_headings(columns, per_column)]
-    health = _join_cells([_health_cell(column) for column in columns], options)
-    lines.append(f"{'health':<{heading_width}}{_GAP}{health}")
+    healths = [_health_cell(column) for column in columns]
+    lines.append(f"{'health':<{heading_width}}{_GAP}{_join_cells(healths, options)}")
+    drawn: set[str] = set()
     zone: str | None = None
     has_zones = any(node.zone for node in nodes)
     for node, heading in zip(nodes, headings, strict=True):
@@ -107,9 +114,14 @@ def map_lines(statuses: Sequence[ShardStatus], nodes: Sequence[ShardMapItem], op
             title = f"{ZONE_LABEL} {escape_unprintable(zone)}" if zone else f"no {ZONE_LABEL}"
             lines.append(options.paint(title, "1"))
         marks = {owned.shard_id: owned.mark for owned in node.shards}
-        owners = _join_cells([_owner_cell(marks, column, options) for column in columns], options)
-        lines.append(_pad(heading, heading_width) + _GAP + owners)
-    lines += ["", *_legend(nodes, per_column, len(ordered), options)]
+        owners = [_owner_cell(marks, column, options) for column in columns]
+        drawn.update(symbol for symbol, _ in owners)
+        lines.append(_pad(heading, heading_width) + _GAP + _join_cells(owners, options))
+    about = f"{pluralize(len(ordered), 'shard')}, oldest on the left"
+    if per_column > 1:
+        about += f"; each column shows the worst of {per_column}"
+    legend = _legend(drawn, {letter for letter, _ in healths}, options)
+    lines += ["", *(line for text in (about, *legend) for line in wrap_text(text, options.width))]
     return [to_ascii(line) for line in lines] if options.ascii else lines
 
 
@@ -148,9 +160,13 @@ def _health_cell(column: Sequence[ShardStatus]) -> _Cell:
 def _owner_cell(marks: Mapping[int, str], column: Sequence[ShardStatus], options: RenderOptions) -> _Cell:
     conditions = [marks[status.shard_id] for status in column if status.shard_id in marks]
     if not conditions:
-        return "·" if options.marks else ".", ""
+        return _no_owner_symbol(options), ""
     worst = _worst_first(conditions)[0]
     return _symbol(worst, options), OWNER_SYMBOLS[worst].colour if options.marks else ""
+
+
+def _no_owner_symbol(options: RenderOptions) -> str:
+    return "·" if options.marks else "."
 
 
 def _join_cells(cells: Sequence[_Cell], options: RenderOptions) -> str:
@@ -159,16 +175,14 @@ def _join_cells(cells: Sequence[_Cell], options: RenderOptions) -> str:
     return "".join(options.paint(text, colour) if colour else text for colour, text in runs)
 
 
-def _legend(nodes: Sequence[ShardMapItem], per_column: int, shards: int, options: RenderOptions) -> list[str]:
-    about = f"{pluralize(shards, 'shard')}, oldest on the left"
-    if per_column > 1:
-        about += f"; each column shows the worst of {per_column}"
-    conditions = legend_conditions({owned.mark for node in nodes for owned in node.shards})
-    owners = _GAP.join(f"{_symbol(condition, options)} {condition}" for condition in _worst_first(conditions))
-    not_owner = "·" if options.marks else "."
-    health = _GAP.join(f"{letter} {health}" for health, letter in _HEALTH_LETTERS.items())
-    texts = (about, f"{owners}{_GAP}{not_owner} none", f"health: {health}")
-    return [line for text in texts for line in wrap_text(text, options.width)]
+def _legend(symbols: Collection[str], health_letters: Collection[str], options: RenderOptions) -> list[str]:
+    """Return a text about the symbols that were drawn for owners, if there are any, and one about the health."""
+    owners = _explain_symbols(symbols, options)
+    if (no_owner := _no_owner_symbol(options)) in symbols:
+        owners.append(f"{no_owner} none")
+    healths = [f"{letter} {health}" for health, letter in _HEALTH_LETTERS.items() if letter in health_letters]
+    about_health = f"health: {_GAP.join(healths)}"
+    return [_GAP.join(owners), about_health] if owners else [about_health]
 
 
 @subcommand(app, "timeline", epilog="The history goes back as far as the ledger is kept and etcd is not compacted.")
@@ -229,22 +243,20 @@ def _draw_timeline(events: Sequence[HistoryEntry], now: int, options: RenderOpti
     begin, end = events[0].time, max(now, events[-1].time)
     columns = _divide_events(events, begin, end, width)
     lines = []
+    drawn: set[str] = set()
     for node_id in node_ids:
-        row = "".join(_timeline_cell(node_id, column, options) for column in columns)
+        symbols = [_timeline_symbol(node_id, column, options) for column in columns]
+        drawn.update(symbols)
+        row = "".join(options.paint(symbol, MARK_COLOURS.get(symbol, "")) for symbol in symbols)
         lines.append(f"{f'n{node_id}':<{heading_width}}{_GAP}{row}".rstrip())
     first, last = format_time_to_second(begin), format_time_to_second(end)
     space = width - len(first) - len(last)
     axis = f"{first}{' ' * space}{last}" if space > 0 else f"{first} ..."
-    conditions = legend_conditions({shown_status(owner) for event in events for owner in event.owners or ()})
-    conditions.remove("down")  # the history does not say when nodes were down
-    legend = _GAP.join(f"{_symbol(condition, options)} {condition}" for condition in _worst_first(conditions))
-    return [
-        *lines,
-        " " * heading_width + _GAP + axis,
-        "",
-        f"{legend}{_GAP}{_UNKNOWN_OWNERS} not known any more",
-        "",
-    ]
+    legend = _explain_symbols(drawn, options)
+    if _UNKNOWN_OWNERS in drawn:
+        legend.append(f"{_UNKNOWN_OWNERS} not known any more")
+    lines += [" " * heading_width + _GAP + axis, ""]
+    return [*lines, _GAP.join(legend), ""] if legend else lines
 
 
 def _divide_events(events: Sequence[HistoryEntry], begin: int, end: int, width: int) -> list[Sequence[HistoryEntry]]:
@@ -268,11 +280,10 @@ def _divide_events(events: Sequence[HistoryEntry], begin: int, end: int, width: 
     return [*columns, events[-1:]]
 
 
-def _timeline_cell(node_id: int, events: Sequence[HistoryEntry], options: RenderOptions) -> str:
+def _timeline_symbol(node_id: int, events: Sequence[HistoryEntry], options: RenderOptions) -> str:
     """Return the worst status that the node had after one of the events."""
     statuses = [shown_status(owner) for event in events for owner in event.owners or () if owner.node_id == node_id]
     if not statuses:
         return _UNKNOWN_OWNERS if any(event.owners is None for event in events) else " "
     conditions = [status if status in OWNER_SYMBOLS else "unknown" for status in statuses]
-    symbol = _symbol(_worst_first(conditions)[0], options)
-    return options.paint(symbol, MARK_COLOURS.get(symbol, ""))
+    return _symbol(_worst_first(conditions)[0], options)

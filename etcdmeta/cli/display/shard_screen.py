@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import chain
 from math import isfinite
@@ -59,11 +59,6 @@ _SMALL_TERMINAL_LINES = 32
 MARK_COLOURS = {symbol.mark: symbol.colour for symbol in OWNER_SYMBOLS.values() if symbol.colour}
 
 
-def legend_conditions(used: Collection[str]) -> list[str]:
-    """Return the conditions that a legend explains: the common ones, and those that are ``used``."""
-    return [condition for condition, symbol in OWNER_SYMBOLS.items() if symbol.common or condition in used]
-
-
 def status_screen(view: StatusView, options: RenderOptions) -> list[str]:
     """Return the lines of the screen."""
     return list(status_lines(view, options))
@@ -75,13 +70,14 @@ def status_lines(view: StatusView, options: RenderOptions) -> Iterable[str]:
     stalled = view.statuses.of_kind(lambda s: any(owner.stalled for owner in s.owners))  # its shard may well be ok
     summary = _overview_lines(view, options) if stalled or _lists_all_shards(view, options) else _plan_lines(view)
     above = [] if options.quiet else [*_header(view, options), *_fit_labelled_lines(summary, options)]
-    below = [] if options.quiet else _footer(view, advice, options)
+    below = _footer((status for status, _ in view.statuses.kinds()), advice, options)
     table: Iterable[str]
     if _is_too_long(view, options, len(above) + 1 + options.count_rows(below)):
         if not options.quiet:
             above = [*_header(view, options), *_fit_labelled_lines(_overview_lines(view, options), options)]
-            below = _footer(view, advice, options, many=True)
-        table = _shortened_table(view, options, len(above) + 1 + options.count_rows(below))
+        # The legend of all shards is at least as long as that of the shown ones, so the screen still fits.
+        shown = _find_fitting_shards(view, options, len(above) + 1 + options.count_rows(below))
+        table, below = _shortened_table(view, shown, options), _footer(shown, advice, options)
     elif view.statuses:
         table = status_table(_table_rows(view, options), options)
     elif options.quiet:
@@ -175,22 +171,23 @@ def _fit_labelled_lines(lines: Sequence[str], options: RenderOptions) -> list[st
 # --- Below the table
 
 
-def _footer(view: StatusView, advice: Sequence[Advice], options: RenderOptions, *, many: bool = False) -> list[str]:
-    """Return the legend and the suggested commands. ``many``: the table does not show all shards."""
+def _footer(shown: Iterable[ShardStatus], advice: Sequence[Advice], options: RenderOptions) -> list[str]:
+    """Return the legend of the shards that are shown, and the suggested commands."""
+    if options.quiet:
+        return []
     lines = []
-    if options.marks and view.statuses:
-        legend = _legend(view, only_used=many and _is_small_terminal(options))
+    if options.marks and (legend := _legend(shown)):
         lines += join_to_width(legend, "  ", 0, options)
     lines += next_lines(advice, options)
     return ["", *lines] if lines else []
 
 
-def _legend(view: StatusView, *, only_used: bool) -> list[str]:
-    used = {owner.condition for status, _ in view.statuses.kinds() for owner in status.owners}
+def _legend(shown: Iterable[ShardStatus]) -> list[str]:
+    used = {owner.condition for status in shown for owner in status.owners}
     return [
-        f"{OWNER_SYMBOLS[condition].mark} {CONDITION_NAMES.get(condition, condition)}"
-        for condition in legend_conditions(used)
-        if condition in used or not only_used
+        f"{symbol.mark} {CONDITION_NAMES.get(condition, condition)}"
+        for condition, symbol in OWNER_SYMBOLS.items()
+        if condition in used
     ]
 
 
@@ -292,8 +289,8 @@ def _is_too_long(view: StatusView, options: RenderOptions, other_lines: int) -> 
     return len(view.statuses) + other_lines + 1 > options.height
 
 
-def _shortened_table(view: StatusView, options: RenderOptions, other_lines: int) -> list[str]:
-    """Return a table with as many of the worst shards as fit, and a line that counts the others."""
+def _find_fitting_shards(view: StatusView, options: RenderOptions, other_lines: int) -> Sequence[ShardStatus]:
+    """Return as many of the worst shards as fit on the terminal."""
     assert options.height is not None  # `_is_too_long` has checked this
     available = options.height - other_lines - 3  # an empty line, the line about the others, the shell's prompt
     least = MIN_ROWS_SMALL_TERMINAL if _is_small_terminal(options) else MIN_ROWS
@@ -303,9 +300,13 @@ def _shortened_table(view: StatusView, options: RenderOptions, other_lines: int)
     fitting = bisect_right(
         range(least, most + 1), available, key=lambda rows: len(list(status_table(worst[:rows], options)))
     )
-    rows = min(most, least + max(0, fitting - 1))
-    table = list(status_table(worst[:rows], options))
-    hidden = Counter(view.summary.by_health) - Counter(status.health for status in worst[:rows])
+    return worst[: least + max(0, fitting - 1)]
+
+
+def _shortened_table(view: StatusView, shown: Sequence[ShardStatus], options: RenderOptions) -> list[str]:
+    """Return a table of some shards, and a line that counts the others."""
+    table = list(status_table(shown, options))
+    hidden = Counter(view.summary.by_health) - Counter(status.health for status in shown)
     return [*table, "", _describe_hidden_shards(hidden, options)] if hidden else table
 
 
