@@ -76,6 +76,7 @@ class Cluster:
         self._host = host
         self._port = port
         self._given_directory = data_dir
+        self._peer_scheme = "https" if tls is not None and tls.between_members else "http"
         self._flags = [] if tls is None else tls.server_arguments()
         if unsafe_no_fsync and self.binaries.version >= (3, 4, 23):
             self._flags.append("--unsafe-no-fsync=true")
@@ -142,7 +143,8 @@ class Cluster:
         scheme = "http" if self.tls is None else "https"
         config = ClusterConfig.load(self._directory, scheme)
         if config is None:
-            config = ClusterConfig.from_ports(secrets.token_hex(8), self._host, self._choose_ports(), scheme)
+            ports = self._choose_ports()
+            config = ClusterConfig.from_ports(secrets.token_hex(8), self._host, ports, scheme, self._peer_scheme)
             config.save(self._directory)
         else:
             self._check_config(config)
@@ -190,6 +192,13 @@ class Cluster:
                 value=self._directory,
                 rule="the number and the addresses of the members cannot change, because they are part of their data",
                 remedy="use the same number of members, host and port as before, or choose another data directory",
+            )
+        if first.peer_scheme != self._peer_scheme:
+            raise DataDirectoryMismatch(
+                f"{self._directory} contains a cluster whose members reach each other with {first.peer_scheme}",
+                value=self._directory,
+                rule="TLS between the members cannot be turned on or off, because their URLs are part of their data",
+                remedy="set between_members as before, or choose another data directory",
             )
 
     def _is_port_conflict(self, error: MemberDidNotStart) -> bool:

@@ -41,13 +41,15 @@ class EtcdctlFailed(EtcdMetaError):
 class TlsFiles:
     """Certificate files (PEM) for the connections between clients and members.
 
-    The members connect to each other without TLS.
+    The members connect to each other without TLS, unless ``between_members`` is set. Then the certificate must be
+    valid for servers and for clients.
     """
 
     ca: Path
     cert: Path
     key: Path
     require_client_cert: bool = True
+    between_members: bool = False
 
     def client_context(self) -> ssl.SSLContext:
         """The TLS context of a client that uses the same certificate."""
@@ -62,6 +64,9 @@ class TlsFiles:
         arguments = [f"--cert-file={self.cert}", f"--key-file={self.key}"]
         if self.require_client_cert:
             arguments += [f"--trusted-ca-file={self.ca}", "--client-cert-auth=true"]
+        if self.between_members:
+            arguments += [f"--peer-cert-file={self.cert}", f"--peer-key-file={self.key}"]
+            arguments += [f"--peer-trusted-ca-file={self.ca}", "--peer-client-cert-auth=true"]
         return arguments
 
     def client_arguments(self) -> list[str]:
@@ -78,6 +83,7 @@ class MemberAddress:
     client_port: int
     peer_port: int
     scheme: str
+    peer_scheme: str = "http"
 
     @property
     def endpoint(self) -> str:
@@ -90,7 +96,7 @@ class MemberAddress:
 
     @property
     def peer_url(self) -> str:
-        return f"http://{_format_host_port(self.host, self.peer_port)}"
+        return f"{self.peer_scheme}://{_format_host_port(self.host, self.peer_port)}"
 
 
 @dataclass(frozen=True)
@@ -105,10 +111,14 @@ class ClusterConfig:
     members: tuple[MemberAddress, ...]
 
     @classmethod
-    def from_ports(cls, token: str, host: str, ports: tuple[int, ...], scheme: str) -> ClusterConfig:
+    def from_ports(
+        cls, token: str, host: str, ports: tuple[int, ...], scheme: str, peer_scheme: str = "http"
+    ) -> ClusterConfig:
         """``ports`` has the client port and the peer port of each member in turn."""
         pairs = zip(ports[::2], ports[1::2], strict=True)
-        members = (MemberAddress(f"etcd-{i}", host, *pair, scheme) for i, pair in enumerate(pairs, start=1))
+        members = (
+            MemberAddress(f"etcd-{i}", host, *pair, scheme, peer_scheme) for i, pair in enumerate(pairs, start=1)
+        )
         return cls(token, tuple(members))
 
     def bootstrap_arguments(self, address: MemberAddress) -> list[str]:
@@ -124,7 +134,8 @@ class ClusterConfig:
     def save(self, directory: Path) -> None:
         """Write the configuration into the data directory."""
         ports = [port for address in self.members for port in (address.client_port, address.peer_port)]
-        stored = {"token": self.token, "host": self.members[0].host, "ports": ports}
+        first = self.members[0]
+        stored = {"token": self.token, "host": first.host, "ports": ports, "peerScheme": first.peer_scheme}
         (directory / _CONFIG_FILE).write_text(json.dumps(stored) + "\n")
 
     @classmethod
@@ -133,7 +144,9 @@ class ClusterConfig:
         file = directory / _CONFIG_FILE
         try:
             stored = read_json(file)
-            return cls.from_ports(str(stored["token"]), str(stored["host"]), tuple(map(int, stored["ports"])), scheme)
+            ports = tuple(map(int, stored["ports"]))
+            peer_scheme = str(stored.get("peerScheme", "http"))  # earlier releases do not store it
+            return cls.from_ports(str(stored["token"]), str(stored["host"]), ports, scheme, peer_scheme)
         except FileNotFoundError:
             return None
         except (ValueError, KeyError, TypeError, OSError) as error:

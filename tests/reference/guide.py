@@ -1,6 +1,10 @@
-"""Machines that are set up with the commands of the production guide. Only paths, addresses and ports differ.
+"""An etcd and machines that are set up with the commands of the production guide. Only paths and addresses differ.
+
+- `start_etcd` gives only etcd, with TLS and authentication. Its `Site` has the settings for clients.
+- `install_site` also gives the machines of the nodes.
 
 All hosts are 127.0.0.1, because the guide's names do not resolve. Each certificate has that address beside its name.
+The members of etcd share one certificate.
 """
 
 from __future__ import annotations
@@ -15,17 +19,21 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
+from typing import Any
 
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
 from etcdmeta.demo.writer import Answer
-from etcdmeta.embedded import Cluster
+from etcdmeta.embedded import Cluster, TlsFiles
 from etcdmeta.embedded.ports import PortLease
+from etcdmeta.testing.plugin import ClusterFactory
 from tests.docs.pages import ROOT, CommandLine, read_blocks
 
 SECONDS = 120.0
 ETCD_USER = "agents"
-PASSWORDS = {"root": "r00t-of-etcd", ETCD_USER: "agents-at-etcd", "admin": "admin-s3cret", "sensor": "sensor-s3cret"}
+OPERATOR = "operator"
+PASSWORDS = {ETCD_USER: "agents-at-etcd", OPERATOR: "op-at-etcd", "admin": "admin-s3cret", "sensor": "sensor-s3cret"}
+"""Those of etcd's users, and those of the database's. etcd's root has only a certificate."""
 _BLOCKS = [block.text for block in read_blocks(ROOT / "etcdmeta" / "docs" / "production.md")]
 
 
@@ -34,23 +42,22 @@ def find_block(words: str) -> str:
     return block
 
 
-def secure_etcd(etcd: Cluster) -> None:
-    """Turns on authentication, with a user who has only the printed role for writers."""
-    printed = CommandLine({}).run("etcdmeta cluster init --print-roles --cluster prod")
-    etcd.etcdctl("user", "add", ETCD_USER, "--interactive=false", stdin=f"{PASSWORDS[ETCD_USER]}\n")
-    for line in re.findall(r"etcdctl (.*-writer\b.*)", printed):
-        etcd.etcdctl(*line.replace("USER", ETCD_USER).split())
-    etcd.enable_auth(PASSWORDS["root"])
+def _replace_all(text: str, replacements: Mapping[str, str]) -> str:
+    for pattern, new in replacements.items():
+        text = re.sub(pattern, new, text)
+    return text
 
 
 class Machine:
     """One machine of the guide. ``etc`` is its /etc/etcdmeta, and ``page`` the address of the agent's HTTP port."""
 
-    def __init__(self, site: Site, node: ReferenceNode, number: int, http_port: int) -> None:
+    def __init__(self, site: Site, node: ReferenceNode, number: int, http_port: int, database_port: int) -> None:
         self.site = site
         self.node = node
         self.name = f"db-{number}.db.example"
-        self.zone = "abc"[number - 1]
+        self.zone = "abc"[(number - 1) % 3]
+        self.database_port = database_port
+        """Where the bare agent looks for its database. Nothing listens there, unless the test does."""
         self.page = f"127.0.0.1:{http_port}"
         self.etc = site.folder / f"etc-{number}"
         self.node.shards = self.etc / "state" / "etcdmeta" / "shards"
@@ -58,37 +65,37 @@ class Machine:
         """A command that runs the node's, such as one that gives it a disk of its own."""
 
     def run(self, block: str) -> str:
-        """Runs commands of the guide, except those that need systemd or run etcdmeta. Returns their output."""
-        for old, new in {
-            r"(?m)^(systemctl|etcdmeta|install .* scripts/).*": "",
-            "/etc/etcdmeta|/etc/systemd/system|%d": str(self.etc),
+        """Runs commands of the guide on this machine, except those that need systemd. Returns their output."""
+        replacements = {
+            r"(?m)^systemctl.*": "",
+            "/etc/etcdmeta|/etc/systemd/system|/run/credentials/etcdmeta-agent.service|%d": str(self.etc),
             "%S|/var/lib(?=/etcdmeta)": str(self.etc / "state"),
-            "~/etcdmeta-ca": str(self.site.folder / "ca"),
+            "/var/backups/etcdmeta": str(self.etc / "backups"),
+            "/etc/cron.daily": str(self.etc),
+            "/usr/local/bin/etcdmeta": "etcdmeta",
             "/opt/etcdmeta/current/bin/python": sys.executable,
-            r'http://etcd-1[^"]*': f"http://{self.site.etcd.endpoints[0]}",
+            "/opt/etcdmeta/current/deploy": str(ROOT / "etcdmeta" / "deploy"),
             r"db-1\.db\.example:8088": self.node.host,
             r"(db-1\.db\.example|0\.0\.0\.0):8188": self.node.agent,
             r"(db-1\.db\.example|0\.0\.0\.0):9188": self.page,
+            r"127\.0\.0\.1:8086": f"127.0.0.1:{self.database_port}",
             r"db-1\.db\.example": self.name,
-            r"DNS:\$name": "DNS:$name,IP:127.0.0.1",
             "zone=a": f"zone={self.zone}",
-            "rsa:3072": "ec -pkeyopt ec_paramgen_curve:P-256",  # which is faster
             "--user sensor": f"--user sensor:{PASSWORDS['sensor']}",
-        }.items():
-            block = re.sub(old, new, block)
-        environ = {"PATH": os.environ["PATH"]}
-        done = subprocess.run(["bash", "-ec", block], env=environ, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, f"{block}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        }
+        return self.site.run(_replace_all(block, replacements), ETCDMETA_CONFIG=str(self.etc / "config.toml"))
 
     def install_certificate(self) -> None:
-        self.run(find_block("subjectAltName") + find_block("install -d -m 755 /etc/etcdmeta"))
+        self.run(find_block("/CN=$name") + find_block("install -d -m 755 /etc/etcdmeta"))
 
-    def install(self) -> None:
+    def install_agent(self) -> None:
+        """The steps up to the bare agent. Its node is down until something answers at ``database_port``."""
         self.install_certificate()
-        self.run(find_block("agent.toml <<") + find_block("node.conf"))
-        with (self.etc / "agent.env").open("a") as variables:
-            variables.write(f"ETCDMETA_USER={ETCD_USER}\nETCDMETA_PASSWORD={PASSWORDS[ETCD_USER]}\n")
+        self.run(find_block("agent.toml <<"))
+
+    def install_node(self) -> None:
+        """The step from the bare agent to the reference node."""
+        self.run(find_block("node.conf"))
 
     def configure(self, settings: Mapping[str, str | None]) -> None:
         """Changes the table ``[agent]`` of agent.toml. None removes a setting."""
@@ -98,10 +105,16 @@ class Machine:
         file.write_text("\n".join(lines))
 
     def start(self, **more_variables: str) -> None:
-        """Starts the command of the drop-in, as systemd does. Does not wait."""
+        """Starts the command of the unit, or that of its drop-in if there is one, as systemd does. Does not wait."""
         variables = dict(line.split("=", 1) for line in (self.etc / "agent.env").read_text().splitlines())
-        drop_in = (self.etc / "etcdmeta-agent.service.d" / "node.conf").read_text().replace("\\\n", "")
-        _, command = re.findall("^ExecStart=(.*)", drop_in, re.MULTILINE)
+        files = [self.etc / "etcdmeta-agent.service", *self.etc.glob("etcdmeta-agent.service.d/*.conf")]
+        unit = "".join(file.read_text() for file in files).replace("\\\n", "")
+        replacements = {
+            "/etc/etcdmeta|%d": str(self.etc),
+            "%S": str(self.etc / "state"),
+            "/opt/etcdmeta/current/bin/etcdmeta": f"{sys.executable} -m etcdmeta",
+        }
+        command = _replace_all(re.findall("^ExecStart=(.*)", unit, re.MULTILINE)[-1], replacements)
         command = re.sub(r"\$(\w+)", lambda name: variables[name[1]], command)
         self.node.launch([*self.launcher, *shlex.split(command)], self.etc, **variables, **more_variables)
 
@@ -111,12 +124,57 @@ class Machine:
 
 
 class Site:
-    """The authority and the machines of one cluster."""
+    """The authority, the etcd and the machines of one cluster. ``etcd.etcdctl`` acts as etcd's root."""
 
-    def __init__(self, folder: Path, etcd: Cluster) -> None:
+    etcd: Cluster
+
+    def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.etcd = etcd
+        self.authority = folder / "ca"
         self.machines: list[Machine] = []
+        self._programs: list[Path] = [Path(sys.executable).parent]
+        self._endpoints = ""
+
+    def run(self, block: str, **variables: str) -> str:
+        """Runs commands of the guide on the operator's own machine. Returns their output."""
+        replacements = {
+            "~/etcdmeta-ca": str(self.authority),
+            r'https://etcd-1[^"]*': self._endpoints,
+            r"DNS:\$name": "DNS:$name,IP:127.0.0.1",
+            "rsa:3072": "ec -pkeyopt ec_paramgen_curve:P-256",  # which is faster
+            "openssl rand -hex 16": "printenv PASSWORD_OF_$user",
+        }
+        block = _replace_all(block, replacements)
+        environ = {
+            "PATH": os.pathsep.join([*map(str, self._programs), os.environ["PATH"]]),
+            "ETCDMETA_CONFIG": os.devnull,
+            **dict.fromkeys(("ETCDMETA_TIMEOUT", "ETCDCTL_DIAL_TIMEOUT", "ETCDCTL_COMMAND_TIMEOUT"), f"{SECONDS:g}s"),
+            **{f"PASSWORD_OF_{user}": PASSWORDS[user] for user in (ETCD_USER, OPERATOR)},
+            **variables,
+        }
+        command = ["bash", "-e", "-o", "pipefail", "-c", block]
+        done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, f"{block}\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def administer_etcd(self, block: str) -> str:
+        """Runs commands of the guide with its variables for etcdctl."""
+        return self.run(find_block("export ETCDCTL_") + block)
+
+    def install_etcd(self, factory: ClusterFactory, members: int, **options: Any) -> None:
+        """Starts etcd with the guide's flags, and creates its users."""
+        flags = find_block("--peer-cert-file") + find_block("--auto-compaction-mode")
+        flags = flags.replace("/etc/etcd", str(self.authority))
+        # The guide's flags come later and win, so only etcdctl and the health check use the certificate of root.
+        tls = TlsFiles(*(self.authority / name for name in ("ca.pem", "root.pem", "root.key")), between_members=True)
+        self.etcd = factory(members, tls=tls, extra_args=[*flags.split(), *options.pop("extra_args", ())], **options)
+        self._programs.insert(0, self.etcd.binaries.etcdctl.parent)
+        self._endpoints = ",".join(self.endpoints)
+        self.administer_etcd(find_block("auth enable"))
+
+    @property
+    def endpoints(self) -> list[str]:
+        return [f"https://{endpoint}" for endpoint in self.etcd.endpoints]
 
     def start(self) -> None:
         for machine in self.machines:
@@ -125,37 +183,41 @@ class Site:
             machine.node.wait_until_ready()
 
     def create_authority(self) -> None:
-        self.machines[0].run(find_block("-subj /CN=etcdmeta"))
+        """Also creates the certificates of etcd's members, of its root, and of the clients of `client_settings`."""
+        self.run(find_block("-subj /CN=etcdmeta") + find_block("/CN=etcd-member") + find_block("/CN=root"))
+        self.run(find_block("/CN=$name").replace("db-1.db", "desk.db").replace("/agent.", "/desk."))
 
     def client(self, *cert_and_key: Path) -> ssl.SSLContext:
         """A client that trusts the authority."""
-        context = ssl.create_default_context(cafile=self.folder / "ca" / "ca.pem")
+        context = ssl.create_default_context(cafile=self.authority / "ca.pem")
         if cert_and_key:
             context.load_cert_chain(*cert_and_key)
         return context
 
     def issue(self, name: str) -> ssl.SSLContext:
         """A client with a new certificate of the authority, which has only this name."""
-        block = find_block("subjectAltName").replace("db-1.db.example", shlex.quote(name))
-        self.machines[0].run(block.replace("DNS:$name", 'DNS:"$name"').replace("CN=$name", 'CN="$name"'))
-        return self.client(self.folder / "ca" / "agent.pem", self.folder / "ca" / "agent.key")
+        block = find_block("/CN=$name").replace("db-1.db.example", shlex.quote(name))
+        self.run(block.replace("DNS:$name", 'DNS:"$name"').replace("CN=$name", 'CN="$name"'))
+        return self.client(self.authority / "agent.pem", self.authority / "agent.key")
 
-    def open_store(self) -> MetaStore:
-        credentials = {"user": ETCD_USER, "password": PASSWORDS[ETCD_USER]}
-        return MetaStore.open(self.etcd.endpoints, cluster="prod", timeout=SECONDS, **credentials)
+    def client_settings(self, user: str = OPERATOR) -> dict[str, str]:
+        """The user's password and certificates, as keywords for `MetaStore.open` and `AgentConfig`."""
+        name = "root" if user == "root" else "desk"
+        files = {"cacert": "ca.pem", "cert": f"{name}.pem", "key": f"{name}.key"}
+        login = {} if user == "root" else {"user": user, "password": PASSWORDS[user]}
+        return {"cluster": "prod", **login, **{key: str(self.authority / file) for key, file in files.items()}}
+
+    def variables(self, user: str = OPERATOR) -> dict[str, str]:
+        """The same and the endpoints, as the environment of a command line."""
+        settings = {"config": os.devnull, "endpoints": ",".join(self.endpoints), **self.client_settings(user)}
+        return {f"ETCDMETA_{name.upper()}": value for name, value in settings.items()}
+
+    def open_store(self, user: str = OPERATOR, **options: Any) -> MetaStore:
+        return MetaStore.open(self.endpoints, **{"timeout": SECONDS, **self.client_settings(user), **options})
 
     def open_terminal(self, **more_variables: str) -> CommandLine:
         """That of an operator."""
-        return CommandLine(
-            {
-                "ETCDMETA_CONFIG": os.devnull,
-                "ETCDMETA_ENDPOINTS": self.etcd.endpoints[0],
-                "ETCDMETA_CLUSTER": "prod",
-                "ETCDMETA_USER": ETCD_USER,
-                "ETCDMETA_PASSWORD": PASSWORDS[ETCD_USER],
-                **more_variables,
-            }
-        )
+        return CommandLine({**self.variables(), **more_variables})
 
     def operate(self, lines: str) -> None:
         """Runs command lines of etcdmeta. A new user gets the password in `PASSWORDS`."""
@@ -169,19 +231,35 @@ class Site:
         return "".join(machine.node.log.read_text() for machine in self.machines if machine.node.log.exists())
 
 
+def start_etcd(folder: Path, factory: ClusterFactory, members: int = 1, **options: Any) -> Site:
+    """An etcd that is secured as in the guide, in a site without machines. The cluster prod does not exist yet.
+
+    ``factory`` is the fixture ``etcd_cluster_factory``. ``options`` are those of `Cluster`, such as ``quota_bytes``.
+    """
+    site = Site(folder)
+    site.create_authority()
+    site.install_etcd(factory, members, **options)
+    return site
+
+
 @contextmanager
-def install_site(folder: Path, etcd: Cluster, count: int) -> Iterator[Site]:
-    """Machines whose nodes are not started yet. Fails after the block if a log has a password or a traceback."""
-    secure_etcd(etcd)
-    site = Site(folder, etcd)
+def install_site(
+    folder: Path, factory: ClusterFactory, count: int, *, members: int = 1, bare_agents: bool = False, **options: Any
+) -> Iterator[Site]:
+    """`start_etcd`, and ``count`` machines with reference nodes, or with bare agents. They are not started yet.
+
+    Fails after the block if a log has a password or a traceback.
+    """
+    site = start_etcd(folder, factory, members, **options)
     with ExitStack() as stack:
-        lease = PortLease("127.0.0.1", count)
+        lease = PortLease("127.0.0.1", 2 * count)
         stack.callback(lease.release)
         nodes = stack.enter_context(reference_nodes(count, folder))
-        site.machines = [Machine(site, node, n + 1, lease.ports[n]) for n, node in enumerate(nodes)]
-        site.create_authority()
+        site.machines = [Machine(site, node, n + 1, *lease.ports[n::count]) for n, node in enumerate(nodes)]
         for machine in site.machines:
-            machine.install()
+            machine.install_agent()
+            if not bare_agents:
+                machine.install_node()
         yield site
     logs = site.read_logs()
     assert [word for word in (*PASSWORDS.values(), "Traceback") if word in logs] == [], logs

@@ -24,7 +24,7 @@ OLD_POINT = "air v=1i 1"
 def install(tmp_path, etcd_cluster_factory):
     """Sets up so many machines."""
     with ExitStack() as stack:
-        yield lambda count: stack.enter_context(install_site(tmp_path, etcd_cluster_factory(1), count))
+        yield lambda count: stack.enter_context(install_site(tmp_path, etcd_cluster_factory, count))
 
 
 class SecuredWriter(Writer):
@@ -178,6 +178,7 @@ def test_renewed_certificates_need_no_restart(install):
     site.create_authority()
     for machine in site.machines:
         machine.install_certificate()
+    site.etcd.restart(0)  # etcd reads its authority only at its start
     for number, machine in enumerate(site.machines, 2):
         write_to_all_owners(site.issue("db-9.db.example"), machine, f"air v=1i {number}")
         assert ask(site.client(), machine.page, WRITE, f"login v=1i {number}", user="sensor").status == 204
@@ -194,7 +195,7 @@ def test_a_node_with_a_wrong_certificate_does_not_join(install, fault):
     if fault == "host":
         machine.configure({"host": machine.node.host.replace("127.0.0.1", "localhost")})
     elif fault == "usage":
-        block = find_block("subjectAltName").replace("serverAuth,clientAuth", "serverAuth")
+        block = find_block("/CN=$name").replace("serverAuth,clientAuth", "serverAuth")
         machine.run(block + find_block("install -d -m 755 /etc/etcdmeta"))
     else:
         machine.configure({"allow-join": "*.edge.example"})

@@ -159,7 +159,7 @@ def has_measured_with_leftovers(snapshot, node_id, shard_ids):
 def test_operator_relieves_a_node_with_the_commands_that_health_names(etcd_cluster_factory, tmp_path):
     """With mutual TLS and etcd's authentication. Nobody has told the cluster that the first disk is smaller."""
     with ExitStack() as stack:
-        site = stack.enter_context(install_site(tmp_path, etcd_cluster_factory(1), 3))
+        site = stack.enter_context(install_site(tmp_path, etcd_cluster_factory, 3))
         disks = {}
         for machine, megabytes in zip(site.machines, (4, 12, 12), strict=True):
             disks[machine] = stack.enter_context(small_disk(machine.etc / "state", megabytes, INODES))
