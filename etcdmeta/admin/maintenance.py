@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 
 from etcdmeta.commands.node import get_unremoved_node
@@ -11,6 +12,7 @@ from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
 from etcdmeta.errors import InvalidInput, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import Node
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.etcd_alarms import read_alarms
 from etcdmeta.report.stop_check import StopCheck, check_stop, describe_absence
 from etcdmeta.store import MetaStore
 from etcdmeta.store.arguments import AnyDuration, to_duration
@@ -33,23 +35,32 @@ def ok_to_stop(
 ) -> StopCheck:
     """Whether each shard of these nodes keeps ``min_copies`` complete serving copies if they all stop now.
 
-    It asks etcd, so an old cache never says yes. It reserves nothing. With ``wait`` it returns only a yes, and waits
-    for that without a limit unless there is a ``timeout``.
+    It asks etcd, so an old cache never says yes, and neither does a full etcd. It reserves nothing. With ``wait`` it
+    returns only a yes, and waits for that without a limit unless there is a ``timeout``.
     Raises `NodeNotFound`, `InvalidInput`, `Unavailable`, `WaitTimedOut`.
     """
     if min_copies < 1:
         raise InvalidInput(f"invalid number of copies: {min_copies}", value=min_copies, rule="it is at least 1")
 
-    def check(snapshot: Snapshot) -> StopCheck:
-        return check_stop(snapshot, find_node_ids(snapshot, nodes), time.time_ns(), min_copies=min_copies)
+    def check(snapshot: Snapshot, seconds: float) -> StopCheck:
+        node_ids = find_node_ids(snapshot, nodes)
+        alarms = read_alarms(store, seconds)
+        return check_stop(snapshot, node_ids, time.time_ns(), min_copies=min_copies, alarms=alarms)
+
+    if not wait:
+        deadline = store.internal.deadline(timeout)
+        return check(_read(store, timeout), _left(deadline))
+
+    deadline = math.inf if timeout is None else time.monotonic() + timeout
+    answers: deque[StopCheck] = deque(maxlen=1)
 
     def find_missing(snapshot: Snapshot) -> str:
-        answer = check(snapshot)
+        answer = check(snapshot, min(_READ_SECONDS, _left(deadline)))
+        answers.append(answer)
         return "" if answer else str(answer)
 
-    return check(
-        wait_until_nothing_is_missing(store, find_missing, timeout, on_wait) if wait else _read(store, timeout)
-    )
+    wait_until_nothing_is_missing(store, find_missing, timeout, on_wait)
+    return answers.pop()
 
 
 def start_maintenance(
@@ -125,11 +136,12 @@ def wait_until_nothing_is_missing(
         before = missing
         try:
             snapshot = _read(store, min(_READ_SECONDS, _left(deadline)))
+            missing = find_missing(snapshot)
         except (Unavailable, WaitTimedOut) as error:
             if _left(deadline) or not missing:  # otherwise this read only had too little time
                 missing = f"no current metadata: {error.message}"
         else:
-            if not (missing := find_missing(snapshot)):
+            if not missing:
                 return snapshot
         if on_wait is not None and missing != before:
             on_wait(missing)

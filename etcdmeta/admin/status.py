@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 from etcdmeta.admin.operator import ASK_SECONDS, uses_agents
 from etcdmeta.backup.create import read_metadata
@@ -11,12 +12,13 @@ from etcdmeta.backup.document import write_document
 from etcdmeta.cache.metadata import select_databases
 from etcdmeta.model.health import Health
 from etcdmeta.report.cluster_health import (
-    DEFAULT_QUOTA_BYTES,
     MAX_CACHE_AGE_SECONDS,
     ClusterHealth,
     collect_health,
     judge_health,
 )
+from etcdmeta.report.etcd_warnings import DEFAULT_QUOTA_BYTES
+from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_explain import ShardExplanationItem, explain_from_store
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards
 from etcdmeta.store import MetaStore
@@ -36,9 +38,15 @@ class HealthReport:
         text = f"{self.verdict}: {'; '.join(self.reasons)}" if self.reasons else str(self.verdict)
         return "; warning: ".join([text, *self.warnings])
 
+    def with_flags(self, flags: Mapping[str, Any]) -> HealthReport:
+        """The same report. The commands that it suggests have the connection flags among ``flags``."""
+        reasons = [add_connection_flags(text, flags) for text in self.reasons]
+        warnings = [add_connection_flags(text, flags) for text in self.warnings]
+        return replace(self, reasons=reasons, warnings=warnings)
+
 
 def health(store: MetaStore, *, timeout: float = ASK_SECONDS, quota: int = DEFAULT_QUOTA_BYTES) -> HealthReport:
-    """Check etcd, the local cache and the nodes. An etcd that does not answer is a verdict, not an error.
+    """Check etcd, the local cache, the nodes and the shards. An etcd that does not answer is a verdict, not an error.
 
     ``quota``: etcd's quota in bytes, for members that do not report theirs. Raises `AccessRefused` and `SchemaTooNew`.
     """

@@ -78,6 +78,13 @@ class MemberStatus:
     """A learner receives the data, but does not vote and serves no stores."""
     downgrade_to: str | None = None
     """The target version while a downgrade of the cluster is in progress. Reported since etcd 3.6."""
+    relayed_alarms: tuple[str, ...] | None = None
+    """For an agent: the alarms of etcd, as far as it could ask for them. None for a member of etcd."""
+
+    @property
+    def etcd_alarms(self) -> tuple[str, ...]:
+        """The alarms of etcd, such as ``NOSPACE``, whether this is a member or an agent."""
+        return self.alarms if self.relayed_alarms is None else self.relayed_alarms
 
 
 class WatchStream(Protocol):

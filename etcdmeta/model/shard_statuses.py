@@ -209,11 +209,10 @@ def evaluate_statuses(
     shard_ids: Collection[int] = (),
     node_ids: Collection[int] = (),
     include_deleted: bool = False,
-    skip: Callable[[OwnerPattern], bool] | None = None,
 ) -> ShardStatuses:
     """The status of all shards, or only of those in these groups, with these ids, and on any of these nodes.
 
-    ``skip`` leaves patterns out before they are evaluated. Shards of one kind have the same owners on ``node_ids``.
+    Shards of one kind have the same owners on ``node_ids``.
     """
     if group_ids is None:
         index = snapshot.shard_index()
@@ -232,8 +231,6 @@ def evaluate_statuses(
         selected = _with_ids(patterns, shard_ids) if shard_ids else patterns
         if node_ids:
             selected = _on_nodes(snapshot, selected, frozenset(node_ids))
-        if skip is not None:
-            selected = {pattern: refs for pattern, refs in selected.items() if not skip(pattern)}
         for kind, of_kind in shard_kinds.split(selected).items():
             members[policy.replicas, is_deleted, kind][database.name, policy.name] = of_kind
     return ShardStatuses(snapshot, builder, policies, _evaluate_kinds(snapshot, builder, policies, members.values()))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -22,15 +22,17 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.outages import NO_MAJORITY
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.cluster_health import (
-    ENDPOINT_TIMEOUT_SECONDS,
     MAX_CACHE_AGE_SECONDS,
     ClusterHealth,
-    find_member_warnings,
+    Finding,
+    count_nodes,
     find_snapshot_warnings,
     judge_health,
+    judge_nodes,
 )
 from etcdmeta.report.disk_advice import advise_on_watermarks
 from etcdmeta.report.disks import find_disks_above
+from etcdmeta.report.etcd_warnings import find_member_warnings
 from etcdmeta.report.health_listing import EtcdMemberItem, advise_on_endpoints, make_member_item
 from etcdmeta.report.history import make_history_listing
 from etcdmeta.report.items import Id, Item, Time
@@ -50,11 +52,14 @@ from etcdmeta.report.shard_overview import (
 )
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards, evaluate_shards
 from etcdmeta.report.text import list_some
+from etcdmeta.report.unchecked_databases import warn_of_unchecked_databases
 from etcdmeta.store import MetaStore
 from etcdmeta.store.metastore import read_member_statuses
 
 MAX_LISTED = 10
 """Shards and warnings in the summary, and operations in the history."""
+ENDPOINT_TIMEOUT_SECONDS = 5.0
+"""How long the endpoints may take to answer, as in `etcdmeta health` without ``--timeout``."""
 
 
 class PolicyMapItem(Item, kind="PolicyMapList", plural="policies"):
@@ -91,13 +96,16 @@ class Document:
         return cls(json.dumps(envelope, separators=(",", ":")).encode(), hash(content))
 
 
-def read_state(store: MetaStore, flags: Mapping[str, str]) -> dict[str, Document]:
-    """Return the documents that are small in any cluster, all from one snapshot. Does not need etcd."""
+def read_state(store: MetaStore, flags: Mapping[str, str], of_etcd: Sequence[Finding] = ()) -> dict[str, Document]:
+    """Return the documents that are small in any cluster, all from one snapshot. Does not need etcd.
+
+    ``of_etcd``: what was wrong with etcd's members when they were last asked.
+    """
     snapshot = store.snapshot()
     view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
     copies = view.statuses.of_kind(lambda status: any(owner.status == OwnerStatus.COPYING for owner in status.owners))
     listings: dict[str, Listing[Any]] = {
-        "summary": _summarise(view, store.cluster_name, flags),
+        "summary": _summarise(view, store.cluster_name, flags, of_etcd),
         "nodes": make_node_listing(snapshot, snapshot.nodes()),
         "copies": make_status_listing(view, copies),
         "plans": make_plan_listing([describe_plan(snapshot, plan) for plan in snapshot.plans() if not plan.has_ended]),
@@ -130,20 +138,24 @@ def read_disks(store: MetaStore, flags: Mapping[str, str]) -> dict[str, Document
     return {"disks": Document.of(replace(listing, summary=summary), SnapshotInfo.of(snapshot, freshness.age))}
 
 
-def read_members(store: MetaStore, *, are_agents: bool) -> dict[str, Document]:
-    """Return the document ``members``: what the agent's endpoints answer. Works without a majority."""
+def ask_members(store: MetaStore, *, are_agents: bool) -> ClusterHealth:
+    """What the agent's endpoints answer. Works without a majority."""
     members = read_member_statuses(store.strategy, time.monotonic() + ENDPOINT_TIMEOUT_SECONDS, without=PEERS_ENDPOINT)
-    found = ClusterHealth(members, store.freshness(), are_agents=are_agents)
+    return ClusterHealth(members, store.freshness(), are_agents=are_agents)
+
+
+def describe_members(store: MetaStore, found: ClusterHealth) -> dict[str, Document]:
+    """Return the document ``members`` for the result of `ask_members`."""
+    members, are_agents = found.members, found.are_agents
     verdict, reasons = judge_health(found)
-    alone = found.without_leader
-    steps = [step.remark for step in advise_on_endpoints(found)] or reasons
+    steps = advise_on_endpoints(found) or [Advice(remark=reason) for reason in reasons]
     summary = {
         "verdict": verdict,
-        "cause": NO_MAJORITY if alone and len(alone) == len(found.reporting) else None,
-        "answering": len(found.answering),
-        "withoutLeader": alone,
+        "cause": NO_MAJORITY if found.has_no_majority else None,
+        "answering": found.running,
+        "withoutLeader": found.without_leader,
         "areAgents": are_agents,
-        "advice": [{"command": "", "remark": step} for step in steps],
+        "advice": _list_steps(steps, {}),
     }
     items = [make_member_item(endpoint, member, are_agents) for endpoint, member in members.items()]
     warnings = [*find_member_warnings(members, are_agents=are_agents), *found.unchecked]
@@ -165,20 +177,30 @@ def read_explanation(store: MetaStore, shard_id: int, flags: Mapping[str, str]) 
     return Document.of(make_explanation_listing(view, explanations, flags), view.snapshot_info)
 
 
-def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str]) -> Listing[Any]:
+def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str], of_etcd: Sequence[Finding]) -> Listing[Any]:
     """The size of the result does not depend on the number of shards."""
     worst = [status for status in view.statuses[:MAX_LISTED] if status.health not in (Health.OK, Health.UNKNOWN)]
     listing, problems = make_status_listing(view, worst), find_problems(view.statuses)
-    warnings = [*find_snapshot_warnings(view.snapshot), *view.warnings]
+    nodes = count_nodes(view.snapshot)
+    unchecked = warn_of_unchecked_databases(nodes.unchecked_databases)
+    warnings = [*find_snapshot_warnings(view.snapshot), *unchecked, *view.warnings]
     if len(warnings) > MAX_LISTED:
         warnings[MAX_LISTED:] = [f"{len(warnings) - MAX_LISTED:,} more: `etcdmeta shard status`"]
     known = view
     if view.summary.verdict is Health.UNKNOWN:
         known = evaluate_shards(view.snapshot, view.snapshot_info, ShardFilter(), now=view.now)
+    # Data that is not current has the verdict unknown, and `members` has the reason.
+    of_etcd, of_nodes = ((), ()) if view.problem else (of_etcd, judge_nodes(nodes))
+    verdicts = [view.summary.verdict, *(finding.verdict for finding in (*of_etcd, *of_nodes))]
+    causes = [finding.reason for finding in of_etcd[:1]]
+    causes += [*view.describe_causes(), _describe_cause(view.summary, problems)]
+    if flapping := nodes.unplanned(nodes.flapping):
+        causes.append(f"flapping: {list_some([f'n{node}' for node in flapping], 3)}")
     summary = {
         **listing.summary,
+        "verdict": min(verdicts, key=lambda verdict: verdict.severity),
         "cluster": cluster,
-        "cause": " · ".join([*view.describe_causes(), _describe_cause(view.summary, problems)]),
+        "cause": " · ".join(causes),
         "problems": [describe_problem(problem) for problem in problems],
         "advice": _list_steps(view.advise(), flags),
         "cacheProblem": view.problem or None,

@@ -77,7 +77,7 @@ function showVerdict() {
   const time = connection.currentAt && formatTime(connection.currentAt);
   const facts = problem
     ? [summary?.lastKnownVerdict && `last known ${summary.lastKnownVerdict}`, time ? `as of ${time}` : "age unknown"]
-    : [etcd && etcd.verdict !== "ok" && `etcd ${etcd.verdict}`, `generation ${generation}`, `live\u00a0${time}`];
+    : [`generation ${generation}`, `live\u00a0${time}`];
   document.body.classList.toggle("outdated", Boolean(problem));
   document.body.classList.toggle("disconnected", Boolean(connection.problem));
   document.title = joined(verdict.toUpperCase(), summary?.cluster, "etcdmeta");
@@ -165,7 +165,7 @@ function showMembers() {
     const state = problem || alarms.length || isAlone ? "failed" : "live";
     const role = leader === null ? "answers" : learner ? "learner" : leader ? "leader" : "follower";
     return element("li", { className: "node", state },
-      line(bold(endpoint), coloured(state, problem && !version ? "no answer" : isAlone ? "no leader" : role)),
+      line(bold(endpoint), coloured(state, isAlone ? "no leader" : problem && !version ? "no answer" : role)),
       element("small", {}, joined(version, dbSize && `${number(Math.ceil(dbSize / 2 ** 20))} MiB`, alarms, problem)),
     );
   }));

@@ -22,13 +22,15 @@ from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
 from etcdmeta.page.documents import (
     Document,
+    ask_members,
+    describe_members,
     read_disks,
     read_explanation,
     read_history,
     read_map,
-    read_members,
     read_state,
 )
+from etcdmeta.report.cluster_health import Finding, judge_endpoints
 from etcdmeta.report.parse import parse_id
 
 MAX_STREAMS = MAX_CONNECTIONS // 2
@@ -126,15 +128,16 @@ class _Api:
     def __init__(self, agent: Agent, authenticator: Authenticator) -> None:
         self._agent = agent
         self._authenticator = authenticator
-        self._state = _SharedReading(lambda: read_state(agent.store, self._flags()), self._state_version, rest_factor=4)
+        self._etcd_findings: tuple[Finding, ...] = ()
+        self._state = _SharedReading(
+            lambda: read_state(agent.store, self._flags(), self._etcd_findings),
+            lambda: (self._state_version(), self._etcd_findings),
+            rest_factor=4,
+        )
         self._map = _SharedReading(lambda: read_map(agent.store), self._state_version, rest_factor=4)
         # The history and each explanation read the whole ledger from etcd.
         self._history = _SharedReading(lambda: read_history(agent.store), self._history_version, rest_factor=19)
-        self._members = _SharedReading(
-            lambda: read_members(agent.store, are_agents=agent.client_endpoints.startswith(("agent://", "agents://"))),
-            lambda: time.monotonic() // MEMBERS_SECONDS,
-            rest_factor=1,
-        )
+        self._members = _SharedReading(self._read_members, lambda: time.monotonic() // MEMBERS_SECONDS, rest_factor=1)
         # This plans a rebalance while a disk is above the high watermark.
         self._disks = _SharedReading(
             lambda: read_disks(agent.store, self._flags()),
@@ -144,6 +147,13 @@ class _Api:
         )
         self._explaining = asyncio.Lock()
         self._streams = 0
+
+    def _read_members(self) -> dict[str, Document]:
+        """Also keeps what is wrong with them, for the verdict of the summary."""
+        store = self._agent.store
+        found = ask_members(store, are_agents=self._agent.client_endpoints.startswith(("agent://", "agents://")))
+        self._etcd_findings = tuple(sorted(judge_endpoints(found), key=lambda finding: finding.verdict.severity))
+        return describe_members(store, found)
 
     def _flags(self) -> dict[str, str]:
         return {"endpoints": self._agent.client_endpoints, "cluster": self._agent.config.cluster}
@@ -159,6 +169,8 @@ class _Api:
     async def send_document(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         readings = {"map": self._map, "history": self._history, "members": self._members, "disks": self._disks}
+        if name == "summary" and self._agent.store.freshness().problem is None:
+            await asyncio.shield(self._members.current())  # Otherwise it could say ok while etcd is full.
         result = await asyncio.shield(readings.get(name, self._state).current())
         if isinstance(result, EtcdMetaError):
             return error_response(result)

@@ -1,46 +1,46 @@
 """Collects and judges the health of etcd, the local cache and the nodes, for `etcdmeta health` and `etcdmeta check`.
 
 If the store connects to agents instead of etcd (``--endpoints agent://…``), the agents are judged in place of etcd's
-members. What only etcd knows, such as its database size and its alarms, is then not checked.
+members. They pass on etcd's alarms, but not its size.
 """
 
 from __future__ import annotations
 
 import math
-import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from etcdmeta.cache.continuity import IF_CLUSTER_WAS_LOST, find_emptied_cluster
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import AccessRefused, EtcdMetaError, NotInitialised, SchemaTooNew, Unavailable
 from etcdmeta.model.damaged_copies import count_damaged_copies
-from etcdmeta.model.health import Health, NodeCondition, ShardStatusBuilder, condition_of
+from etcdmeta.model.health import Health, NodeCondition, ShardStatus, ShardStatusBuilder, condition_of, count_kinds
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.report.compaction import find_compaction_warnings
 from etcdmeta.report.disks import find_filling_disks, name_filling_disks
+from etcdmeta.report.etcd_alarms import describe_alarm
+from etcdmeta.report.etcd_warnings import find_member_warnings
 from etcdmeta.report.hold_notices import HELD, find_file_warnings, summarise_hold
+from etcdmeta.report.plan_troubles import find_plan_troubles
 from etcdmeta.report.storage_problems import name_storage_problems
 from etcdmeta.report.text import format_age, list_some
+from etcdmeta.report.troubles import count_shard_troubles, describe_shard_troubles, is_catching_up_now
+from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 if TYPE_CHECKING:
     from etcdmeta.model.entities import DiskUsage, StorageProblem
     from etcdmeta.model.snapshot import Snapshot
     from etcdmeta.store import Freshness, MemberStatus, MetaStore
 
-ENDPOINT_TIMEOUT_SECONDS = 2.0
-"""How long the endpoints may take to answer. All are asked at the same time."""
 MAX_CACHE_AGE_SECONDS = 30.0
 """If the local cache is older, the state of the cluster is unknown."""
 MAX_REVISION_LAG = 5_000
 """A member that is more revisions behind than this is lagging. Smaller differences arise because members are not asked
 at exactly the same time."""
-DEFAULT_QUOTA_BYTES = 2 << 30
-"""etcd's default for ``--quota-backend-bytes``. If the database reaches it, etcd stops accepting writes."""
-QUOTA_WARNING_FRACTION = 0.8
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +51,7 @@ class NodeCounts:
     ``in_maintenance``: the nodes that may be down or flapping, because their maintenance period is running.
     ``storage_problems``: the result of `Snapshot.all_storage_problems`. These nodes count as live.
     ``filling_disks``: the disks of the other nodes that are above the high watermark, by node id.
+    ``unchecked_databases``: the live nodes whose agents do not check whether a database runs there.
     """
 
     total: int = 0
@@ -61,6 +62,7 @@ class NodeCounts:
     in_maintenance: Sequence[int] = ()
     storage_problems: Mapping[int, Sequence[StorageProblem]] = field(default_factory=dict)
     filling_disks: Mapping[int, DiskUsage] = field(default_factory=dict)
+    unchecked_databases: Sequence[int] = ()
 
     def unplanned(self, node_ids: Sequence[int]) -> list[int]:
         """Those that are not in maintenance."""
@@ -85,9 +87,11 @@ class ClusterHealth:
     - ``quarantined``: number of records that cannot be decoded.
     - ``warnings`` do not affect the verdict.
     - ``unavailable_shards``: number of shards that no owner serves.
-    - ``catching_up``: number of shards with an owner that must catch up.
+    - ``catching_up``: number of shards with an owner that catches up, on a node that runs and can store.
     - ``hold``: see `summarise_hold`.
     - ``damaged_copies``: number of owners that are damaged.
+    - ``shard_troubles``: the result of `count_shard_troubles`, on which the alerts about shards rest, too.
+    - ``plan_troubles``: what is wrong with running plans, such as ``plan 1 is blocked``.
     """
 
     members: Mapping[str, MemberStatus | EtcdMetaError]
@@ -100,6 +104,8 @@ class ClusterHealth:
     catching_up: int = 0
     hold: Mapping[str, object] = field(default_factory=lambda: {"held": None, "keptFiles": None})
     damaged_copies: int = 0
+    shard_troubles: Mapping[str, int] = field(default_factory=dict)
+    plan_troubles: Sequence[str] = ()
 
     @property
     def answering(self) -> list[MemberStatus]:
@@ -112,15 +118,37 @@ class ClusterHealth:
 
     @property
     def without_leader(self) -> list[str]:
-        """The endpoints of etcd's members that answer, and know no leader."""
-        return [member.endpoint for member in self.reporting if not (member.leader or self.are_agents)]
+        """The endpoints of etcd's members that run, and know no leader."""
+        reported = [member.endpoint for member in self.reporting if not (member.leader or self.are_agents)]
+        return [*reported, *self._refusing_without_leader]
+
+    @property
+    def _refusing_without_leader(self) -> list[str]:
+        """With authentication, a member without a leader may give no status, but an error that says so."""
+        return [endpoint for endpoint, error in self.problems.items() if error.rule == MAJORITY_RULE]
+
+    @property
+    def has_no_majority(self) -> bool:
+        """Whether members of etcd run, and none of them knows a leader."""
+        return 0 < len(self.without_leader) == self.running
+
+    @property
+    def running(self) -> int:
+        """The number of endpoints that have given any answer."""
+        return len(self.answering) + len(self._refusing_without_leader)
+
+    @property
+    def alarms(self) -> list[str]:
+        """Those of etcd, such as ``NOSPACE``."""
+        return sorted({alarm for member in self.answering for alarm in member.etcd_alarms})
 
     @property
     def unchecked(self) -> list[str]:
-        """One sentence if some of etcd's state was not checked, otherwise none."""
-        if len(self.reporting) == len(self.answering):
-            return []
-        return ["etcd's version, leader, size and alarms were not checked: it shows them only to its user root"]
+        """One sentence for each part that the verdict does not cover."""
+        sentences = []
+        if len(self.reporting) < len(self.answering):
+            sentences.append("etcd's version, leader and size were not checked: it shows them only to its user root")
+        return [*sentences, *warn_of_unchecked_databases(self.nodes.unchecked_databases)]
 
     @property
     def problems(self) -> dict[str, EtcdMetaError]:
@@ -136,12 +164,13 @@ def collect_health(
 ) -> ClusterHealth:
     """Ask the endpoints, and read the cache. Works without a quorum, as far as possible.
 
-    ``quota``: etcd's quota in bytes, for members that do not report theirs.
+    All endpoints are asked at the same time, while the cache loads. So each has the whole ``timeout``, which a slow
+    sign-in needs. ``quota``: etcd's quota in bytes, for members that do not report theirs.
     ``any_version``: do not warn about etcd releases with known defects.
     Raises `AccessRefused` and `SchemaTooNew`, because nothing can be judged then.
     """
     deadline = time.monotonic() + timeout
-    members = store.members(timeout=min(ENDPOINT_TIMEOUT_SECONDS, timeout))
+    members = store.members(timeout=timeout)
     _wait_for_cache(store, max(0.0, deadline - time.monotonic()))
     cache = store.freshness()
     if isinstance(cache.problem, (AccessRefused, SchemaTooNew)):
@@ -161,11 +190,22 @@ def collect_health(
     if cache.state is FollowerState.LIVE:
         newest = max(cache.revision, *(0 if isinstance(m, EtcdMetaError) else m.revision for m in members.values()))
         warnings += find_compaction_warnings(store, newest, deadline)
-    hold = summarise_hold(snapshot)
-    nodes, (unavailable, catching_up) = count_nodes(snapshot), count_troubled_shards(snapshot)
-    damaged = count_damaged_copies(snapshot).total()
+    now = time.time_ns()
+    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now))
+    shards = count_troubled_shards(statuses)
     return ClusterHealth(
-        members, cache, nodes, len(snapshot.unreadable), are_agents, warnings, unavailable, catching_up, hold, damaged
+        members,
+        cache,
+        nodes=count_nodes(snapshot),
+        quarantined=len(snapshot.unreadable),
+        are_agents=are_agents,
+        warnings=warnings,
+        unavailable_shards=shards.unavailable,
+        catching_up=shards.catching_up,
+        hold=summarise_hold(snapshot),
+        damaged_copies=count_damaged_copies(snapshot).total(),
+        shard_troubles=count_shard_troubles(snapshot, statuses, now),
+        plan_troubles=list(dict.fromkeys(trouble.headline for trouble in find_plan_troubles(snapshot, now))),
     )
 
 
@@ -197,116 +237,121 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
     planned = tuple(node.id for node in snapshot.nodes() if node.is_in_maintenance(now))
     databases_down = tuple(filter(snapshot.database_problem, down))
     storage_problems, filling_disks = snapshot.all_storage_problems(), find_filling_disks(snapshot)
-    return NodeCounts(total, live, down, flapping, databases_down, planned, storage_problems, filling_disks)
+    unchecked = find_unchecked_databases(snapshot)
+    return NodeCounts(total, live, down, flapping, databases_down, planned, storage_problems, filling_disks, unchecked)
 
 
-def count_troubled_shards(snapshot: Snapshot) -> tuple[int, int]:
-    """Count the shards that no owner serves, and the others at which an owner must catch up."""
-    nodes = {node.id for node in snapshot.nodes()}
-    up = {
-        node_id for node_id in nodes if snapshot.is_live(node_id) is not False and not snapshot.storage_hangs(node_id)
-    }
-    statuses = evaluate_statuses(
-        snapshot,
-        ShardStatusBuilder.of(snapshot, time.time_ns()),
-        skip=lambda pattern: nodes.issuperset(pattern) and not up.isdisjoint(pattern),  # all active, and one is up
-    )
-    catching_up = statuses.of_kind(lambda status: status.ready and any(owner.catching_up for owner in status.owners))
-    return len(statuses.of_kind(lambda status: not status.ready)), len(catching_up)
+class ShardCounts(NamedTuple):
+    """The shards that no owner serves, and the others at which an owner catches up."""
+
+    unavailable: int
+    catching_up: int
+
+
+def count_troubled_shards(statuses: Iterable[ShardStatus]) -> ShardCounts:
+    unavailable = catching_up = 0
+    for status, number in count_kinds(statuses):
+        if not status.ready:
+            unavailable += number
+        elif any(map(is_catching_up_now, status.owners)):
+            catching_up += number
+    return ShardCounts(unavailable, catching_up)
 
 
 # --- Judging
 
 
+class Finding(NamedTuple):
+    """Something that is wrong, and the best verdict that it allows."""
+
+    verdict: Health
+    reason: str
+
+
 def judge_health(found: ClusterHealth) -> tuple[Health, list[str]]:
     """Return the verdict and its reasons, the worst first."""
-    findings = [*_judge_endpoints(found), *_judge_cache(found), *_judge_nodes(found.nodes)]
-    if found.unavailable_shards:  # only degraded, because the metadata can still be read and changed
-        findings.append((Health.DEGRADED, f"{pluralize(found.unavailable_shards, 'shard')} unavailable"))
+    findings = [*judge_endpoints(found), *_judge_cache(found), *judge_nodes(found.nodes), *_judge_shards(found)]
+    findings.sort(key=lambda finding: finding.verdict.severity)
+    return (findings[0].verdict if findings else Health.OK), [finding.reason for finding in findings]
+
+
+def _judge_shards(found: ClusterHealth) -> Iterator[Finding]:
+    """Even an unavailable shard is only degraded here, because the metadata can still be read and changed."""
+    if found.unavailable_shards:
+        yield Finding(Health.DEGRADED, f"{pluralize(found.unavailable_shards, 'shard')} unavailable")
     if found.hold["held"]:
-        findings.append((Health.DEGRADED, HELD))
-    findings.sort(key=lambda finding: finding[0].severity)
-    return (findings[0][0] if findings else Health.OK), [reason for _, reason in findings]
+        yield Finding(Health.DEGRADED, HELD)
+    for reason in (*describe_shard_troubles(found.shard_troubles), *found.plan_troubles):
+        yield Finding(Health.DEGRADED, reason)
 
 
-def _judge_endpoints(found: ClusterHealth) -> Iterator[tuple[Health, str]]:
-    answering, problems = found.answering, _format_problems(found.problems)
-    if not answering:
-        yield Health.UNAVAILABLE, f"no endpoint answers: {problems}"
+def judge_endpoints(found: ClusterHealth) -> Iterator[Finding]:
+    """What is wrong with etcd's members, or with the agents that stand for them."""
+    problems = _format_problems({name: e for name, e in found.problems.items() if name not in found.without_leader})
+    if not found.running:
+        yield Finding(Health.UNAVAILABLE, f"no endpoint answers: {problems}")
         return
-    reporting = found.reporting
-    if reporting:
-        yield from _judge_agents(reporting) if found.are_agents else _judge_etcd_members(reporting)
+    yield from _judge_agents(found.answering) if found.are_agents else _judge_leaders(found)
+    for alarm in found.alarms:
+        yield Finding(Health.UNAVAILABLE, describe_alarm(alarm))
     if problems:
-        yield Health.DEGRADED, problems
-    newest = max((member.revision for member in reporting), default=0)
-    for member in reporting:
+        yield Finding(Health.DEGRADED, problems)
+    newest = max((member.revision for member in found.reporting), default=0)
+    for member in found.reporting:
         lag = newest - member.revision
         if lag > MAX_REVISION_LAG:
-            yield Health.DEGRADED, f"{member.endpoint} is {lag} revisions behind"
+            yield Finding(Health.DEGRADED, f"{member.endpoint} is {lag} revisions behind")
 
 
-def _judge_etcd_members(answering: Sequence[MemberStatus]) -> Iterator[tuple[Health, str]]:
-    """Quorum, leader and alarms."""
-    leaders = {member.leader for member in answering if member.leader}
-    if not leaders:
-        yield Health.UNAVAILABLE, "etcd has no leader: it has lost its quorum, or an election is in progress"
-    elif len(leaders) > 1:
-        yield Health.DEGRADED, "the members of etcd disagree about the leader"
-    for alarm in sorted({alarm for member in answering for alarm in member.alarms}):
-        endpoints = ", ".join(member.endpoint for member in answering if alarm in member.alarms)
-        advice = _ALARM_ADVICE.get(alarm, "see `etcdctl alarm list`")
-        yield Health.UNAVAILABLE, f"alarm {alarm} at {endpoints}: {advice}"
-    for member in answering:
-        if leaders and not member.leader:
-            yield Health.DEGRADED, f"{member.endpoint} has no leader"
+def _judge_leaders(found: ClusterHealth) -> Iterator[Finding]:
+    if found.has_no_majority:
+        yield Finding(Health.UNAVAILABLE, "etcd has no leader: it has lost its quorum, or an election is in progress")
+        return
+    if len({member.leader for member in found.reporting if member.leader}) > 1:
+        yield Finding(Health.DEGRADED, "the members of etcd disagree about the leader")
+    for endpoint in found.without_leader:
+        yield Finding(Health.DEGRADED, f"{endpoint} has no leader")
 
 
-_ALARM_ADVICE = {
-    "NOSPACE": "etcd accepts no writes; compact and defragment it, then run `etcdctl alarm disarm`",
-    "CORRUPT": "its data differs from that of the other members; replace the member",
-}
-
-
-def _judge_agents(answering: Sequence[MemberStatus]) -> Iterator[tuple[Health, str]]:
+def _judge_agents(answering: Sequence[MemberStatus]) -> Iterator[Finding]:
     if not any(member.leader for member in answering):
-        yield Health.DEGRADED, "no agent is connected to etcd at the moment"
+        yield Finding(Health.DEGRADED, "no agent is connected to etcd at the moment")
     for member in answering:
         if member.alarms:
-            yield Health.DEGRADED, f"{member.endpoint}: {'; '.join(member.alarms)}"
+            yield Finding(Health.DEGRADED, f"{member.endpoint}: {'; '.join(member.alarms)}")
 
 
-def _judge_cache(found: ClusterHealth) -> Iterator[tuple[Health, str]]:
+def _judge_cache(found: ClusterHealth) -> Iterator[Finding]:
     cache, problem = found.cache, found.cache.problem
     if problem is not None and not isinstance(problem, (Unavailable, NotInitialised)):
-        yield Health.UNAVAILABLE, problem.message
+        yield Finding(Health.UNAVAILABLE, problem.message)
         return
     if found.quarantined:
         records = pluralize(found.quarantined, "record")
-        yield Health.DEGRADED, f"{records} cannot be decoded; `etcdmeta shard status` lists them"
+        yield Finding(Health.DEGRADED, f"{records} cannot be decoded; `etcdmeta shard status` lists them")
     cause = f": {problem.message}" if problem else ""
     if cache.state is FollowerState.LIVE:
         return
     if math.isinf(cache.age):
-        yield Health.UNKNOWN, f"no data received from etcd yet{cause}"
+        yield Finding(Health.UNKNOWN, f"no data received from etcd yet{cause}")
     elif cache.age > MAX_CACHE_AGE_SECONDS:
-        yield Health.UNKNOWN, f"the local cache is too old: {format_age(cache.age)} behind{cause}"
+        yield Finding(Health.UNKNOWN, f"the local cache is too old: {format_age(cache.age)} behind{cause}")
     else:
-        yield Health.DEGRADED, f"the local cache is {cache.state}{cause}"
+        yield Finding(Health.DEGRADED, f"the local cache is {cache.state}{cause}")
 
 
-def _judge_nodes(nodes: NodeCounts) -> Iterator[tuple[Health, str]]:
+def judge_nodes(nodes: NodeCounts) -> Iterator[Finding]:
     down, databases_down, flapping = map(nodes.unplanned, (nodes.down, nodes.databases_down, nodes.flapping))
     if down and not nodes.live:
-        yield Health.UNAVAILABLE, f"all nodes that report their liveness are down: {_node_names(nodes.down)}"
+        yield Finding(Health.UNAVAILABLE, f"all nodes that report their liveness are down: {_node_names(nodes.down)}")
     elif silent := [node_id for node_id in down if node_id not in databases_down]:
-        yield Health.DEGRADED, f"down: {_node_names(silent)}"
+        yield Finding(Health.DEGRADED, f"down: {_node_names(silent)}")
     if databases_down:
-        yield Health.DEGRADED, f"database down: {_node_names(databases_down)}"
+        yield Finding(Health.DEGRADED, f"database down: {_node_names(databases_down)}")
     for reason in (*name_storage_problems(nodes.storage_problems), *name_filling_disks(nodes.filling_disks)):
-        yield Health.DEGRADED, reason
+        yield Finding(Health.DEGRADED, reason)
     if flapping:
-        yield Health.DEGRADED, f"flapping: {_node_names(flapping)}"
+        yield Finding(Health.DEGRADED, f"flapping: {_node_names(flapping)}")
 
 
 def _node_names(ids: Sequence[int]) -> str:
@@ -323,47 +368,6 @@ def _format_problems(problems: Mapping[str, EtcdMetaError]) -> str:
 # --- Warnings: worth knowing, but no reason for a worse verdict
 
 
-def find_member_warnings(
-    members: Mapping[str, MemberStatus | EtcdMetaError],
-    *,
-    are_agents: bool = False,
-    quota: int = DEFAULT_QUOTA_BYTES,
-    any_version: bool = False,
-) -> list[str]:
-    """Return warnings about old or different etcd releases, a downgrade, and databases near their quota.
-
-    ``quota``: in bytes, for members that do not report theirs.
-    """
-    answering = [member for member in members.values() if not isinstance(member, EtcdMetaError)]
-    versions = sorted({member.version for member in answering if member.version})
-    warnings = []
-    for version in versions:
-        if not are_agents and not any_version and (defects := find_known_defects(version)):
-            endpoints = ", ".join(member.endpoint for member in answering if member.version == version)
-            warnings.append(f"etcd {version} at {endpoints}: {'; '.join(defects)}; {_UPGRADE_ADVICE}")
-    if len(versions) > 1:
-        warnings.append(f"{'agents' if are_agents else 'members'} of different versions: {', '.join(versions)}")
-    if target := next((member.downgrade_to for member in answering if member.downgrade_to), None):
-        warnings.append(f"a downgrade of etcd to {target} is in progress; finish it, or run `etcdctl downgrade cancel`")
-    return warnings + [warning for member in answering if (warning := _find_size_warning(member, quota))]
-
-
-def _find_size_warning(member: MemberStatus, assumed_quota: int) -> str | None:
-    quota = member.quota or assumed_quota
-    threshold = quota * QUOTA_WARNING_FRACTION
-    if member.db_size < threshold:
-        return None
-    warning = (
-        f"{member.endpoint}: the database of etcd has {member.db_size >> 20} MiB; "
-        f"etcd stops accepting writes at {quota >> 20} MiB"
-    )
-    if member.quota is None and quota == DEFAULT_QUOTA_BYTES:
-        warning += " (etcd's default; --quota sets another)"
-    if member.db_size_in_use is not None and member.db_size_in_use < threshold:
-        warning += f"; only {member.db_size_in_use >> 20} MiB are in use, and `etcdctl defrag` frees the rest"
-    return warning
-
-
 def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
     """Yield a warning if the cluster is read-only, and one if retention leaves expired shard groups."""
     from etcdmeta.model.expiry import classify_expired
@@ -377,34 +381,3 @@ def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
     left = len(classify_expired(snapshot, time.time_ns()).unusual)
     if left and left > (most := max_groups_per_pass(snapshot)) and not snapshot.is_held:
         yield cap_reached_message(left, most)
-
-
-# --- Known defects of etcd releases, from etcd's release notes
-
-_DEFECTS_BY_FIX: tuple[tuple[tuple[int, int, int], str], ...] = (
-    ((3, 5, 3), "can lose consistency"),
-    ((3, 5, 8), "a watch can go back in time"),
-    ((3, 5, 13), "a watch can lose events after a compaction"),
-    ((3, 5, 17), "half of a transaction can be stored"),
-    ((3, 5, 18), "a watch can miss a deletion"),
-    ((3, 5, 28), "reads can be stale after a member was paused"),
-    ((3, 5, 33), "permissions can leak"),
-)
-"""(release that fixed the defect, what the defect is). It affects the earlier releases of the same minor version."""
-
-_RECOMMENDED_RELEASES = {(3, 5): (3, 5, 33), (3, 6): (3, 6, 14), (3, 7): (3, 7, 1)}
-_UPGRADE_ADVICE = "run 3.5.33, 3.6.14, 3.7.1 or newer"
-
-
-def find_known_defects(version: str) -> list[str]:
-    """Return what is wrong with a release of etcd. Empty for a version that cannot be parsed."""
-    match = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
-    if match is None:
-        return []
-    release = (int(match[1]), int(match[2]), int(match[3]))
-    minor = release[:2]
-    if minor < (3, 5):
-        return ["is out of support"]
-    defects = [defect for fixed_in, defect in _DEFECTS_BY_FIX if minor == fixed_in[:2] and release < fixed_in]
-    is_old = release < _RECOMMENDED_RELEASES.get(minor, release)
-    return defects or (["has known defects"] if is_old else [])

@@ -18,6 +18,7 @@ from etcdmeta.model.health import Health
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
+from etcdmeta.report.etcd_alarms import advise_on_alarms
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Column, Listing, problem_column
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 class EtcdMemberItem(Item, kind="HealthList", plural="endpoints"):
     """What an endpoint answered. If it did not answer, ``problem`` is the reason and the other fields are null.
 
-    If it answered, but etcd shows the status of its members only to the user root, all of these fields are null.
+    If it answered, but etcd shows the status of its members only to the user root, all but ``alarms`` are null.
 
     ``dbSize``, ``dbSizeInUse`` and ``quota`` are in bytes. ``downgradeTo`` is the target version of a downgrade in
     progress. etcd reports it and ``quota`` since 3.6. For an agent, these four, ``leader`` and ``learner`` are null,
@@ -59,6 +60,8 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
     if isinstance(found.cache.problem, ClusterDestroyed):
         return [Advice("etcdmeta help recovery", "keep the agents running")]
     advice = advise_on_endpoints(found)
+    if found.alarms:  # No other step works while etcd accepts no changes, and no agent gets a lease.
+        return advice
     if found.cache.problem is not None:  # what the cache says about nodes and shards may be outdated
         return advice or [Advice(remark=f"The data is not current: {found.cache.problem}.")]
     if down := found.nodes.unplanned(found.nodes.down):
@@ -73,6 +76,8 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
         advice += advise_on_hold(store.snapshot())
     if found.unavailable_shards:
         advice.append(Advice("etcdmeta shard status", "shows the unavailable shards"))
+    elif any(found.shard_troubles.values()) or found.plan_troubles:
+        advice.append(Advice("etcdmeta shard status", "shows why, and whether to wait or to act"))
     return without_repeats(advice)
 
 
@@ -81,16 +86,16 @@ def advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
     problems = found.problems
     explained = {name: error for name, error in problems.items() if error.rule not in (None, MAJORITY_RULE)}
     silent = [name for name, error in problems.items() if error.rule is None]
-    remedies = [error.remedy for error in problems.values() if error.rule or has_command(error.remedy or "")]
+    remedies = [e.remedy for name, e in problems.items() if name in explained or has_command(e.remedy or "")]
     steps = [f"{remedy[0].upper()}{remedy[1:]}." for remedy in dict.fromkeys(remedies) if remedy]
     if silent:
         steps.insert(
             0, f"Start {'the agent' if found.are_agents else 'etcd'} at {', '.join(silent)}, or check the network."
         )
-    has_no_leader = found.reporting and not any(member.leader for member in found.reporting)
-    if has_no_leader or not (found.answering or explained or found.are_agents or len(problems) == 1):
+    has_no_leader = found.has_no_majority or (found.reporting and not any(member.leader for member in found.reporting))
+    if has_no_leader or not (found.running or explained or found.are_agents or len(problems) == 1):
         steps.append("More than half of etcd's members must run and reach each other.")
-    return [Advice(remark=step) for step in steps]
+    return [*(Advice(remark=step) for step in steps), *advise_on_alarms(found.alarms)]
 
 
 def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> Listing[EtcdMemberItem]:
@@ -115,7 +120,7 @@ def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str
             "verdict": str(verdict),
             "reasons": reasons,
             "members": len(found.members),
-            "answering": len(found.answering),
+            "answering": found.running,
             "cache": {
                 "state": str(cache.state),
                 "ageSeconds": round(cache.age, 3) if cache.age < math.inf else None,
@@ -134,11 +139,13 @@ def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str
                 "databasesDown": list(map(str, nodes.databases_down)),
                 "inMaintenance": list(map(str, nodes.in_maintenance)),
                 "storageProblems": [item.to_dict() for item in make_storage_problem_items(nodes.storage_problems)],
+                "databasesUnchecked": list(map(str, nodes.unchecked_databases)),
                 "aboveHighWatermark": list(map(str, nodes.filling_disks)),
             },
             "unavailableShards": found.unavailable_shards if cache.cluster_id is not None else None,
             "shardsCatchingUp": found.catching_up if cache.cluster_id is not None else None,
             "damagedCopies": found.damaged_copies if cache.cluster_id is not None else None,
+            "shardTroubles": dict(found.shard_troubles) or None,
             **found.hold,
         },
         warnings=[*found.warnings, *found.unchecked],
@@ -149,7 +156,7 @@ def make_member_item(endpoint: str, member: MemberStatus | EtcdMetaError, is_age
     if isinstance(member, EtcdMetaError):
         return EtcdMemberItem(endpoint=endpoint, alarms=[], problem=member.message)
     if not member.version:
-        return EtcdMemberItem(endpoint=endpoint, alarms=[])
+        return EtcdMemberItem(endpoint=endpoint, alarms=list(member.alarms))
     if is_agent:
         problem = "; ".join(member.alarms) or None
         return EtcdMemberItem.of(member, leader=None, learner=None, db_size=None, alarms=[], problem=problem)

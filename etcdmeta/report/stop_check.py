@@ -15,9 +15,11 @@ from etcdmeta.model.plans import PlanState
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_node_shards, evaluate_statuses
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.report.etcd_alarms import describe_alarm
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.text import list_some
+from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 _MAX_SHARDS_NAMED = 100
 _MAX_CAUSES = 8
@@ -66,12 +68,14 @@ class StopCheck(Item, kind="StopCheckList", plural="checks"):
         return f"{answer}: {pluralize(self.shards, 'shard')} will keep {copies} elsewhere"
 
 
-def check_stop(snapshot: Snapshot, node_ids: Collection[int], now: int, *, min_copies: int = 1) -> StopCheck:
-    """Judge the shards that these nodes own, in any status. ``now`` is in nanoseconds."""
+def check_stop(
+    snapshot: Snapshot, node_ids: Collection[int], now: int, *, min_copies: int = 1, alarms: Collection[str] = ()
+) -> StopCheck:
+    """Judge the shards that these nodes own, in any status. ``now`` is in nanoseconds. ``alarms`` are those of etcd."""
     statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now))
     owned = statuses.where(lambda status: len(_others(status, node_ids)) < len(status.owners))
     at_risk = owned.where(lambda status: _count_lasting_copies(_others(status, node_ids)) < min_copies)
-    reasons = [*_find_doubts(snapshot), *_describe_risks(at_risk, node_ids)]
+    reasons = [*_find_doubts(snapshot, alarms), *_describe_risks(at_risk, node_ids)]
     warnings = list(_find_warnings(snapshot, owned, node_ids, now)) if owned else []
     if elsewhere := statuses.where(lambda s: not s.ready and len(_others(s, node_ids)) == len(s.owners)):
         warnings.append(f"already unavailable: {pluralize(len(elsewhere), 'other shard')}; see `etcdmeta shard status`")
@@ -114,7 +118,9 @@ def _count_lasting_copies(owners: Collection[OwnerDetails]) -> int:
     return serving[OwnerStatus.ACTIVE] + min(serving[OwnerStatus.LEAVING], successors)
 
 
-def _find_doubts(snapshot: Snapshot) -> Iterator[str]:
+def _find_doubts(snapshot: Snapshot, alarms: Collection[str]) -> Iterator[str]:
+    for alarm in alarms:
+        yield f"{describe_alarm(alarm)}, so a node that stops cannot come back; see `etcdmeta health`"
     if snapshot.has_unaccepted_restore or snapshot.is_held:
         yield "after a restore, copies may lack points until the cluster is released; see `etcdmeta health`"
     if snapshot.unreadable:
@@ -159,6 +165,7 @@ def _find_warnings(snapshot: Snapshot, owned: ShardStatuses, node_ids: Collectio
     partners = {owner.node_id for status, _ in owned.counted() for owner in _others(status, node_ids) if owner.serves}
     if unreported := [node_id for node_id in partners if snapshot.is_live(node_id) is None]:
         yield f"liveness is not reported by {_names(unreported)}: check yourself that the database runs there"
+    yield from warn_of_unchecked_databases(partners.intersection(find_unchecked_databases(snapshot)))
     if planned := [node_id for node_id in partners if snapshot.node(node_id).is_in_maintenance(now)]:
         yield f"in maintenance, and counted as running: {_names(planned)}"
     if ungated := [node_id for node_id in node_ids if not snapshot.node(node_id).uses_gate]:

@@ -8,8 +8,7 @@ from etcdmeta import MetaStore, admin
 from etcdmeta.errors import NotFound, NotInitialised
 
 
-def test_a_shard_loses_its_owners(cluster, monkeypatch):
-    monkeypatch.setattr("etcdmeta.report.cluster_health.ENDPOINT_TIMEOUT_SECONDS", 60.0)
+def test_a_shard_loses_its_owners(cluster):
     store = cluster.store
     assert admin.health(store, timeout=60).verdict == admin.shard_status(store).summary.verdict == "ok"
     for node_id in cluster.owners(2):

@@ -103,12 +103,6 @@ def etcd_cli(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Cli:
 
 
 @pytest.fixture(autouse=True)
-def _patient_health(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member that is slow on a busy machine must not change the verdict. The command's timeout still applies."""
-    monkeypatch.setattr("etcdmeta.report.cluster_health.ENDPOINT_TIMEOUT_SECONDS", 60.0)
-
-
-@pytest.fixture(autouse=True)
 def _no_wait_for_leftovers(monkeypatch: pytest.MonkeyPatch) -> None:
     """No database runs in these tests, so no node would list its files."""
     monkeypatch.setattr("etcdmeta.admin.leftovers.PATIENCE_SECONDS", 0.0)

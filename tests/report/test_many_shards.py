@@ -41,9 +41,7 @@ def test_outputs_equal_those_of_the_plain_evaluation(random, selection, deleted,
     assert list(make_status_listing(view).dicts()) == [ShardStatusItem.model_validate(s).to_dict() for s in plain]
     assert find_problems(view.statuses) == find_problems(plain)
     assert count_copies_by_node(view.statuses) == count_copies_by_node(plain)
-    live = evaluate_each(snapshot, ShardStatusBuilder.of(snapshot, NOW), deleted=False)
-    catching_up = sum(any(o.catching_up for o in s.owners) for s in live if s.ready)
-    assert count_troubled_shards(snapshot) == (sum(not s.ready for s in live), catching_up)
+    assert count_troubled_shards(view.statuses) == count_troubled_shards(plain)
     options = RenderOptions(quiet=True, wide=wide)
     assert status_screen(view, options) == (list(status_table(plain, options)) if plain else [])
 

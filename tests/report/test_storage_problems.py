@@ -53,8 +53,8 @@ def test_the_status_of_a_shard_names_the_node(kind, owners, ready, health, reaso
 
 
 def test_health_counts_a_shard_as_unavailable_if_its_only_owner_hangs():
-    assert count_troubled_shards(report(gated(owner(2)), HANGS, 2).snapshot()) == (1, 0)
-    assert count_troubled_shards(report(gated(owner(2)), FULL, 2).snapshot()) == (0, 0)
+    assert count_troubled_shards(view_of(report(gated(owner(2)), HANGS, 2)).statuses) == (1, 0)
+    assert count_troubled_shards(view_of(report(gated(owner(2)), FULL, 2)).statuses) == (0, 0)
 
 
 @each_kind

@@ -8,12 +8,12 @@ invalid option, because monitoring systems treat any other result as critical.
 from __future__ import annotations
 
 import math
-from typing import Annotated, Any
+from typing import Any
 
 import typer
 from typer.exceptions import TyperException
 
-from etcdmeta.cli.commands.health import Quota
+from etcdmeta.cli.commands.health import AnyVersion, Quota
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii
 from etcdmeta.cli.runtime.app import Subcommand, single_command, subcommand
 from etcdmeta.cli.runtime.parse import parse_size
@@ -22,11 +22,11 @@ from etcdmeta.errors import EtcdMetaError, Unavailable
 from etcdmeta.model.health import Health
 from etcdmeta.report.cluster_health import (
     MAX_CACHE_AGE_SECONDS,
-    QUOTA_WARNING_FRACTION,
     ClusterHealth,
     collect_health,
     judge_health,
 )
+from etcdmeta.report.etcd_warnings import QUOTA_WARNING_FRACTION
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.text import format_age
 
@@ -63,14 +63,8 @@ class _CheckCommand(Subcommand):
     epilog="Prints one line in the format of Nagios plugins, whatever --output says. Exit code: 0 OK, 1 WARNING, "
     "2 CRITICAL, 3 UNKNOWN. `etcdmeta health` shows the details.",
 )
-def check(
-    session: CliSession,
-    quota: Quota = "2GiB",
-    any_version: Annotated[
-        bool, typer.Option("--any-version", help="Do not warn about etcd releases with known defects.")
-    ] = False,
-) -> int:
-    """Check etcd, the local cache and the nodes, for a monitoring system."""
+def check(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = False) -> int:
+    """Check etcd, the nodes and the shards, for a monitoring system."""
     try:
         size = parse_size(quota)
         found = collect_health(

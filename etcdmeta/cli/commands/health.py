@@ -21,6 +21,7 @@ from etcdmeta.report.cluster_health import ClusterHealth, collect_health, judge_
 from etcdmeta.report.health_listing import advise_on_health, make_health_listing
 from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.text import format_age
+from etcdmeta.report.troubles import ShardTrouble
 
 app = single_command()
 
@@ -33,16 +34,18 @@ Quota = Annotated[
         "Not used if etcd reports its quota (3.6 and newer).",
     ),
 ]
+AnyVersion = Annotated[bool, typer.Option("--any-version", help="Do not warn about etcd releases with known defects.")]
 
 
 @subcommand(app, "health", epilog="Exit code: 0 ok, 10 degraded, 11 unavailable, 12 unknown.")
-def health(session: CliSession, quota: Quota = "2GiB") -> int:
-    """Check etcd, the local cache and the nodes. Also works while etcd has no quorum."""
+def health(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = False) -> int:
+    """Check etcd, the nodes and the shards. Also works while etcd has no quorum."""
     found = collect_health(
         session.store(wait=False, sync=False),
         are_agents=session.settings.uses_agents,
         timeout=session.remaining_seconds(CONNECT_SECONDS),
         quota=parse_size(quota),
+        any_version=any_version,
     )
     verdict, reasons = judge_health(found)
     output, cache = session.output, found.cache
@@ -66,13 +69,14 @@ def _format_facts(found: ClusterHealth) -> Iterator[str]:
         yield f"cluster {cache.cluster_id}"
     else:
         yield "cluster unknown" if math.isinf(cache.age) else "no cluster"
-    yield f"{len(found.answering)} of {len(found.members)} endpoints answer"
+    yield f"{found.running} of {len(found.members)} endpoints answer"
     if math.isinf(cache.age):
         yield "cache empty"
     else:
         yield f"cache {cache.state}, generation {cache.generation}, {format_age(cache.age)} behind"
     yield from found.nodes.describe()
-    if found.damaged_copies:
+    # These two are shown here only if the reasons below do not name them, such as in a maintenance period.
+    if found.damaged_copies and not found.shard_troubles.get(ShardTrouble.DAMAGED_COPY):
         yield pluralize(found.damaged_copies, "damaged copy", "damaged copies")
-    if found.catching_up:
+    if found.catching_up and not found.shard_troubles.get(ShardTrouble.CATCHING_UP):
         yield f"{pluralize(found.catching_up, 'shard')} catching up"

@@ -31,9 +31,10 @@ def ok_to_stop(
     min_copies: Annotated[int, typer.Option(metavar="N", help="Copies that each shard must keep.")] = 1,
 ) -> int:
     """Check that all shards stay served if these nodes stop."""
+    store = session.store(wait=not wait)  # The wait also outlasts an etcd that is away at its start.
     with _show_wait(session) as show:
         answer = maintenance.ok_to_stop(
-            session.store(), *nodes, min_copies=min_copies, wait=wait, timeout=session.remaining_seconds(), on_wait=show
+            store, *nodes, min_copies=min_copies, wait=wait, timeout=session.remaining_seconds(), on_wait=show
         )
     for warning in answer.warnings:
         session.note(warning, level="warning")
@@ -67,10 +68,11 @@ def end_maintenance(
     wait: Annotated[bool, typer.Option("--wait", help="First wait until they are live and have caught up.")] = False,
 ) -> None:
     """End the maintenance period of nodes."""
-    ids = maintenance.find_node_ids(session.read_snapshot()[0], nodes)
     if wait and not session.dry_run:
+        store = session.store(wait=False)  # The wait also outlasts an etcd that is away at its start.
         with _show_wait(session) as show:
-            maintenance.wait_until_back(session.store(), *ids, timeout=session.remaining_seconds(), on_wait=show)
+            maintenance.wait_until_back(store, *nodes, timeout=session.remaining_seconds(), on_wait=show)
+    ids = maintenance.find_node_ids(session.read_snapshot()[0], nodes)
     execute(session, *(EndMaintenance(node_id=node_id) for node_id in ids), show=list_nodes(*ids))
 
 

@@ -213,6 +213,7 @@ class AgentStrategy(Strategy):
             member_id=response.node_id,
             leader=int(response.freshness.live),
             alarms=(response.problem,) if response.problem else (),
+            relayed_alarms=(),
         )
 
     def close(self) -> None:

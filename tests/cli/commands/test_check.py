@@ -12,7 +12,8 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.cli.commands import check
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import EtcdMetaError, PermissionDenied, Unavailable
-from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts, find_known_defects
+from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts
+from etcdmeta.report.etcd_warnings import find_known_defects
 from etcdmeta.store import Freshness
 from tests.cli.commands.test_health import Member, answers
 from tests.cli.conftest import Cli, CliResult

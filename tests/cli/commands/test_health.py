@@ -22,10 +22,9 @@ from etcdmeta.report.cluster_health import (
     ClusterHealth,
     NodeCounts,
     count_nodes,
-    find_known_defects,
-    find_member_warnings,
     judge_health,
 )
+from etcdmeta.report.etcd_warnings import find_known_defects, find_member_warnings
 from etcdmeta.report.health_listing import advise_on_health
 from etcdmeta.store import Freshness, MemberStatus
 from etcdmeta.testing.plugin import ClusterFactory
@@ -67,8 +66,8 @@ CASES = [
     (answers(Member("a", leader=0), unreachable="b"), CURRENT, "unavailable", "etcd has no leader"),
     (answers(Member("a", leader=0), Member("b")), CURRENT, "degraded", "a has no leader"),
     (answers(Member("a", leader=1), Member("b", leader=2)), CURRENT, "degraded", "disagree"),
-    (answers(Member("a", alarms=("NOSPACE",)), Member("b")), CURRENT, "unavailable", "alarm NOSPACE at a"),
-    (answers(Member("a", alarms=("CORRUPT",)), Member("b")), CURRENT, "unavailable", "alarm CORRUPT at a"),
+    (answers(Member("a", alarms=("NOSPACE",)), Member("b")), CURRENT, "unavailable", "etcd is full, and accepts no"),
+    (answers(Member("a", alarms=("CORRUPT",)), Member("b")), CURRENT, "unavailable", "(alarm CORRUPT)"),
     (answers(Member("a"), Member("b", revision=90_000)), CURRENT, "degraded", "b is 10000 revisions behind"),
     (answers(Member("a"), Member("b", revision=99_000)), CURRENT, "ok", ""),
     (ONE, cache(FollowerState.STALE, 3.0, Unavailable("gone")), "degraded", "the local cache is stale: gone"),
@@ -251,6 +250,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
         "down": [],
         "flapping": [],
         "databasesDown": [],
+        "databasesUnchecked": [],
         "storageProblems": [],
         "inMaintenance": [],
         "aboveHighWatermark": [],

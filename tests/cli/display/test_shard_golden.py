@@ -139,7 +139,7 @@ def test_nothing_is_cut_in_a_pipe() -> None:
 @pytest.mark.parametrize("name", ["contract", "odd", "empty"])
 def test_health_counts_the_same_unavailable_shards(name: str) -> None:
     view = VIEWS[name]()
-    assert count_troubled_shards(view.snapshot)[0] == sum(status.health == "unavailable" for status in view.statuses)
+    assert count_troubled_shards(view.statuses).unavailable == sum(s.health == "unavailable" for s in view.statuses)
 
 
 def test_screen_in_the_readme() -> None:

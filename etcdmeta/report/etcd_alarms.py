@@ -1,0 +1,47 @@
+"""etcd's alarms. While it has one, it answers reads as usual, but accepts no change and grants no lease."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from etcdmeta.errors import Unavailable
+from etcdmeta.model.advice import Advice
+
+if TYPE_CHECKING:
+    from etcdmeta.store import MetaStore
+
+_CAUSES = {
+    "NOSPACE": "etcd is full",
+    "CORRUPT": "the data of etcd's members differs",
+}
+_WAYS_OUT = {
+    "NOSPACE": "As etcd's user root, compact and defragment etcd, then run `etcdctl alarm disarm`.",
+    "CORRUPT": "`etcdctl alarm list` names the member whose data differs. Replace it, then run `etcdctl alarm disarm`.",
+}
+
+
+def describe_alarm(alarm: str) -> str:
+    """``etcd is full, and accepts no changes (alarm NOSPACE)``."""
+    return f"{_CAUSES.get(alarm, 'etcd has a problem')}, and accepts no changes (alarm {alarm})"
+
+
+def advise_on_alarms(alarms: Collection[str]) -> list[Advice]:
+    steps = [Advice(remark=_WAYS_OUT.get(alarm, "See `etcdctl alarm list`.")) for alarm in alarms]
+    if "NOSPACE" in alarms:
+        steps.append(Advice("etcdmeta help operating", 'has the commands, under "A full etcd"'))
+    return steps
+
+
+def read_alarms(store: MetaStore, timeout: float | None = None) -> tuple[str, ...]:
+    """Each member knows the alarms of all, so the first answer is enough. Raises `Unavailable` if there is none."""
+    deadline, followed = store.internal.deadline(timeout), store.freshness().endpoint
+    *first, last = sorted(store.strategy.endpoints, key=lambda endpoint: endpoint != followed)
+    for endpoint in first:
+        now = time.monotonic()
+        with suppress(Unavailable):
+            # Half of the time is kept for the others, in case this one has frozen just now.
+            return store.strategy.status(endpoint, deadline=now + (deadline - now) / 2).etcd_alarms
+    return store.strategy.status(last, deadline=deadline).etcd_alarms

@@ -1,0 +1,88 @@
+"""What is worth knowing about etcd's members, but no reason for a worse verdict: their releases and their sizes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from etcdmeta.errors import EtcdMetaError
+
+if TYPE_CHECKING:
+    from etcdmeta.store import MemberStatus
+
+DEFAULT_QUOTA_BYTES = 2 << 30
+"""etcd's default for ``--quota-backend-bytes``. If the database reaches it, etcd stops accepting writes."""
+QUOTA_WARNING_FRACTION = 0.8
+
+
+def find_member_warnings(
+    members: Mapping[str, MemberStatus | EtcdMetaError],
+    *,
+    are_agents: bool = False,
+    quota: int = DEFAULT_QUOTA_BYTES,
+    any_version: bool = False,
+) -> list[str]:
+    """Return warnings about old or different etcd releases, a downgrade, and databases near their quota.
+
+    ``quota``: in bytes, for members that do not report theirs.
+    """
+    answering = [member for member in members.values() if not isinstance(member, EtcdMetaError)]
+    versions = sorted({member.version for member in answering if member.version})
+    warnings = []
+    for version in versions:
+        if not are_agents and not any_version and (defects := find_known_defects(version)):
+            endpoints = ", ".join(member.endpoint for member in answering if member.version == version)
+            warnings.append(f"etcd {version} at {endpoints}: {'; '.join(defects)}; {_UPGRADE_ADVICE}")
+    if len(versions) > 1:
+        warnings.append(f"{'agents' if are_agents else 'members'} of different versions: {', '.join(versions)}")
+    if target := next((member.downgrade_to for member in answering if member.downgrade_to), None):
+        warnings.append(f"a downgrade of etcd to {target} is in progress; finish it, or run `etcdctl downgrade cancel`")
+    return warnings + [warning for member in answering if (warning := _find_size_warning(member, quota))]
+
+
+def _find_size_warning(member: MemberStatus, assumed_quota: int) -> str | None:
+    quota = member.quota or assumed_quota
+    threshold = quota * QUOTA_WARNING_FRACTION
+    if member.db_size < threshold:
+        return None
+    warning = (
+        f"{member.endpoint}: the database of etcd has {member.db_size >> 20} MiB; "
+        f"etcd stops accepting writes at {quota >> 20} MiB"
+    )
+    if member.quota is None and quota == DEFAULT_QUOTA_BYTES:
+        warning += " (etcd's default; --quota sets another)"
+    if member.db_size_in_use is not None and member.db_size_in_use < threshold:
+        warning += f"; only {member.db_size_in_use >> 20} MiB are in use, and `etcdctl defrag` frees the rest"
+    return warning
+
+
+# --- Known defects of etcd releases, from etcd's release notes
+
+_DEFECTS_BY_FIX: tuple[tuple[tuple[int, int, int], str], ...] = (
+    ((3, 5, 3), "can lose consistency"),
+    ((3, 5, 8), "a watch can go back in time"),
+    ((3, 5, 13), "a watch can lose events after a compaction"),
+    ((3, 5, 17), "half of a transaction can be stored"),
+    ((3, 5, 18), "a watch can miss a deletion"),
+    ((3, 5, 28), "reads can be stale after a member was paused"),
+    ((3, 5, 33), "permissions can leak"),
+)
+"""(release that fixed the defect, what the defect is). It affects the earlier releases of the same minor version."""
+
+_RECOMMENDED_RELEASES = {(3, 5): (3, 5, 33), (3, 6): (3, 6, 14), (3, 7): (3, 7, 1)}
+_UPGRADE_ADVICE = "run 3.5.33, 3.6.14, 3.7.1 or newer"
+
+
+def find_known_defects(version: str) -> list[str]:
+    """Return what is wrong with a release of etcd. Empty for a version that cannot be parsed."""
+    match = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
+    if match is None:
+        return []
+    release = (int(match[1]), int(match[2]), int(match[3]))
+    minor = release[:2]
+    if minor < (3, 5):
+        return ["is out of support"]
+    defects = [defect for fixed_in, defect in _DEFECTS_BY_FIX if minor == fixed_in[:2] and release < fixed_in]
+    is_old = release < _RECOMMENDED_RELEASES.get(minor, release)
+    return defects or (["has known defects"] if is_old else [])
