@@ -547,14 +547,19 @@ class Agent:
         started_at, failures = time.monotonic(), 0
         while True:
             try:
-                return await run_in_daemon_thread(attempt)
+                result = await run_in_daemon_thread(attempt)
             except EtcdMetaError as error:
                 if not (is_retryable(error) if self._membership is None else self._membership.is_retryable(error)):
                     raise
+                if self._membership is not None:
+                    self._info.join_problem = error
                 waited = round(time.monotonic() - started_at)
                 log.warning("%s: %s", problem, error.message, extra=log_fields(reason=error.reason, waited=waited))
                 if once and not isinstance(error, NodeAlreadyRunning):
                     return None
+            else:
+                self._info.join_problem = None
+                return result
             failures += 1
             await asyncio.sleep(backoff_delay(failures, random.random(), first=0.5, maximum=MAX_RETRY_DELAY_SECONDS))
 

@@ -74,6 +74,7 @@ class HealthMonitor:
         """The agent's state as JSON values. Ids are decimal strings."""
         status = self._info.status()
         freshness, is_open = status.freshness, status.state != FollowerState.CLOSED
+        liveness_problem = self._info.liveness_problem()
         return {
             "state": status.state,
             "ageSeconds": round(freshness.age, 3) if freshness.HasField("age") else None,
@@ -83,6 +84,7 @@ class HealthMonitor:
             "problem": status.problem or None,
             "node": str(status.node_id) if status.node_id else None,
             "live": status.live_revision > 0,
+            "livenessProblem": None if liveness_problem is None else str(liveness_problem),
             "streams": status.streams,
             "version": status.version,
             "databaseProblem": self._info.database.problem or None,
@@ -96,5 +98,7 @@ class HealthMonitor:
         cache = f"{details['state']}, generation {details['generation']}" + (f", {age:.0f} s old" if age else "")
         database = details["databaseProblem"] and f"the database is down: {details['databaseProblem']}"
         storage = [problem.summary for problem in self._info.storage_problems.current()]
-        facts = [f"{cache}, {details['streams']} streams", details["problem"], database, *storage]
+        # If the metadata is not current, the lease usually fails for the same cause.
+        problem = details["problem"] or details["livenessProblem"]
+        facts = [f"{cache}, {details['streams']} streams", problem, database, *storage]
         return "; ".join(filter(None, facts))

@@ -170,6 +170,11 @@ class Heartbeat:
         """Whether this process certainly holds the node's key."""
         return self.key.fence() is not None
 
+    @property
+    def problem(self) -> EtcdMetaError | None:
+        """Why the last attempt to get or renew the lease, or to write the record, has failed. None if it has not."""
+        return self._last_error
+
     def start(self) -> None:
         """Starts the thread and returns at once; see `wait_live`. May be called once. Raises `StoreClosed`."""
         self._unsubscribe = self._store.internal.tap(self._on_publication)
@@ -264,8 +269,10 @@ class Heartbeat:
 
     def _handle_failure(self, error: EtcdMetaError) -> float:
         """Returns the seconds until the next attempt."""
-        if self._last_error is None or type(self._last_error) is not type(error):
-            log.warning("node %d: cannot get or renew its lease: %s", self._node_id, error.message)
+        last = self._last_error
+        if last is None or (type(last), last.rule) != (type(error), error.rule):
+            action = "renew its lease or update its record" if self._live_since else "get a lease"
+            log.warning("node %d: cannot %s: %s", self._node_id, action, error)
         self._last_error = error
         self.failures += 1
         self._failures_in_a_row += 1

@@ -52,6 +52,8 @@ class AgentInfo:
     database: DatabaseState = field(default_factory=DatabaseState)
     storage_problems: StorageProblems = field(default_factory=StorageProblems)
     disk_monitor: DiskMonitor | None = None
+    join_problem: EtcdMetaError | None = None
+    """Why the start does not get as far as the heartbeat. None while its steps succeed."""
 
     @property
     def name(self) -> str:
@@ -61,6 +63,10 @@ class AgentInfo:
     def fence(self) -> Fence | None:
         """The fence for what this node commits, or None if the node may have lost its liveness key."""
         return None if self.heartbeat is None else self.heartbeat.key.fence()
+
+    def liveness_problem(self) -> EtcdMetaError | None:
+        """Why the node cannot join, get or keep its lease, or update its liveness record. None if nothing fails."""
+        return self.join_problem if self.heartbeat is None else self.heartbeat.problem
 
     def disk_usage(self) -> DiskUsage | None:
         """What this node reports about its disk, even while etcd is unreachable. None if the usage is unknown."""

@@ -119,6 +119,8 @@ class LeasedKey:
                 self._forget()
                 return False
             except Ambiguous as lost:
+                if answer_lost and lost.refusal is not None:
+                    raise lost.refusal from lost
                 if answer_lost:
                     raise Unavailable(f"etcd did not confirm {self._description}: {lost}") from lost
                 answer_lost = True

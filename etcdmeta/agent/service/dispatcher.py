@@ -458,6 +458,8 @@ def to_response_status(error: Exception, *, incident: str, operation_id: str) ->
         case Ambiguous():
             reason, code = AMBIGUOUS_REASON, code_pb2.UNKNOWN
             message = "etcd did not confirm whether the write happened"
+            if error.refusal is not None:
+                message += f": {error.refusal}"
         case TimeoutError() if not isinstance(error, EtcdMetaError):
             late = Unavailable("the call ran out of time", rule="a call must finish before its deadline")
             return error_to_status(late, incident=incident, operation_id=operation_id)
