@@ -11,6 +11,7 @@ from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig, database_check
 from etcdmeta.agent.database_check import DatabaseMonitor
 from etcdmeta.errors import ConfigurationInvalid
+from tests.agent.processes import AgentProcess
 
 TIMEOUT = 60.0
 
@@ -96,6 +97,27 @@ def test_database_that_needs_its_agent_to_start(etcd_cluster, etcd_prefix, tmp_p
         started.set()
         store.wait_for(lambda snapshot: snapshot.is_live(1), TIMEOUT)
         assert store.snapshot().liveness(1).interruptions == ()
+
+
+@pytest.mark.parametrize("has_check", [False, True])
+def test_agent_in_a_process_of_its_own_says_if_it_has_no_check(etcd_cluster, etcd_store, tmp_path, has_check):
+    node = "--data-dir", str(tmp_path / "db-1"), "--host", "db-1:8088", "--listen", "127.0.0.1:0"
+    cluster = "--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", etcd_store.cluster_name
+    with database() as url:
+        check = ("--database-check", f"{url}/204") if has_check else ()
+        with AgentProcess(tmp_path, *node, *cluster, *check) as agent:
+            agent.wait_for_log("ready")
+            record = etcd_store.wait_for(lambda snapshot: snapshot.liveness(1), TIMEOUT)
+    assert record.database_unchecked is not has_check
+    levels = [line["level"] for line in agent.log if "set --database-check" in line["message"]]
+    assert levels == ([] if has_check else ["warning"])
+
+
+def test_agent_in_the_process_of_its_database_needs_no_check(etcd_cluster, etcd_prefix, tmp_path, caplog):
+    options = {"endpoints": etcd_cluster.endpoints, "cluster": etcd_prefix, "timeout": TIMEOUT}
+    with Agent(AgentConfig(tmp_path, "db-1:8088", "127.0.0.1:0", **options)) as agent:
+        assert not agent.store.wait_for(lambda snapshot: snapshot.liveness(1), TIMEOUT).database_unchecked
+    assert "--database-check" not in caplog.text
 
 
 def test_down_only_after_three_failures_in_a_row():

@@ -14,6 +14,7 @@ from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
+from etcdmeta.model.entities import DiskUsage, Liveness, StorageProblem
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records import codec, keys
 from etcdmeta.records.codec import encode_record
@@ -91,14 +92,30 @@ def _list_leftovers(store):
     store.execute(DiscardShardFiles(**sender, shard_id=904))
 
 
+def _describe_agent(node_id):
+    return Liveness(
+        node_id=node_id,
+        instance=1,
+        since=NOW,
+        epoch=1,
+        database_problem="connection refused",
+        database_down_since=NOW,
+        storage_problems=(StorageProblem(kind="full", detail="no space left", since=NOW),),
+        disk=DiskUsage(used_bytes=9, free_bytes=1, database_bytes=8, revision=1),
+        metrics_address="member:9188",
+        database_unchecked=True,
+    )
+
+
 def _write_directly(store):
-    """Writes what only a recovery, a plan with five failed copies, a full disk, or a later release would leave."""
+    """Writes what only an agent, a recovery, a plan with five failed copies, a full disk, or a later release leaves."""
     snapshot = store.snapshot()
-    plan = snapshot.plans()[-1]
+    plan, member = snapshot.plans()[-1], snapshot.node("member:8088")
     records = {
         keys.CLUSTER: encode_record(snapshot.cluster.model_copy(update={"ledger_lost_at": 1})),
         keys.node(2): encode_record(snapshot.node(2).model_copy(update={"copies_failed_at": NOW})),
         keys.plan(plan.id): encode_record(plan.model_copy(update={"relieved": {2: 10**9}})),
+        keys.liveness(member.id): encode_record(_describe_agent(member.id)),
         keys.GENERATION: encode_generation(1, []),
         LATER_KEY: b"from a later release",
     }

@@ -10,7 +10,7 @@ from tests.backup.sample_cluster import read_store_records
 from tests.compat.newest_cluster import fill_newest_cluster
 from tests.compat.surface import read_surface
 
-EPHEMERAL = {RecordKind.LIVENESS, RecordKind.PROGRESS}
+NOT_WRITTEN = {RecordKind.PROGRESS}
 UNUSED = {
     "Cluster.restore_notice",  # nobody can write to such a cluster
     "EpochStart.supersedes",  # needs two restores on different branches
@@ -26,7 +26,7 @@ def records():
 
 def test_it_has_every_kind_of_record(records):
     kinds = {kind for kind, key, _ in records if key.startswith(keys.STATE_PREFIX)}
-    assert set(RecordKind) - EPHEMERAL - kinds == set()
+    assert set(RecordKind) - NOT_WRITTEN - kinds == set()
 
 
 def visit_fields(message):
