@@ -104,6 +104,10 @@ class AsyncMetaStore:
         deadline, published = self.sync.internal.deadline(timeout), _Wakeup()
         with self.sync.changes() as stream:
             stream.on_publication = published.set
+            if not self.sync.internal.has_snapshot:
+                await asyncio.wrap_future(
+                    self._read_threads.submit(lambda: self.sync.wait_for(lambda _: True, seconds_until(deadline)))
+                )
             while not (value := predicate(self.latest())):
                 if not await published.wait(seconds_until(deadline)):
                     return self.sync.wait_for(predicate, timeout=0)

@@ -64,6 +64,10 @@ class CommandMethods(ABC):
     def snapshot(self) -> Snapshot: ...
 
     @abstractmethod
+    def _wait_for_snapshot(self, timeout: float | None) -> Snapshot:
+        """Like `snapshot`, but waits while the store is starting."""
+
+    @abstractmethod
     def verify_password(self, name: str, password: str, *, timeout: float | None = None) -> bool: ...
 
     # --- Databases and retention policies.
@@ -333,7 +337,7 @@ class CommandMethods(ABC):
 
         Raises `NodeNotFound`, `NodeExists`.
         """
-        node_id = self.snapshot().node(node).id
+        node_id = self._wait_for_snapshot(timeout).node(node).id
         outcome = self.execute(
             commands.UpdateNode(node_id=node_id, host=host, labels=labels, state=state), timeout=timeout
         )
@@ -348,7 +352,7 @@ class CommandMethods(ABC):
         timeout: float | None = None,
     ) -> Node:
         """Set some labels of a node and remove those in ``without``. Raises `NodeNotFound`, `InvalidInput`."""
-        node_id = self.snapshot().node(node).id
+        node_id = self._wait_for_snapshot(timeout).node(node).id
         outcome = self.execute(
             commands.LabelNode(node_id=node_id, labels=dict(labels or {}), without=tuple(without)), timeout=timeout
         )
@@ -359,7 +363,7 @@ class CommandMethods(ABC):
 
         Every node has 1 by default. No shard moves until a plan moves it. Raises `NodeNotFound`, `InvalidInput`.
         """
-        node_id = self.snapshot().node(node).id
+        node_id = self._wait_for_snapshot(timeout).node(node).id
         outcome = self.execute(commands.SetNodeWeight(node_id=node_id, weight=weight), timeout=timeout)
         return _with_notices(self.snapshot().node(node_id), outcome)
 
@@ -368,13 +372,13 @@ class CommandMethods(ABC):
 
         Raises `NodeNotFound`, and `TransitionRefused` if the node is being removed.
         """
-        node_id = self.snapshot().node(node).id
+        node_id = self._wait_for_snapshot(timeout).node(node).id
         outcome = self.execute(commands.DrainNode(node_id=node_id, reason=reason), timeout=timeout)
         return _with_notices(self.snapshot().node(node_id), outcome)
 
     def undrain_node(self, node: int | str, reason: str = "", *, timeout: float | None = None) -> Node:
         """Place new shards on a node again. Raises `NodeNotFound`, and `PlanConflict` if an active plan empties it."""
-        node_id = self.snapshot().node(node).id
+        node_id = self._wait_for_snapshot(timeout).node(node).id
         outcome = self.execute(commands.UndrainNode(node_id=node_id, reason=reason), timeout=timeout)
         return _with_notices(self.snapshot().node(node_id), outcome)
 
@@ -393,7 +397,7 @@ class CommandMethods(ABC):
         transaction for each. ``allow_last``: also from shards that no other node can serve. Their data is lost,
         and they get new, empty owners, as in InfluxDB. Raises `NodeNotFound`, `NodeOwnsShards`, `ServiceWouldEnd`.
         """
-        snapshot = self.snapshot()
+        snapshot = self._wait_for_snapshot(timeout)
         node_id = snapshot.node(node).id
         if not force:
             check_owns_no_shards(snapshot, node_id)
@@ -508,11 +512,12 @@ class CommandMethods(ABC):
 
     def release_cluster(self, *, timeout: float | None = None) -> Outcome:
         """End the hold after a restore: plans, repair and retention continue. Files that nodes keep stay."""
-        return self.execute(commands.ReleaseCluster(epoch=self.snapshot().position.epoch), timeout=timeout)
+        epoch = self._wait_for_snapshot(timeout).position.epoch
+        return self.execute(commands.ReleaseCluster(epoch=epoch), timeout=timeout)
 
     def release_files(self, node_id: int, shard_ids: Sequence[int], *, timeout: float | None = None) -> Outcome:
         """Let a node delete files that it keeps, see `etcdmeta.model.kept_files.kept_files`. Raises `NotFound`."""
-        epoch = self.snapshot().position.epoch
+        epoch = self._wait_for_snapshot(timeout).position.epoch
         command = commands.ReleaseFiles(node_id=node_id, epoch=epoch, shard_ids=tuple(shard_ids))
         return self.execute(command, timeout=timeout)
 

@@ -141,7 +141,8 @@ class EtcdCommitter:
             )
         if entry.void:
             return None
-        base = cluster.generation_base if (cluster := self._cache.snapshot().cluster) else 0
+        cluster = self._cache.wait_for_first_snapshot(deadline).cluster
+        base = cluster.generation_base if cluster else 0
         generation = self._thread.resolver.generation_at(entry.revision, base=base, deadline=deadline)
         return entry.to_outcome(generation)
 
@@ -153,6 +154,7 @@ class EtcdCommitter:
         return self._passwords.verify(user.id, password, decode_secret(kvs[0].value) if kvs else UNKNOWN_USER_HASH)
 
     def prune(self, actor: str, deadline: float, fence: Fence | None = None, now: int | None = None) -> PruneResult:
+        self._cache.wait_for_first_snapshot(deadline)
         before = (self._clock.now() if now is None else now) - LEDGER_RETENTION_NS
         candidates = find_prunable(self._strategy, self._keyspace, before, deadline)
         if not candidates.prunable:

@@ -48,6 +48,11 @@ class StoreInternals:
         self._cache.check_open()
         return self._cache.listeners.tap(callback)
 
+    @property
+    def has_snapshot(self) -> bool:
+        """False while the store is starting."""
+        return self._cache.has_snapshot
+
     def read_with_liveness(self, timeout: float | None = None) -> Snapshot:
         """Like `MetaStore.read_consistent`, but it also shows each node that has started or stopped before the call."""
         return self._cache.read_with_liveness(self.deadline(timeout))
@@ -83,9 +88,11 @@ class StoreInternals:
                 operation_time(operation.id)  # only the form: its time matters if the ledger has no entry
             elif operation.external:
                 check_operation_id(operation.id)
+        deadline = self.deadline(timeout)
         try:
             with self.around_commit(operations):
-                return self._committer.commit(operations, self.deadline(timeout))
+                self._wait_until_started(operations, deadline)
+                return self._committer.commit(operations, deadline)
         except EtcdMetaError:
             raise
         except BaseException as interrupt:  # raised by a signal handler while this thread waited
@@ -95,6 +102,14 @@ class StoreInternals:
                 f"`etcdmeta history --operation {operation_id}`"
             )
             raise
+
+    def _wait_until_started(self, operations: Sequence[Operation], deadline: float) -> None:
+        try:
+            self._cache.wait_for_first_snapshot(deadline)
+        except EtcdMetaError:
+            # An earlier submission of a repeatable operation may have been committed, which the committer explains.
+            if not any(operation.repeatable for operation in operations):
+                raise
 
     def acceptance(
         self, *, id_margin: int = ID_MARGIN, generation: int = 0, timeout: float | None = None
@@ -107,6 +122,7 @@ class StoreInternals:
                 rule="a generation is at least 0, and below 2^62",
                 remedy="leave it out to continue above the highest known one",
             )
+        self._cache.wait_for_first_snapshot(self.deadline(timeout))
         reserved, revisions = self._read_counters(timeout)
         snapshot, lost, _ = self._cache.restore_evidence()
         known = lost | KnownHistory.of(snapshot) | KnownHistory(generation=generation, highest_ids=reserved)

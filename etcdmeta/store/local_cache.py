@@ -39,6 +39,7 @@ from etcdmeta.errors import (
     Defect,
     EtcdMetaError,
     ForkedProcess,
+    LimitReached,
     PrefixNotEmpty,
     RecordUnreadable,
     SchemaTooNew,
@@ -66,6 +67,8 @@ from etcdmeta.store.shared_read import SharedRead
 log = logging.getLogger("etcdmeta.follower")
 
 _JOIN_TIMEOUT_SECONDS = 5.0
+PASSING_PROBLEMS = (Unavailable, LimitReached)
+"""Problems of a starting cache that can end by themselves."""
 _WRITE_PREVENTING_PROBLEMS = (ClusterDestroyed, ClusterRestored, PrefixNotEmpty, SchemaTooNew, RecordUnreadable)
 
 
@@ -191,6 +194,18 @@ class LocalCache:
     def has_snapshot(self) -> bool:
         return self._snapshot is not None
 
+    def wait_for_first_snapshot(self, deadline: float) -> Snapshot:
+        """Like `snapshot`, but waits while the cache is starting, unless it has a problem that waiting does not end."""
+
+        def is_settled() -> bool:
+            problem = self._follower.problem
+            return self.has_snapshot or (problem is not None and not isinstance(problem, PASSING_PROBLEMS))
+
+        if not self.has_snapshot:
+            self.check_open()
+            self.wait_until(is_settled, deadline)
+        return self.snapshot()
+
     def subscribe(self, since: Snapshot | None, timeout: float | None) -> ChangeStream:
         """See `MetaStore.changes`. Raises `StoreClosed`, `ForkedProcess`."""
         self.check_open()
@@ -207,6 +222,7 @@ class LocalCache:
         belong to the same history, etcd was restored from a backup. Raises `WaitTimedOut`, `ClusterRestored`,
         `ClusterDestroyed`, `Unavailable`, and the other errors of the strategy.
         """
+        self.wait_for_first_snapshot(deadline)
         return self.begin_consistent_read(deadline)()
 
     def begin_consistent_read(self, deadline: float) -> Callable[[], Snapshot]:
@@ -214,6 +230,9 @@ class LocalCache:
 
         Reads that wait at the same time share a request to etcd, even those that still wait for a thread.
         """
+        self.check_open()
+        if not self.has_snapshot:
+            return partial(self.read_consistent, deadline)
         before = self.snapshot()  # first, so that no answer that the read may use is older than this snapshot
         return partial(self._finish_consistent_read, before, self._generation_reads.begin(), deadline)
 

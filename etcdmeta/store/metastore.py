@@ -34,7 +34,6 @@ from etcdmeta.errors import (
     ConfigurationInvalid,
     Defect,
     EtcdMetaError,
-    LimitReached,
     NotInitialised,
     TooStale,
     Unavailable,
@@ -54,10 +53,10 @@ from etcdmeta.store.history import (
     read_snapshot,
 )
 from etcdmeta.store.internals import StoreInternals
-from etcdmeta.store.leases import DEFAULT_LEASE_SECONDS, NamedLease, acquire_lease, release_lease
+from etcdmeta.store.leases import DEFAULT_LEASE_SECONDS, ClaimAges, NamedLease, acquire_lease, release_lease
 from etcdmeta.store.ledger import HistoryEntry, PruneResult, TouchedKey
 from etcdmeta.store.listeners import ChangeStream
-from etcdmeta.store.local_cache import Freshness, LocalCache
+from etcdmeta.store.local_cache import PASSING_PROBLEMS, Freshness, LocalCache
 from etcdmeta.store.operations import (
     ACTING_FOR,
     Clock,
@@ -105,6 +104,7 @@ class MetaStore(CommandMethods):
         self._actor = actor or f"{_login()}@{platform.node()}"
         self._strategy = strategy
         self._keyspace = keyspace
+        self._claim_ages = ClaimAges()
         self._cache = LocalCache(strategy, keyspace, follower, None if cache_file is None else Path(cache_file))
         self._committer = open_committer(strategy, keyspace, self._cache, self._clock)
         self.internal = StoreInternals(strategy, keyspace, self._cache, self._committer, timeout)
@@ -142,7 +142,7 @@ class MetaStore(CommandMethods):
         ``user``, ``password``: of etcd. ``cacert``, ``cert``, ``key``: PEM files. ``actor``: the author that the
         history names. ``max_age``: `snapshot` raises `TooStale` if the local copy is older, in seconds. ``cache_file``:
         keeps the metadata on disk, so that the store can open while etcd is unreachable. ``wait`` False: return at
-        once; `wait_live` waits and `freshness` shows the state.
+        once; `freshness` shows the state, and calls with a ``timeout`` wait for the first snapshot.
 
         ``sync``: follow etcd's member list, so that members can be replaced; False uses only ``endpoints``.
         ``reconnect_delay``: the longest pause between two attempts to reach etcd or an agent again, in seconds.
@@ -255,7 +255,7 @@ class MetaStore(CommandMethods):
         """
         deadline = self.internal.deadline(timeout)
         while True:
-            snapshot = self._cache.snapshot()
+            snapshot = self._cache.wait_for_first_snapshot(deadline)
             value = predicate(snapshot)
             if value:
                 return value
@@ -263,11 +263,15 @@ class MetaStore(CommandMethods):
                 self._cache.check_open()
                 raise WaitTimedOut("the expected change did not happen in time", remedy="use a longer timeout")
 
+    def _wait_for_snapshot(self, timeout: float | None) -> Snapshot:
+        self._cache.wait_for_first_snapshot(self.internal.deadline(timeout))
+        return self.snapshot()
+
     def _wait_usable(self, timeout: float | None = None) -> None:
         """Like `wait_live`, but also accepts data from the cache file if etcd is unreachable."""
         try:
             self.wait_live(timeout)
-        except (Unavailable, LimitReached):
+        except PASSING_PROBLEMS:
             if not self._cache.has_snapshot:
                 raise
 
@@ -282,7 +286,7 @@ class MetaStore(CommandMethods):
                 # Either the restore may turn out to be accepted, or others have noticed it. This store has lost
                 # nothing then, and must open so that the operator can look at the data and accept them.
                 return freshness.state is FollowerState.LIVE
-            if freshness.problem is not None and not isinstance(freshness.problem, Unavailable | LimitReached):
+            if freshness.problem is not None and not isinstance(freshness.problem, PASSING_PROBLEMS):
                 final.append(freshness.problem)
                 return True
             return freshness.state is FollowerState.LIVE
@@ -407,8 +411,10 @@ class MetaStore(CommandMethods):
         from etcdmeta.influxql.parser import parse_query  # noqa: PLC0415 - most processes never need the parser
         from etcdmeta.store.query import StatementExecutor  # noqa: PLC0415
 
+        statements = parse_query(text, database, parameters)
+        self._cache.wait_for_first_snapshot(self.internal.deadline(timeout))
         executor, results = StatementExecutor(self), []
-        for number, statement in enumerate(parse_query(text, database, parameters), 1):
+        for number, statement in enumerate(statements, 1):
             try:
                 results.append(executor.execute(statement, timeout))
             except EtcdMetaError as error:
@@ -424,14 +430,25 @@ class MetaStore(CommandMethods):
         """Take a lease for ``ttl`` seconds, or renew it if ``holder`` has it. A renewal keeps the first ``ttl``.
 
         ``holder`` must differ between all who compete, as the addresses of nodes do. Nothing renews the lease in the
-        background, and it outlasts this store.
+        background, and it outlasts this store. An election in etcd prolongs it, but not for a store that keeps asking:
+        that store gets the lease ``ttl`` seconds and 1 % after it was first refused, unless the holder renews.
 
         Raises `LeaseHeld` if another holder has it; `InvalidName`, `InvalidDuration`, `NotInitialised`, `Unavailable`.
         """
         deadline = self.internal.deadline(timeout)
-        if self.latest().cluster is None and self._cache.read_consistent(deadline).cluster is None:
+        snapshot = self._cache.wait_for_first_snapshot(deadline)
+        if snapshot.cluster is None and self._cache.read_consistent(deadline).cluster is None:
             raise NotInitialised("there is no cluster", remedy="check its name, or run `etcdmeta cluster init`")
-        return acquire_lease(self._strategy, self._keyspace, name, holder, ttl, deadline)
+        return acquire_lease(
+            self._strategy,
+            self._keyspace,
+            name,
+            holder,
+            ttl,
+            deadline,
+            claim_ages=self._claim_ages,
+            snapshot=snapshot,
+        )
 
     def release_lease(self, lease: NamedLease, *, timeout: float | None = None) -> None:
         """End a lease early. Does nothing if it has ended, even if it was taken again since. Raises `Unavailable`."""
@@ -458,9 +475,8 @@ class MetaStore(CommandMethods):
         """
         history_filter = HistoryFilter(actors, commands, since, until, touching)
         deadline = self.internal.deadline(timeout)
-        return read_history(
-            self._strategy, self._keyspace, self.latest(), limit, operation_id, deadline, history_filter
-        )
+        snapshot = self._cache.wait_for_first_snapshot(deadline)
+        return read_history(self._strategy, self._keyspace, snapshot, limit, operation_id, deadline, history_filter)
 
     def follow_history(
         self,
@@ -489,7 +505,7 @@ class MetaStore(CommandMethods):
         Raises `HistoryCompacted`, which names the oldest generation that etcd still has; `InvalidInput` for a
         generation in the future; `NotFound` for one that a restore of etcd has lost; `Unavailable`.
         """
-        current = self.latest()
+        current = self._cache.wait_for_first_snapshot(self.internal.deadline(timeout))
         if generation > current.generation:
             current = self.read_consistent(timeout)
         return read_snapshot(self._strategy, self._keyspace, current, generation, self.internal.deadline(timeout))
@@ -506,9 +522,9 @@ class MetaStore(CommandMethods):
 
         Reaches back as far as the ledger: at least 30 days. Raises `ShardNotFound`, `Unavailable`.
         """
-        return read_owner_history(
-            self._strategy, self._keyspace, self.latest(), shard_id, self.internal.deadline(timeout)
-        )
+        deadline = self.internal.deadline(timeout)
+        snapshot = self._cache.wait_for_first_snapshot(deadline)
+        return read_owner_history(self._strategy, self._keyspace, snapshot, shard_id, deadline)
 
     # --- Maintenance.
 
