@@ -50,7 +50,9 @@ R = TypeVar("R", bound=Record | DatabaseView | PolicyView)
 class CommandMethods(ABC):
     """Base class of `MetaStore`."""
 
-    _actor: str
+    @property
+    @abstractmethod
+    def actor(self) -> str: ...
 
     @abstractmethod
     def execute(
@@ -537,7 +539,7 @@ class CommandMethods(ABC):
         call is interrupted, the plan stays in the state "drafting" and can be aborted. Raises `InvalidInput` for more
         than 200,000 moves, `NodeNotFound`, and `PlanConflict` if the draft undoes a plan that has not ended.
         """
-        create = proposal_command(draft, self._actor, reason=reason, limits=limits)
+        create = proposal_command(draft, self.actor, reason=reason, limits=limits)
         plan_id = int(self.execute(create, timeout=timeout).result["plan_id"])
         for begin in range(_MOVES_PER_STEP, len(draft.moves), _MOVES_PER_STEP):
             moves = _encode_step(draft.moves, begin)

@@ -22,6 +22,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_record
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import RawKeyValue, ReadResult
+from etcdmeta.store.actors import is_among
 from etcdmeta.store.ledger import HistoryEntry, TouchedKey, decode_entry, parse_operation_ids, touched_keys
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache, is_other_history
@@ -34,7 +35,7 @@ class HistoryFilter(NamedTuple):
     """Selects history entries. An entry must match all filters that are given."""
 
     actors: Collection[str] | None = None
-    """Authors, with or without the " via AGENT" that an agent adds."""
+    """Authors, with or without the " via AGENT" and " as USER" that follow their names."""
     commands: Sequence[str] = ()
     """Names of commands, or their beginnings."""
     since: int | None = None
@@ -45,7 +46,7 @@ class HistoryFilter(NamedTuple):
 
     def matches(self, entry: HistoryEntry) -> bool:
         return (
-            (self.actors is None or entry.actor in self.actors or entry.actor.rpartition(" via ")[0] in self.actors)
+            (self.actors is None or is_among(entry.actor, self.actors))
             and (not self.commands or entry.command.startswith(tuple(self.commands)))
             and (self.since is None or entry.time >= self.since)
             and (self.until is None or entry.time <= self.until)

@@ -16,6 +16,7 @@ from etcdmeta.errors import EtcdMetaError, InvalidInput, WaitTimedOut
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
+from etcdmeta.store.actors import add_etcd_user
 from etcdmeta.store.committer import Committer
 from etcdmeta.store.ids import read_counters
 from etcdmeta.store.listeners import Publication, deadline_after
@@ -92,7 +93,8 @@ class StoreInternals:
         try:
             with self.around_commit(operations):
                 self._wait_until_started(operations, deadline)
-                return self._committer.commit(operations, deadline)
+                named = [each._replace(actor=add_etcd_user(each.actor, self._strategy)) for each in operations]
+                return self._committer.commit(named, deadline)
         except EtcdMetaError:
             raise
         except BaseException as interrupt:  # raised by a signal handler while this thread waited

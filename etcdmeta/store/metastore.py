@@ -42,6 +42,7 @@ from etcdmeta.errors import (
 from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
+from etcdmeta.store.actors import add_etcd_user
 from etcdmeta.store.command_methods import CommandMethods
 from etcdmeta.store.committer import Committer, EtcdCommitter
 from etcdmeta.store.history import (
@@ -200,8 +201,8 @@ class MetaStore(CommandMethods):
 
     @property
     def actor(self) -> str:
-        """The author of this store's commands in the history."""
-        return self._actor
+        """The author of this store's commands in the history, with ``as USER`` once it has signed in to etcd."""
+        return add_etcd_user(self._actor, self._strategy)
 
     @property
     def strategy(self) -> Strategy:
@@ -544,7 +545,7 @@ class MetaStore(CommandMethods):
         If the call is interrupted, the next one continues. ``now``: the time to compare with, in nanoseconds since
         1970; by default that of the store's clock, or of the agent's if an agent commits for this store.
         """
-        return self._committer.prune(self._actor, self.internal.deadline(timeout), fence, now)
+        return self._committer.prune(self.actor, self.internal.deadline(timeout), fence, now)
 
     def accept_restore(
         self, *, id_margin: int = ID_MARGIN, generation: int = 0, timeout: float | None = None

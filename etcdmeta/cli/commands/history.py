@@ -107,6 +107,9 @@ def history(
 ) -> None:
     """Show who changed what, and when: the newest operations first.
 
+    The actor is USER@MACHINE. It is followed by "via AGENT" if an agent has committed the operation, and by "as NAME"
+    if the committing process has signed in to etcd with a password.
+
     Times are by the clock of the machine that issued the operation. An operation is shown as void if its result was
     unknown at first, and it is proven that it did not happen.
     """

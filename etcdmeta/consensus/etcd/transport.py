@@ -69,6 +69,15 @@ class EtcdTransport(Transport):
         self._give_ups: Counter[str] = Counter()
         self.watchdog = MemberWatchdog(self)
 
+    @property
+    def signed_in_user(self) -> str | None:
+        """The user whose password etcd has accepted. None before that, and if etcd's authentication is off."""
+        return self._user if self._token else None
+
+    @property
+    def has_user(self) -> bool:
+        return bool(self._user)
+
     def make_stub(self, channel: Any) -> Any:
         lease = rpc.LeaseStub(channel)
         return SimpleNamespace(
@@ -122,7 +131,7 @@ class EtcdTransport(Transport):
             except grpc.RpcError as error:
                 if token and time.monotonic() - sent_at >= _SUSPICIOUS_SILENCE:
                     self._doubted[endpoint] = token
-                if not self._user or not errors.needs_new_token(*code_and_message(error)):
+                if not self._user or not errors.needs_new_token(*code_and_message(error), had_token=bool(token)):
                     raise
                 drop_traceback(error)
             token = self.sign_in(endpoint, deadline, refused=token)

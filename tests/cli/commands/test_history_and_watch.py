@@ -170,3 +170,15 @@ def test_history(etcd_cli: Cli, store: MetaStore) -> None:
     table = etcd_cli("history").lines
     assert table[0].split() == ["GENERATION", "TIME", "ACTOR", "WHAT"]
     assert "tester@here" in table[1]
+
+
+def test_the_history_fits_80_columns_with_an_agent_and_a_user(
+    etcd_cluster: Cluster, etcd_prefix: str, etcd_cli: Cli
+) -> None:
+    actor = "administrator@bastion-1.example.com via db-1.example.com:8188, operator as etcdmeta-production-agent"
+    with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix, actor=actor) as store:
+        store.init_cluster()
+        store.create_database("metrics")
+    screen = etcd_cli("history", terminal=True, env={"COLUMNS": "80", "NO_COLOR": "1", "PAGER": ""})
+    assert max(map(len, screen.lines)) <= 80
+    assert set(actor.split()) <= set(screen.out.split())
