@@ -502,9 +502,18 @@ def advise_on_down_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, 
 
 
 def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
-    """Yield all ways out for a node that is down: start it, replace it, or give its data up."""
+    """Yield all ways out for a node that is down: start it, replace it, or give its data up.
+
+    A node in maintenance is expected back, so the other ways out follow only when its period has ended.
+    """
     yield _start_node(snapshot, node, now)
-    targets, counts = _target_nodes(snapshot), snapshot.owner_counts()
+    if node.is_in_maintenance(now):
+        yield Advice(remark="Or wait for the work on it to end: nothing is repaired away from it meanwhile.")
+        yield Advice(
+            f"etcdmeta node end-maintenance {node.id}",
+            "only if it was rebuilt, or is gone for good; then look here again",
+        )
+        return
     counted = evaluate_node_shards(snapshot, node.id, now).kinds()
     shards = [shard for shard, _ in counted]
     if not shards:
@@ -512,12 +521,7 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
         return
     last_copies = sum(number for shard, number in counted if _has_last_copy(shard, node.id))
     if all(shard.ready for shard in shards):
-        if spare := [target for target in sorted(targets) if not counts.get(target)]:
-            yield Advice(f"etcdmeta node replace {node.id} {spare[-1]}", "only if it is gone for good")
-        elif all(targets - {owner.node_id for owner in shard.owners} for shard in shards):
-            yield Advice(f"etcdmeta node remove {node.id}", "only if it is gone for good; copies its shards")
-        else:
-            yield Advice(remark="If it is gone for good, start an agent on a new machine, and look here again.")
+        yield from _replace_or_remove(snapshot, node, shards)
     if node.uses_gate:
         result = f"gives up the only copy of {pluralize(last_copies, 'shard')}" if last_copies else "copies them again"
         yield Advice(
@@ -536,6 +540,29 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     else:
         yield Advice(remove)
     yield Advice("etcdmeta shard repair", "after its agent has started as a new node")
+
+
+def _replace_or_remove(snapshot: Snapshot, node: Node, shards: Sequence[ShardStatus]) -> Iterator[Advice]:
+    """For a node that is down, and whose ``shards`` all have another owner that serves."""
+    targets = _target_nodes(snapshot)
+    free = targets - {owner.node_id for shard in shards for owner in shard.owners}
+    if spare := [target for target in sorted(free) if _is_spare(snapshot, target, node)]:
+        yield Advice(f"etcdmeta node replace {node.id} {spare[-1]}", "only if it is gone for good")
+        return
+    beginning = "If it is gone for good"
+    if all(targets - {owner.node_id for owner in shard.owners} for shard in shards):
+        yield Advice(f"etcdmeta node remove {node.id}", "only if it is gone for good; copies its shards")
+        beginning = "To replace it instead"
+    yield Advice(remark=f"{beginning}, start an agent on a new machine, and look here again for the exact command.")
+    yield Advice("etcdmeta node replace --help", "explains that command")
+
+
+def _is_spare(snapshot: Snapshot, candidate_id: int, lost: Node) -> bool:
+    """Whether the candidate has no shards, or has joined since the loss. A new node soon gets shards of new groups."""
+    if not snapshot.owner_counts().get(candidate_id):
+        return True
+    down_since = snapshot.down_since(lost.id)
+    return down_since is not None and snapshot.node(candidate_id).joined_at > down_since
 
 
 def _has_last_copy(status: ShardStatus, node_id: int) -> bool:

@@ -208,3 +208,31 @@ def test_known_outage_is_named_before_the_cache_has_an_error(meta_store, monkeyp
     monkeypatch.setattr(type(meta_store), "freshness", lambda _: waiting)
     view = evaluate_current_shards(meta_store, snapshot, ShardFilter(), outage="etcd has no majority")
     assert (view.summary.verdict, view.problem) == ("unknown", "etcd has no majority")
+
+
+def ways_out_for_node_2(cluster: ClusterBuilder) -> list[str]:
+    snapshot = cluster.snapshot()
+    advice = advise_on_lost_node(snapshot, snapshot.node(2), NOW)
+    return [step.command.removeprefix("etcdmeta ") for step in advice if step.command]
+
+
+@pytest.mark.parametrize(
+    ("joined_at", "expected"), [(NOW - 2 * DAY, ["node remove 2", "node replace --help"]), (NOW, ["node replace 2 4"])]
+)
+def test_a_dead_node_can_be_replaced_also_if_every_node_has_shards(joined_at: int, expected: list[str]) -> None:
+    cluster = build_cluster(owner(1), owner(2), down=2)
+    cluster.group(2, ("db", "p"), "2026-11-30", {2: (owner(3), owner(4))})
+    cluster.node(2, live=False, down_since=NOW - DAY)
+    cluster.put(keys.node(4), cluster.snapshot().node(4).model_copy(update={"joined_at": joined_at}))
+    assert ways_out_for_node_2(cluster)[: len(expected)] == expected
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_node_in_maintenance_is_not_given_up(has_ended: bool) -> None:
+    cluster = build_cluster(owner(1), owner(2), down=2)
+    until = NOW - DAY if has_ended else NOW + DAY
+    cluster.put(keys.node(2), cluster.snapshot().node(2).model_copy(update={"maintenance_until": until}))
+    if has_ended:
+        assert ways_out_for_node_2(cluster)[0] == "node replace 2 4"
+    else:
+        assert ways_out_for_node_2(cluster) == ["node end-maintenance 2"]
