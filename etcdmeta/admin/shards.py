@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from etcdmeta.admin.hints import names_cluster
@@ -90,15 +90,38 @@ def prepare_first_owners(
         return PreparedChange(store, [], warnings=_explain_no_first_owners(snapshot, only, owner))
     commands = [AssignOwner(shard_id=shard_id, node_id=node_id) for shard_id, node_id in nodes.items()]
     store.plan(commands[0])  # raises errors before anybody is asked
-    data, warnings = describe_shard_data(snapshot, nodes), []
     if owner is None:
-        warnings.append(f"no node owns {data}: this data is lost, unless --owner names a node with the files")
-        question = f"this gives {pluralize(len(nodes), 'shard')} a new, empty owner"
+        question, warnings = _review_chosen_owners(snapshot, nodes)
     else:
+        data, warnings = describe_shard_data(snapshot, nodes), []
         question = f"this makes node {commands[0].node_id} the owner of {data}; data that it does not have is lost"
         if snapshot.is_live(commands[0].node_id) is False:
             warnings.append(f"{describe_down(snapshot, commands[0].node_id)}: nobody serves this data until it is back")
     return PreparedChange(store, commands, question, warnings, together=_OWNERS_PER_TRANSACTION)
+
+
+def _review_chosen_owners(snapshot: Snapshot, owners: Mapping[int, int]) -> tuple[str, list[str]]:
+    """The question and the warnings for first owners that the caller has not named. ``owners``: node by shard id."""
+    files = {node.id: report.shard_ids for node in snapshot.nodes() if (report := snapshot.leftovers(node.id))}
+    with_files = [shard_id for shard_id, node_id in owners.items() if shard_id in files.get(node_id, ())]
+    empty = sorted(owners.keys() - set(with_files))
+
+    def name_owners(shard_ids: Collection[int]) -> str:
+        return list_some([f"n{node_id}" for node_id in sorted({owners[shard_id] for shard_id in shard_ids})])
+
+    parts, warnings = [], []
+    if empty:
+        parts.append(f"{pluralize(len(empty), 'shard')} a new, empty owner ({name_owners(empty)})")
+        others = [f"n{node_id}" for node_id, shard_ids in files.items() if not shard_ids.isdisjoint(empty)]
+        hint = f" (files are left on {list_some(others)})" if others else ""
+        warnings.append(
+            f"no node owns {describe_shard_data(snapshot, empty)}: this data is lost, "
+            f"unless you name a node with the files as the owner{hint}"
+        )
+    if with_files:
+        parts.append(f"{pluralize(len(with_files), 'shard')} an owner that still has files ({name_owners(with_files)})")
+        warnings.append(f"no node owns {describe_shard_data(snapshot, with_files)}: what these files lack is lost")
+    return f"this gives {', and '.join(parts)}", warnings
 
 
 def prepare_damage_acceptance(store: MetaStore, shards: Collection[int] | None = None) -> PreparedChange:
@@ -246,7 +269,7 @@ def _explain_no_first_owners(snapshot: Snapshot, only: set[int] | None, owner: i
         ownerless = (shard.id for group in snapshot.groups() for shard in group.shards if not shard.owners)
         if left := [shard_id for shard_id in ownerless if only is None or shard_id in only]:
             return [f"no node owns {describe_shard_data(snapshot, left)}, and no live node takes shards"]
-    return [] if owner is None else [f"--owner {owner} has no effect: no shard gets a first owner"]
+    return [] if owner is None else [f"naming node {owner} as the owner has no effect: no shard gets a first owner"]
 
 
 def _describe_ungated_copy(snapshot: Snapshot, shard_id: int, target: int) -> list[str]:

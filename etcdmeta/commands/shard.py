@@ -32,7 +32,7 @@ from etcdmeta.errors import (
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
 from etcdmeta.model.snapshot import PolicyView
-from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus, check_owner_transition
+from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus, check_owner_transition
 from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_owner, encode_message, parse_group, set_fields
@@ -211,8 +211,11 @@ def _require_takes_shards(edit: ShardEdit, node_id: int, rule: str) -> None:
     """Compares the node of a new owner (I6). Raises `NodeNotFound`, `NodeUnavailable`."""
     node = require_node_unchanged(edit.builder, edit.context.snapshot, node_id)
     if not node.takes_shards:
+        remedy = "choose another node: `etcdmeta node list`"
+        if node.state == NodeState.DRAINING:
+            remedy = f"run `etcdmeta node undrain {node_id}` first, or choose another node"
         raise NodeUnavailable(
-            f"node {node_id} is {node.state} and gets no new shards", value=str(node.state), rule=rule
+            f"node {node_id} is {node.state} and gets no new shards", value=str(node.state), rule=rule, remedy=remedy
         )
 
 

@@ -1,7 +1,8 @@
 import pytest
 
 from etcdmeta import admin
-from etcdmeta.errors import InvalidInput, Refused, ShardNotFound
+from etcdmeta.commands.leftovers import ReportLeftovers
+from etcdmeta.errors import InvalidInput, NodeUnavailable, Refused, ShardNotFound
 from etcdmeta.model.durations import WEEK
 from etcdmeta.model.plans import Move
 from tests.services.applying.plans import make_draft, start_plan
@@ -64,6 +65,35 @@ def test_a_first_owner_that_cannot_help_is_named(cluster):
         store.drain_node(node.id)
     change = admin.prepare_first_owners(store)
     assert (change.commands, "no live node takes shards" in change.review()[1][0]) == ([], True)
+
+
+def test_the_review_names_the_first_owner_and_the_nodes_with_files(cluster):
+    store = cluster.store
+    for node_id in cluster.owners(1):
+        store.remove_owner(1, node_id, force=True, reason="fire", allow_last=True)
+    chosen = admin.prepare_first_owners(store).commands[0].node_id
+    other = 1 if chosen != 1 else 2
+
+    def review_with_files_on(node_id):
+        epoch = store.snapshot().position.epoch
+        store.execute(ReportLeftovers(node_id=node_id, epoch=epoch, shards=((1,),), delete_at=(WEEK,), problems=("",)))
+        return admin.prepare_first_owners(store).review()
+
+    question, (warning,) = review_with_files_on(other)
+    assert question == f"this gives 1 shard a new, empty owner (n{chosen})"
+    assert warning.endswith(f"unless you name a node with the files as the owner (files are left on n{other})")
+    question, (warning,) = review_with_files_on(chosen)
+    assert question == f"this gives 1 shard an owner that still has files (n{chosen})"
+    assert warning.endswith("what these files lack is lost")
+
+
+def test_the_refusal_of_a_draining_owner_has_a_remedy(cluster):
+    store = cluster.store
+    for node_id in cluster.owners(1):
+        store.remove_owner(1, node_id, force=True, reason="fire", allow_last=True)
+    store.drain_node(5)
+    with pytest.raises(NodeUnavailable, match="node undrain 5` first"):
+        admin.prepare_first_owners(store, owner=5)
 
 
 def test_the_last_owner_in_a_group_takes_the_group_with_it(cluster):

@@ -268,11 +268,13 @@ def _assign_owners(session: CliSession, shards: set[int] | None, owner: str | No
     if not assigned:
         return set()
     count, data = pluralize(len(assigned), "shard"), describe_shard_data(change.store.latest(), assigned)
+    if owner is None:
+        session.note("--owner NODE chooses the owner")
     if session.dry_run:
         session.note(f"without --dry-run {change.question}")
         return assigned
     if owner is None and not session.can_confirm:
-        session.note(f"left out {count} that would get a new, empty owner; add --yes for that", "warning")
+        session.note(f"left out {count} that would get an owner without a copy; add --yes for that", "warning")
         return set()
     confirm(session, change.question)
     with session.show_progress("assigning owners"):

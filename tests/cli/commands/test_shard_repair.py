@@ -149,5 +149,5 @@ def test_a_script_without_yes_repairs_all_but_the_shards_without_owners(cluster:
             cluster.store.remove_owner(shard.id, owner.node_id, force=True, reason="test", allow_last=True)
     result = cluster.cli("shard", "repair", "--detach", "-o", "json")
     assert (result.code, result.items[0]["state"], result.items[0]["moves"]) == (8, "running", 1)
-    assert "left out 1 shard that would get a new, empty owner; add --yes" in result.err
+    assert "left out 1 shard that would get an owner without a copy; add --yes" in result.err
     assert cluster.owners(lost.id) == {}
