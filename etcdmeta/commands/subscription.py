@@ -8,9 +8,9 @@ from pydantic import Field
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.fingerprint import find_omitted_fields, is_hash_of
-from etcdmeta.errors import InvalidInput, SubscriptionExists
+from etcdmeta.errors import InvalidInput, InvalidName, SubscriptionExists
 from etcdmeta.model.entities import Subscription
-from etcdmeta.model.names import check_destination, check_printable_name, mask_destination, mask_user
+from etcdmeta.model.names import check_destination, check_printable_name, mask_destination, mask_urls
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.states import SubscriptionMode
 from etcdmeta.records import keys
@@ -41,7 +41,8 @@ class CreateSubscription(Command):
 
     @property
     def has_token(self) -> bool:
-        return any(mask_user(url) != url for url in self.destinations)
+        """Whether a destination has a secret, before its host or in its query."""
+        return any(mask_destination(url) != url for url in self.destinations)
 
     def public_fields(self) -> dict[str, Any]:
         return super().public_fields() | {"destinations": [mask_destination(url) for url in self.destinations]}
@@ -54,7 +55,7 @@ class CreateSubscription(Command):
         return is_hash_of(fingerprint, self.NAME, unmasked, find_omitted_fields(self.NAME, self))
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        check_printable_name(self.name, "subscription")
+        _check_name(self.name)
         if not self.destinations:
             raise InvalidInput("the subscription has no destination", rule="at least one destination")
         for destination in self.destinations:
@@ -109,9 +110,21 @@ class DropSubscription(Command):
         _require_policy_unchanged(builder, policy, is_default=not self.policy)
         builder.delete(key)
         return builder.build(
-            f"dropped subscription {self.name!r} of {_policy_name(policy)}",
+            f"dropped subscription {mask_urls(self.name)!r} of {_policy_name(policy)}",
             {"database_id": policy.database.id, "policy_id": policy.id},
         )
+
+
+def _check_name(name: str) -> None:
+    """A caller who forgets the name gives the first destination in its place, and names are shown everywhere."""
+    if (masked := mask_urls(name)) != name:
+        raise InvalidName(
+            f"invalid name of a subscription: {masked!r}",
+            value=masked,
+            rule="a name does not contain a URL with a password or a token",
+            remedy="give a name before the destinations",
+        )
+    check_printable_name(name, "subscription")
 
 
 def _require_policy_unchanged(builder: TransactionBuilder, policy: PolicyView, *, is_default: bool) -> None:

@@ -67,7 +67,7 @@ def create(
     )
     if command.has_token:
         raise InvalidAddress(
-            "a destination contains a user name or a token",
+            "a destination contains a user name, a password or a token",
             rule="tokens are not accepted in arguments, which other users of this machine can see",
             remedy="give CREATE SUBSCRIPTION on stdin to the command query; see `etcdmeta help influxql`",
         )

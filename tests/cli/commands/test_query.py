@@ -36,7 +36,8 @@ def test_tokens_of_subscriptions_are_neither_arguments_nor_shown(query: Cli, etc
 
 def test_passwords_in_the_query_of_a_destination_are_not_shown(query: Cli, etcd_cli: Cli) -> None:
     url = "http://h:9092/in?u=me&p=s3cret&rp=week&api_Token=s3cret&%70=s3cret&a%5Bb%5D.key=s3cret&a=1;p=s3;s3cret"
-    runs = [etcd_cli("sub", "create", "d.autogen", "s", url, "-o", "json", *flags) for flags in (["--dry-run"], [])]
+    create = f"CREATE SUBSCRIPTION s ON d.autogen DESTINATIONS ALL '{url}'"
+    runs = [query("-", "-o", "json", *flags, stdin=create) for flags in (["--dry-run"], [])]
     runs += [query("SHOW SUBSCRIPTIONS"), etcd_cli("history", "-o", "json"), etcd_cli("sub", "list", "-o", "json")]
     assert [run.code for run in runs] == [0] * 5
     assert runs[-1].items[0]["destinations"] == [
