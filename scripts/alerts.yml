@@ -1,5 +1,6 @@
 # Prometheus alert rules for the metrics of `etcdmeta agent run --metrics`.
-# Give each cluster a job of its own, with only its agents in it.
+# Give each cluster a job of its own, with only its agents in it, and a name that begins with "etcdmeta".
+# One cause gives one alert: each `unless` leaves out what another alert, or a maintenance period, explains.
 # To check them: promtool check rules alerts.yml
 groups:
   - name: etcdmeta
@@ -13,10 +14,65 @@ groups:
         expr: >-
           count_values by (job, instance) ("node", instance:etcdmeta_node_id)
           and on (job, node) etcdmeta_maintenance_end_timestamp_seconds
+      # Nothing can be changed: etcd is away, has raised an alarm, or has lost data. Each of these has its own alert.
+      - record: job:etcdmeta_outage
+        expr: >-
+          group by (job) (min by (job) (etcdmeta_cache_age_seconds) > 30
+          or etcdmeta_etcd_alarms > 0
+          or etcdmeta_problem{reason=~"CLUSTER_RESTORED|CLUSTER_DESTROYED"} == 1)
+      # After an outage the agents must reconnect, get their leases back, and be scraped again.
+      - record: job:etcdmeta_unsettled
+        expr: max_over_time(job:etcdmeta_outage[90s])
+      # The same, and the seconds before it is clear whether etcd only pauses. Idle agents check it every 3 s.
+      - record: job:etcdmeta_interrupted
+        expr: job:etcdmeta_unsettled or group by (job) (min by (job) (etcdmeta_cache_age_seconds) > 5)
+      # The second part is for older agents, which know no maintenance.
+      - record: job:etcdmeta_nodes_without_agent
+        expr: >-
+          (max by (job) (etcdmeta_nodes_down{cause="agent"})
+          or max by (job) (etcdmeta_nodes{liveness="down"} unless on (job, instance) etcdmeta_node_id)) > 0
+      # Agents that may belong to a node that is down: they do not answer, or have no lease.
+      - record: instance:etcdmeta_missing
+        expr: >-
+          group by (job, instance) (up == 0 and on (job) instance:etcdmeta_node_id or etcdmeta_live == 0)
+          unless on (job, instance) instance:etcdmeta_in_maintenance
+      # The agents for which EtcdmetaNodeDown stands. Prometheus does not know the node of an agent that it has never
+      # read, and older agents do not say which nodes are down. Then it is enough that the numbers fit.
+      - record: instance:etcdmeta_node_down
+        expr: >-
+          (count_values by (job, instance) ("node", instance:etcdmeta_node_id) and on (job, node) etcdmeta_node_down
+          or instance:etcdmeta_missing
+          and on (job) count by (job) (instance:etcdmeta_missing) <= job:etcdmeta_nodes_without_agent
+          unless on (job, instance) (instance:etcdmeta_node_id and on (job) etcdmeta_node_down))
+          unless on (job) job:etcdmeta_unsettled
+      # The agents whose connection and lease need no alert of their own.
+      - record: instance:etcdmeta_excused
+        expr: >-
+          group by (job, instance) (instance:etcdmeta_in_maintenance or instance:etcdmeta_node_down
+          or instance:etcdmeta_node_id and on (job) job:etcdmeta_interrupted)
+      # Those, and the agents with old data. EtcdmetaStaleData, EtcdmetaNotServing or EtcdmetaProblem stands for them.
+      - record: instance:etcdmeta_cut_off
+        expr: group by (job, instance) (instance:etcdmeta_excused or etcdmeta_cache_age_seconds > 30)
+      # The parts: no target answers; discovery has found none, which only Prometheus's own metrics show; there is no
+      # sign of any cluster.
+      - alert: EtcdmetaNoMetrics
+        expr: >-
+          max by (job) (up{job=~"etcdmeta.*"} or up and on (job) instance:etcdmeta_node_id) == 0
+          or max by (job) (label_replace(
+          prometheus_sd_discovered_targets{name="scrape", config=~"etcdmeta.*"}, "job", "$1", "config", "(.*)")) == 0
+          or absent(up{job=~"etcdmeta.*"} or instance:etcdmeta_node_id
+          or prometheus_sd_discovered_targets{name="scrape", config=~"etcdmeta.*"} == 0)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus reads no agent of {{ or $labels.job \"any cluster\" }}, so no other alert can fire"
+          description: "The agents are down, a firewall blocks their HTTP port, or they refuse the name in the URL with status 421. Try the URL with curl on the machine of Prometheus."
       - alert: EtcdmetaStaleData
         expr: >-
           etcdmeta_cache_age_seconds > 60
-          unless on (job, instance) instance:etcdmeta_in_maintenance
+          unless on (job, instance) instance:etcdmeta_excused
+          unless on (job, instance) (etcdmeta_state{state=~"cold|syncing"} == 1 or etcdmeta_problem{reason!="UNAVAILABLE"})
         for: 1m
         labels:
           severity: warning
@@ -26,7 +82,7 @@ groups:
       - alert: EtcdmetaNotServing
         expr: >-
           etcdmeta_state{state=~"cold|syncing"} == 1
-          unless on (job, instance) instance:etcdmeta_in_maintenance
+          unless on (job, instance) instance:etcdmeta_excused
         for: 2m
         labels:
           severity: critical
@@ -36,28 +92,27 @@ groups:
       - alert: EtcdmetaThroughPeer
         expr: >-
           etcdmeta_source{source="agent"} == 1
-          unless on (job, instance) instance:etcdmeta_in_maintenance
+          unless on (job, instance) instance:etcdmeta_cut_off
         for: 15m
         labels:
           severity: info
         annotations:
           summary: "{{ $labels.instance }} gets its data from another agent"
           description: "That is normal for agents with --delegate. Otherwise the agent cannot reach etcd."
+      # An agent that only lacks a connection raises EtcdmetaStaleData. Maintenance explains none of the other problems.
       - alert: EtcdmetaProblem
         expr: >-
-          etcdmeta_problem == 1
-          unless (etcdmeta_problem{reason="UNAVAILABLE"} and on (job, instance) instance:etcdmeta_in_maintenance)
+          etcdmeta_problem{reason!="UNAVAILABLE"} == 1
+          unless on (job, instance) (instance:etcdmeta_node_down or etcdmeta_state{state=~"cold|syncing"} == 1)
+          unless on (job) job:etcdmeta_unsettled
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.reason }}"
           description: "`etcdmeta agent status` explains the problem, and `etcdmeta health` shows the next step."
-      # The second part is for older agents, which know no maintenance.
       - alert: EtcdmetaNodeDown
-        expr: >-
-          (max by (job) (etcdmeta_nodes_down{cause="agent"})
-          or max by (job) (etcdmeta_nodes{liveness="down"} unless on (job, instance) etcdmeta_node_id)) > 0
+        expr: job:etcdmeta_nodes_without_agent unless on (job) job:etcdmeta_unsettled
         for: 1m
         labels:
           severity: critical
@@ -67,51 +122,70 @@ groups:
       - alert: EtcdmetaNotLive
         expr: >-
           etcdmeta_live == 0
-          unless on (job, instance) instance:etcdmeta_in_maintenance
+          unless on (job, instance) instance:etcdmeta_cut_off
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not hold its node's lease"
           description: "Other nodes consider its node down."
+      # A node that flaps is often down for a moment, so only an alert that fires takes this one's place.
       - alert: EtcdmetaFlapping
         expr: >-
-          increase(etcdmeta_lease_losses_total[10m]) >= 3
+          round(increase(etcdmeta_lease_losses_total[10m])) >= 3
+          and increase(etcdmeta_lease_losses_total[5m]) > 0
           unless on (job, instance) instance:etcdmeta_in_maintenance
+          unless on (job, instance) (instance:etcdmeta_node_down and on (job) ALERTS{alertname="EtcdmetaNodeDown", alertstate="firing"})
+          unless on (job) max_over_time(job:etcdmeta_unsettled[5m])
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} lost its lease {{ $value | humanize }} times in ten minutes"
+          summary: "{{ $labels.instance }} lost its lease about {{ $value }} times in ten minutes"
           description: "The machine may be paused or overloaded, or its connection to etcd unreliable."
+      # Short pauses of etcd that recur raise this alert. The offset keeps the start of a long one from doing so.
       - alert: EtcdmetaReconnecting
         expr: >-
-          sum by (job, instance) (rate(etcdmeta_reconnects_total[10m])) > 0.05
-          unless on (job, instance) instance:etcdmeta_in_maintenance
+          sum by (job, instance) (rate(etcdmeta_reconnects_total[3m])) > 0.05
+          and sum by (job, instance) (rate(etcdmeta_reconnects_total[3m] offset 1m)) > 0.05
+          unless on (job, instance) (instance:etcdmeta_in_maintenance or instance:etcdmeta_node_down
+          or etcdmeta_cache_age_seconds > 30)
+          unless on (job) max_over_time(job:etcdmeta_unsettled[3m])
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} keeps switching between etcd members or agents"
       - alert: EtcdmetaRelisting
-        expr: sum by (job, instance) (increase(etcdmeta_relists_total[30m])) > 3
+        expr: >-
+          round(sum by (job, instance) (increase(etcdmeta_relists_total[30m]))) > 3
+          and sum by (job, instance) (increase(etcdmeta_relists_total[5m])) > 0
+          unless on (job) max_over_time(job:etcdmeta_unsettled[5m])
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} read the complete metadata {{ $value | humanize }} times in half an hour"
+          summary: "{{ $labels.instance }} read the complete metadata about {{ $value }} times in half an hour"
       - alert: EtcdmetaQuarantine
-        expr: etcdmeta_quarantined_records > 0
+        expr: max by (job) (etcdmeta_quarantined_records) > 0
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot decode {{ $value }} records"
-          description: "A newer version has written them, or they are damaged. They are kept, and commands do not change them."
+          summary: "agents cannot decode {{ $value }} records"
+          description: "A newer version has written them, or they are damaged. They are kept, and commands do not change them. `etcdmeta shard status` lists them."
       # The parts: any incident; one before the first scrape; one at an older agent.
+      - record: instance_outcome:etcdmeta_recent_incidents
+        expr: >-
+          max by (job, instance, outcome) (increase(etcdmeta_commands_total{outcome=~"unknown|defect"}[5m]) > 0
+          or etcdmeta_commands_total{outcome=~"unknown|defect"} > 0
+          and on (job, instance) time() - etcdmeta_start_time_seconds < 300
+          or increase(etcdmeta_command_seconds_count{outcome=~"unknown|defect"}[5m]) > 0)
+      # A lost connection explains an unknown outcome, but no defect. The wait gives it time to show.
       - alert: EtcdmetaCommandsUnknown
         expr: >-
-          sum by (job, instance) (increase(etcdmeta_commands_total{outcome=~"unknown|defect"}[15m])) > 0
-          or sum by (job, instance) (etcdmeta_commands_total{outcome=~"unknown|defect"}) > 0
-          and on (job, instance) time() - etcdmeta_start_time_seconds < 900
-          or sum by (job, instance) (increase(etcdmeta_command_seconds_count{outcome=~"unknown|defect"}[15m])) > 0
+          sum by (job, instance) (instance_outcome:etcdmeta_recent_incidents{outcome="defect"}
+          or instance_outcome:etcdmeta_recent_incidents
+          unless on (job, instance) max_over_time(instance:etcdmeta_cut_off[6m])
+          unless on (job, instance) max_over_time(etcdmeta_cache_age_seconds[6m]) > 5)
+        for: 1m
         labels:
           severity: warning
         annotations:
@@ -119,7 +193,8 @@ groups:
           description: "The log has the operation ids; `etcdmeta history --operation ID` shows the outcome of each."
       - alert: EtcdmetaCommandsSlow
         expr: >-
-          histogram_quantile(0.99, sum by (job, instance, le) (rate(etcdmeta_command_seconds_bucket{outcome="done"}[10m]))) > 1
+          histogram_quantile(0.99, sum by (job, instance, le) (rate(etcdmeta_command_seconds_bucket{outcome="done"}[5m]))) > 1
+          unless on (job, instance) instance:etcdmeta_cut_off
         for: 10m
         labels:
           severity: warning
@@ -130,46 +205,65 @@ groups:
         expr: >-
           max by (job, epoch) (etcdmeta_epoch_generation offset 3m)
           - on (job, epoch) group_right () etcdmeta_epoch_generation > 0
-          unless on (job, instance) instance:etcdmeta_in_maintenance
+          unless on (job, instance) instance:etcdmeta_cut_off
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} lacks {{ $value }} commits that other agents had three minutes ago"
           description: "`etcdmeta agent status` shows where it gets its data."
+      # The leader may be an agent that Prometheus does not read, so the others are asked. Older agents do not say whether
+      # they know a leader. Then the agents of all live nodes must be read.
       - alert: EtcdmetaServiceNotRun
-        expr: sum by (job, service) (etcdmeta_service_leads) == 0
+        expr: >-
+          sum by (job, service) (etcdmeta_service_leads unless on (job, instance) instance:etcdmeta_cut_off) == 0
+          unless on (job, service) etcdmeta_service_leads == 1
+          unless on (job, service) (etcdmeta_service_has_leader == 1 unless on (job, instance) instance:etcdmeta_cut_off)
+          unless on (job) (sum by (job) (etcdmeta_live) < max by (job) (etcdmeta_nodes{liveness="live"})
+          unless on (job) etcdmeta_service_has_leader)
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "no agent runs the service {{ $labels.service }}"
           description: "No agent could be elected as its leader. See `etcdmeta agent status` and the logs of the agents."
+      # The second part is for older agents, which also count the failures that a pause of etcd causes.
       - alert: EtcdmetaServiceFails
-        expr: sum by (job, service) (increase(etcdmeta_service_failures_total[30m])) >= 5
+        expr: >-
+          max by (job, service) (etcdmeta_service_failing >= 5
+          or increase(etcdmeta_service_failures_total[2m]) > 0 unless on (job, instance) etcdmeta_service_failing
+          unless on (job, instance) instance:etcdmeta_cut_off)
+          unless on (job) job:etcdmeta_unsettled
+        for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "the service {{ $labels.service }} failed {{ $value | humanize }} times in half an hour"
+          summary: "the service {{ $labels.service }} keeps failing"
           description: "`etcdmeta agent status` shows the reason and the agent."
       - alert: EtcdmetaServiceWaits
-        expr: max by (job, service) (etcdmeta_service_waiting) > 0
+        expr: >-
+          max by (job, service) (etcdmeta_service_waiting
+          unless (etcdmeta_service_waiting{service=~"plans|repair|retention"} and on (job) etcdmeta_held == 1)
+          unless (etcdmeta_service_waiting{service=~"repair|stuck"} and on (job) etcdmeta_nodes{liveness="down"} > 0)
+          unless (etcdmeta_service_waiting{service="stuck"} and on (job) (etcdmeta_storage_hangs or etcdmeta_disk_full
+          or etcdmeta_troubled_shards{trouble=~"stalled-copy|failed-copy|damaged-copy"} > 0))) > 0
+          unless on (job) job:etcdmeta_unsettled
         for: 1h
         labels:
           severity: warning
         annotations:
           summary: "the service {{ $labels.service }} needs an operator for {{ $value }} items"
-          description: "For example shard groups above the limit of retention, stuck copies, or repairs with too many nodes down. `etcdmeta agent status` shows them and the commands to run."
+          description: "For example shard groups above the limit of retention, or unreadable entries of the ledger. `etcdmeta agent status` shows them and the commands to run."
       - alert: EtcdmetaAgentDown
         expr: >-
-          up == 0 and on (job) instance:etcdmeta_node_id
-          unless on (job, instance) instance:etcdmeta_in_maintenance
+          up == 0 and on (job) instance:etcdmeta_node_id and on (job) up == 1
+          unless on (job, instance) (instance:etcdmeta_in_maintenance or instance:etcdmeta_node_down)
         for: 2m
         labels:
           severity: warning
         annotations:
           summary: "Prometheus cannot read the metrics of {{ $labels.instance }}"
-          description: "The agent or its machine is down, or the network is. See `etcdmeta agent status`."
+          description: "The agent is down, a firewall blocks its HTTP port, or it refuses the name in the URL with status 421. See `etcdmeta agent status`. If its node was removed, take it out of prometheus.yml."
       - alert: EtcdmetaDatabaseDown
         expr: max by (job) (etcdmeta_nodes_down{cause="database"}) > 0
         for: 1m
@@ -179,7 +273,11 @@ groups:
           summary: "the database is down on {{ $value }} nodes whose agents run"
           description: "`etcdmeta node list` shows the nodes, and `etcdmeta node show` why the check fails."
       - alert: EtcdmetaNodeBusy
-        expr: increase(etcdmeta_busy_answers_total[2m]) > 0
+        expr: >-
+          increase(etcdmeta_busy_answers_total[2m]) > 0
+          unless on (job, instance) (count_values by (job, instance) ("node", instance:etcdmeta_node_id)
+          and on (job, node) last_over_time(etcdmeta_storage_hangs[90s]))
+          unless on (job, instance) instance:etcdmeta_cut_off
         for: 10m
         labels:
           severity: warning
@@ -229,16 +327,22 @@ groups:
         annotations:
           summary: "the disk of node {{ $labels.node }} is above the low watermark, or will be full within 12 hours"
           description: "`etcdmeta node list` shows all disks. Add a node, lower this one's weight, or shorten a retention policy."
+      # Nodes that have no lease because of etcd count as down, and so do their copies.
       - alert: EtcdmetaShardsUnavailable
-        expr: max by (job) (etcdmeta_shards{health="unavailable"}) > 0
+        expr: >-
+          max by (job) (etcdmeta_shards{health="unavailable"}) > 0
+          unless on (job) (job:etcdmeta_unsettled and on (job) job:etcdmeta_nodes_without_agent)
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "{{ $value }} shards have no intact copy that serves"
           description: "Run `etcdmeta shard status`, and follow the lines after Next."
+      # Older agents also count the shards that other alerts explain, so this rule and the next ones take the lowest number.
       - alert: EtcdmetaShardsDegraded
-        expr: max by (job) (etcdmeta_troubled_shards{trouble="too-few-copies"}) > 0
+        expr: >-
+          min by (job) (etcdmeta_troubled_shards{trouble="too-few-copies"}) > 0
+          unless on (job) job:etcdmeta_unsettled
         for: 30m
         labels:
           severity: warning
@@ -246,7 +350,7 @@ groups:
           summary: "{{ $value }} shards have fewer serving copies than their policies want"
           description: "Run `etcdmeta shard status`, and follow the lines after Next."
       - alert: EtcdmetaTooFewNodes
-        expr: max by (job) (etcdmeta_troubled_shards{trouble="too-few-nodes"}) > 0
+        expr: min by (job) (etcdmeta_troubled_shards{trouble="too-few-nodes"}) > 0
         for: 30m
         labels:
           severity: warning
@@ -254,7 +358,7 @@ groups:
           summary: "the cluster has too few nodes for the replicas of {{ $value }} shards"
           description: "Add a node, or lower the replicas. `etcdmeta shard status` names the policies."
       - alert: EtcdmetaCopyFailed
-        expr: max by (job) (etcdmeta_troubled_shards{trouble="failed-copy"}) > 0
+        expr: min by (job) (etcdmeta_troubled_shards{trouble="failed-copy"}) > 0
         for: 30m
         labels:
           severity: warning
@@ -262,7 +366,9 @@ groups:
           summary: "{{ $value }} shards have a copy that is lost or has failed"
           description: "`etcdmeta shard status --state failed` shows why, and `etcdmeta shard repair` replaces them."
       - alert: EtcdmetaCopyStalled
-        expr: max by (job) (etcdmeta_troubled_shards{trouble="stalled-copy"}) > 0
+        expr: >-
+          min by (job) (etcdmeta_troubled_shards{trouble="stalled-copy"}) > 0
+          unless on (job) job:etcdmeta_unsettled
         for: 15m
         labels:
           severity: warning
@@ -270,7 +376,9 @@ groups:
           summary: "copies of {{ $value }} shards make no progress"
           description: "`etcdmeta shard status --copying` shows them. Check that the database runs on their targets."
       - alert: EtcdmetaCatchUpSlow
-        expr: max by (job) (etcdmeta_troubled_shards{trouble="catching-up"}) > 0
+        expr: >-
+          min by (job) (etcdmeta_troubled_shards{trouble="catching-up"}) > 0
+          unless on (job) job:etcdmeta_unsettled
         for: 30m
         labels:
           severity: warning
@@ -278,15 +386,18 @@ groups:
           summary: "running nodes still lack writes of {{ $value }} shards"
           description: "They catch up by themselves. `etcdmeta shard status --state catching-up` shows why a try has failed."
       - alert: EtcdmetaCopyDamaged
-        expr: max by (job) (etcdmeta_troubled_shards{trouble="damaged-copy"}) > 0
+        expr: min by (job) (etcdmeta_troubled_shards{trouble="damaged-copy"}) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "{{ $value }} shards have a damaged copy that has not healed yet"
           description: "`etcdmeta shard status --state damaged` shows the damage, and why a try to heal has failed. Check the disk."
+      # The merge after a restore is meant to give rows to other owners.
       - alert: EtcdmetaRowsRepaired
-        expr: max by (job, node) (increase(etcdmeta_repaired_rows_total[1h])) > 0
+        expr: >-
+          max by (job, node) (increase(etcdmeta_repaired_rows_total[5m])) > 0
+          unless on (job) max_over_time(etcdmeta_held[6m]) == 1
         labels:
           severity: info
         annotations:
@@ -300,19 +411,22 @@ groups:
         annotations:
           summary: "the copies of {{ $value }} shards differ in rows without a checksum"
           description: "`etcdmeta shard verify` brings them together, or names the shards that need a decision."
-      # A hand-over needs all serving owners, and a node that is down has its own alert.
+      # A hand-over needs all serving owners, and a node that is down or cannot store has its own alert.
       - alert: EtcdmetaHandOverBlocked
         expr: >-
           max by (job) (etcdmeta_blocked_hand_overs) > 0
-          unless on (job) etcdmeta_nodes_down > 0
+          unless on (job) (etcdmeta_nodes_down > 0 or etcdmeta_storage_hangs or etcdmeta_disk_full or job:etcdmeta_unsettled)
         for: 1h
         labels:
           severity: warning
         annotations:
           summary: "the files of {{ $value }} former copies cannot be handed over, and still take space"
           description: "`etcdmeta cluster files` shows why, and how to discard them."
+      # The second part is for older agents.
       - alert: EtcdmetaPlanBlocked
-        expr: max by (job) (etcdmeta_plans{state="blocked"}) > 0
+        expr: >-
+          (max by (job) (etcdmeta_unexplained_blocked_plans) or max by (job) (etcdmeta_plans{state="blocked"})) > 0
+          unless on (job) job:etcdmeta_unsettled
         for: 10m
         labels:
           severity: warning
@@ -320,7 +434,10 @@ groups:
           summary: "{{ $value }} plans cannot continue"
           description: "`etcdmeta plan list` shows them, and `etcdmeta plan show` the cause and the way out."
       - alert: EtcdmetaRetentionOverdue
-        expr: max by (job) (etcdmeta_overdue_groups unless etcdmeta_held == 1) > 0
+        expr: >-
+          max by (job) (etcdmeta_overdue_groups) > 0
+          unless on (job) (etcdmeta_held == 1 or etcdmeta_read_only == 1 or job:etcdmeta_unsettled)
+          unless on (job) ALERTS{alertname=~"EtcdmetaService(NotRun|Fails|Waits)", service="retention"}
         for: 1h
         labels:
           severity: warning
@@ -343,7 +460,7 @@ groups:
           summary: "the cluster is held after a restore: reads can miss points, and plans, repair and retention wait"
           description: "`etcdmeta health` shows the steps that are left."
       - alert: EtcdmetaFilesKept
-        expr: max by (job) (etcdmeta_kept_files) > 0
+        expr: max by (job) (etcdmeta_kept_files) > 0 unless on (job) etcdmeta_held == 1
         for: 1h
         labels:
           severity: warning
@@ -361,7 +478,7 @@ groups:
       - alert: EtcdmetaEpochsDiffer
         expr: >-
           count by (job) (count by (job, epoch) (
-          etcdmeta_epoch_generation unless on (job, instance) instance:etcdmeta_in_maintenance)) > 1
+          etcdmeta_epoch_generation unless on (job, instance) instance:etcdmeta_cut_off)) > 1
         for: 5m
         labels:
           severity: warning
@@ -383,17 +500,20 @@ groups:
           summary: "{{ $labels.instance }}: the certificate in --{{ $labels.setting }} is valid only until {{ $value | humanizeTimestamp }}"
           description: "No new connection works after that. Renew it. With the systemd unit, restart the agent afterwards."
       - alert: EtcdmetaEtcdUnavailable
-        expr: min by (job) (etcdmeta_cache_age_seconds) > 30
+        expr: >-
+          min by (job) (etcdmeta_cache_age_seconds) > 30
+          unless on (job) etcdmeta_problem{reason=~"CLUSTER_RESTORED|CLUSTER_DESTROYED"} == 1
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "no agent has current metadata: etcd has no majority, or cannot be reached"
-          description: "Nothing can be changed, and the health of shards is unknown. See `etcdmeta health`."
+          description: "Nothing can be changed, and the health of shards is unknown. See `etcdmeta health`; if etcd is well, `etcdmeta agent status` shows what keeps the agents from it."
       - alert: EtcdmetaEtcdNotCompacted
         expr: >-
           max by (job) (etcdmeta_etcd_kept_revisions > 1000000
           or etcdmeta_etcd_kept_revisions > 100000 and etcdmeta_etcd_oldest_revision == 1)
+          unless on (job) (etcdmeta_etcd_alarms > 0 or ALERTS{alertname="EtcdmetaEtcdNearlyFull", alertstate="firing"})
         for: 1h
         labels:
           severity: warning
@@ -405,6 +525,7 @@ groups:
         expr: >-
           max by (job) (etcdmeta_etcd_size_bytes
           / (etcdmeta_etcd_quota_bytes or etcdmeta_etcd_size_bytes * 0 + 2 * 2^30)) > 0.8
+          unless on (job) etcdmeta_etcd_alarms > 0
         for: 10m
         labels:
           severity: warning

@@ -16,19 +16,30 @@ from etcdmeta.model.health import Health
 from etcdmeta.model.kept_files import kept_files
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.placement.obstacles import find_blocked_plans
+from etcdmeta.placement.obstacles import Obstacle, ObstacleKind, find_blocked_plans
 from etcdmeta.report.shard_checks import count_blocked_hand_overs, count_repaired_rows, count_verification_problems
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.troubles import count_down_nodes, count_shard_troubles
 
+_OBSTACLES_WITH_AN_ALERT = {
+    ObstacleKind.TARGET_DOWN,  # The node is down.
+    ObstacleKind.SOURCE_DOWN,
+    ObstacleKind.NO_SOURCE,  # The shard is unavailable.
+    ObstacleKind.SOURCE_DAMAGED,
+    ObstacleKind.TARGET_FAILS,  # A copy has failed.
+    ObstacleKind.SOURCE_FAILS,
+    ObstacleKind.OWNER_FAILED,
+}
+
 
 def trouble_metrics(view: StatusView) -> Iterator[Metric]:
     """Only for current data. An agent that is cut off would keep an alert firing, or keep it silent."""
     snapshot, now = view.snapshot, view.now
-    text = "Shards with each trouble, except those that a maintenance period explains."
+    text = "Shards with each trouble, except what a node's own trouble or its maintenance period explains."
     yield gauge("troubled_shards", text, count_shard_troubles(snapshot, view.statuses, now), "trouble")
     yield gauge("nodes_down", "Nodes that are down.", count_down_nodes(snapshot, now), "cause")
+    yield gauge("node_down", "1: the node is down, because its agent has no lease.", _down_nodes(snapshot), "node")
     yield gauge(
         "storage_hangs", "1: the node's storage hangs.", _nodes_with(snapshot, StorageProblemKind.HANGS), "node"
     )
@@ -41,6 +52,8 @@ def trouble_metrics(view: StatusView) -> Iterator[Metric]:
     found = Counter("blocked" if plan.id in blocked else plan.state for plan in snapshot.plans())
     states = PlanState.RUNNING, "blocked", PlanState.PAUSED, PlanState.ABORTING
     yield gauge("plans", "Plans that have started and not ended.", {str(s): found[s] for s in states}, "state")
+    text = "Blocked plans, except those that only wait for a node or a copy with a trouble of its own."
+    yield gauge("unexplained_blocked_plans", text, sum(map(_lacks_explanation, blocked.values())))
     text = "Shard groups that expired more than two hours ago, and are not deleted."
     yield gauge("overdue_groups", text, count_overdue_groups(snapshot, now))
     yield gauge("held", "1: plans, repair and retention wait after a restore.", snapshot.is_held)
@@ -61,6 +74,16 @@ def trouble_metrics(view: StatusView) -> Iterator[Metric]:
     yield gauge("blocked_hand_overs", text, count_blocked_hand_overs(snapshot))
 
 
+def _down_nodes(snapshot: Snapshot) -> dict[str, int]:
+    """Other nodes have no sample. Those in maintenance, which raise no alert, are included."""
+    down = [node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is False]
+    return {str(node_id): 1 for node_id in down if not snapshot.database_problem(node_id)}
+
+
+def _lacks_explanation(obstacles: list[Obstacle]) -> bool:
+    return any(obstacle.kind not in _OBSTACLES_WITH_AN_ALERT for obstacle in obstacles)
+
+
 def _nodes_with(snapshot: Snapshot, kind: StorageProblemKind) -> dict[str, int]:
     """Other nodes have no sample, because every agent would export one for each of them."""
     return {str(node.id): 1 for node in snapshot.nodes() if snapshot.storage_problem(node.id, kind)}
@@ -74,13 +97,14 @@ def _count_watermarks(snapshot: Snapshot) -> dict[str, int]:
 def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:
     """What is unknown has no sample."""
     member, kept = usage
+    shown = member if member and member.version else None  # A member that hides its status still names its alarms.
     text = "Revisions that etcd has not compacted."
     yield gauge("etcd_kept_revisions", text, len(kept) if kept else None)
     yield gauge("etcd_oldest_revision", "1: etcd was never compacted.", kept.start if kept else None)
     text = "Size of the database of the etcd member that the agent follows."
-    yield gauge("etcd_size_bytes", text, member.db_size if member else None)
-    yield gauge("etcd_quota_bytes", "Its quota; etcd reports it since 3.6.", member.quota if member else None)
-    yield gauge("etcd_alarms", "Its alarms, such as NOSPACE.", len(member.alarms) if member else None)
+    yield gauge("etcd_size_bytes", text, shown.db_size if shown else None)
+    yield gauge("etcd_quota_bytes", "Its quota; etcd reports it since 3.6.", shown.quota if shown else None)
+    yield gauge("etcd_alarms", "The alarms of etcd, such as NOSPACE.", len(member.alarms) if member else None)
 
 
 def shard_metrics(view: StatusView) -> Iterator[Metric]:

@@ -13,6 +13,9 @@ from etcdmeta.report.compaction import read_kept_revisions
 from etcdmeta.store import MemberStatus, MetaStore
 
 INTERVAL_SECONDS = 60.0
+"""For the kept revisions, which take about 20 reads."""
+STATUS_INTERVAL_SECONDS = 5.0
+"""The status has the alarms. Their alert must begin before those of their consequences would, and end with them."""
 SCRAPE_WAIT_SECONDS = 0.5
 _TIMEOUT_SECONDS = 20.0
 
@@ -25,21 +28,24 @@ class EtcdUsage(NamedTuple):
 
 
 class EtcdUsageProbe:
-    """Asks etcd at most once a minute, and only while somebody reads the metrics. Thread-safe."""
+    """Asks etcd only while somebody reads the metrics. Thread-safe."""
 
     def __init__(self) -> None:
         self._usage = EtcdUsage()
         self._asked_at = -math.inf
+        self._revisions_read_at = -math.inf
+        self._thread: threading.Thread | None = None
         self._lock = threading.Lock()
 
     def read(self, store: MetaStore) -> EtcdUsage:
         """The latest answer."""
         with self._lock:
-            if time.monotonic() - self._asked_at >= INTERVAL_SECONDS:
+            is_asking = self._thread is not None and self._thread.is_alive()
+            if not is_asking and time.monotonic() - self._asked_at >= STATUS_INTERVAL_SECONDS:
                 self._asked_at = time.monotonic()
-                thread = threading.Thread(target=self._ask, args=(store,), name="etcdmeta-usage", daemon=True)
-                thread.start()
-                thread.join(SCRAPE_WAIT_SECONDS)
+                self._thread = threading.Thread(target=self._ask, args=(store,), name="etcdmeta-usage", daemon=True)
+                self._thread.start()
+                self._thread.join(SCRAPE_WAIT_SECONDS)
         return self._usage
 
     def _ask(self, store: MetaStore) -> None:
@@ -48,4 +54,7 @@ class EtcdUsageProbe:
             # Only the member that the cache follows: one without a leader would answer too, and get the next commit.
             if endpoint := store.freshness().endpoint:
                 member = store.strategy.status(endpoint, deadline=deadline)
-        self._usage = EtcdUsage(member if member and member.version else None, read_kept_revisions(store, deadline))
+        self._usage = self._usage._replace(member=member)
+        if time.monotonic() - self._revisions_read_at >= INTERVAL_SECONDS:
+            self._revisions_read_at = time.monotonic()
+            self._usage = self._usage._replace(revisions=read_kept_revisions(store, deadline))

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -29,15 +30,33 @@ def promtool(*arguments):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def expect(job, minutes, fired, among):
+def expect(job, minutes, fired, among, *, state="firing"):
     """Exactly the alerts ``fired``, of those that match ``among``, fire at some time in the first minutes."""
-    ever = f'max_over_time(ALERTS{{job=~"{job}.*", alertstate="firing", alertname=~"{among}"}}[1d])'
+    ever = f'max_over_time(ALERTS{{job=~"{job}.*", alertstate=~"{state}", alertname=~"{among}"}}[1d])'
     samples = [{"labels": f'{{alertname="{alert}"}}', "value": 1} for alert in fired]
     return {"expr": f"group by (alertname) ({ever})", "eval_time": f"{minutes}m", "exp_samples": samples}
 
 
 def selector(name, labels):
     return name + "{" + ",".join(f'{key}="{value}"' for key, value in labels.items()) + "}"
+
+
+def parse(case, minutes, job):
+    """The series of "metric label=value: samples; …", with samples in promtool's notation.
+
+    A single number lasts all the time. The default labels are job=prod and instance=a; ``job`` goes before that name.
+    ``instance=a,b`` gives both agents the series.
+    """
+    series = {}
+    for part in case.split("; "):
+        head, samples = part.split(": ")
+        name, *pairs = head.split()
+        labels = {"job": "prod", "instance": "a"} | dict(pair.split("=") for pair in pairs)
+        for instance in labels["instance"].split(","):
+            place = {"job": job + labels["job"], "instance": instance}
+            key = selector("up" if name == "up" else f"etcdmeta_{name}", labels | place)
+            series[key] = f"{samples}x{minutes}" if re.fullmatch(r"-?\d+", samples) else samples
+    return series
 
 
 def evaluate(series, expectations):
@@ -58,7 +77,7 @@ def scrape(store, minutes_later=0):
 
 def assert_alerts(store, fired, *, among=".*", minutes=35):
     """What fires if the cluster stays as it is now."""
-    series = {}
+    series = {selector("up", {"job": "prod", "instance": "a"}): f"1x{minutes}"}
     for name, labels, value, *_ in scrape(store, minutes):
         if name in RULES:
             step = 60 if name == "etcdmeta_cache_age_seconds" and store.freshness().state != "live" else 0

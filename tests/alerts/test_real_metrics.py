@@ -8,13 +8,18 @@ from prometheus_client.parser import text_string_to_metric_families
 from etcdmeta import MetaStore, admin
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.certificate_expiry import find_expiries
+from etcdmeta.agent.metrics import AgentMetrics
+from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.report import compaction
 from tests.agent import certs
 from tests.agent.disks import BLOCK, SIZE, Disk
 from tests.agent.http_client import ask
+from tests.alerts.full_etcd import QUOTA_BYTES, fill_etcd, free_etcd
 from tests.alerts.promtool import RULES, RULES_FILE, assert_alerts, scrape
+from tests.reference.guide import start_etcd
+from tests.store.worlds import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +40,7 @@ def test_series_do_not_grow_with_shards_and_old_data_counts_no_troubles(etcd_sto
         (shard,) = store.create_shard_group(f"db{number}", "autogen", at=number * DAY).shards
         store.fail_owner(shard.id, node, f"error {number}", force=True)
     assert len(scrape(store)) == before
-    assert_alerts(store, ["EtcdmetaShardsUnavailable", "EtcdmetaCopyFailed"])
+    assert_alerts(store, ["EtcdmetaShardsUnavailable"])
     monkeypatch.setattr("etcdmeta.agent.metrics.MAX_CACHE_AGE_SECONDS", -1)
     assert not {"troubled_shards", "nodes_down", "held", "plans"} & set(values(store))
 
@@ -69,8 +74,9 @@ def test_overdue_retention_and_read_only(etcd_store):
     etcd_store.create_shard_group("db", "autogen", at=time.time_ns() - 9 * HOUR)
     assert values(etcd_store)["overdue_groups"] == 0
     etcd_store.alter_policy("db", "autogen", duration="2h")
+    assert_alerts(etcd_store, ["EtcdmetaRetentionOverdue"], minutes=61)
     etcd_store.set_read_only(True)
-    assert_alerts(etcd_store, ["EtcdmetaRetentionOverdue", "EtcdmetaReadOnly"], minutes=61)
+    assert_alerts(etcd_store, ["EtcdmetaReadOnly"], minutes=61)
 
 
 def test_restore_hold_and_kept_files(etcd_cluster_factory, tmp_path):
@@ -82,12 +88,31 @@ def test_restore_hold_and_kept_files(etcd_cluster_factory, tmp_path):
         etcd.restore(tmp_path / "etcd.db")
         store.wait_for(lambda snapshot: snapshot.has_unaccepted_restore)
         assert "epoch_generation" not in values(store)
-        assert_alerts(store, ["EtcdmetaClusterRestored"], among="EtcdmetaCluster.*", minutes=1)
+        assert_alerts(store, ["EtcdmetaClusterRestored"])
         store.accept_restore()
         store.wait_live()
         assert values(store)["kept_files_unknown_nodes"] == 1
         store.execute(ReportFiles(node_id=1, epoch=store.latest().cluster.epoch, shards=(7,), kept=(7,)))
-        assert_alerts(store, ["EtcdmetaClusterHeld", "EtcdmetaFilesKept"], minutes=61)
+        assert values(store)["kept_files"] == 1
+        assert_alerts(store, ["EtcdmetaClusterHeld"], minutes=61)
+
+
+@pytest.mark.long
+def test_a_user_that_is_not_root_sees_the_alarm_begin_and_end(etcd_cluster_factory, tmp_path, monkeypatch):
+    monkeypatch.setattr("etcdmeta.agent.etcd_usage.STATUS_INTERVAL_SECONDS", 0)
+    secured = start_etcd(tmp_path, etcd_cluster_factory, quota_bytes=QUOTA_BYTES)
+    with secured.open_store() as store:
+        metrics = AgentMetrics(AgentInfo(store=store))
+
+        def read(name):
+            return metrics.registry.get_sample_value(f"etcdmeta_etcd_{name}")
+
+        wait_until(lambda: read("alarms") == 0, "the agent has asked etcd")
+        assert read("size_bytes") != 0, "a size that etcd hides is unknown"
+        fill_etcd(secured.etcd)
+        wait_until(lambda: read("alarms") == 1, "the agent sees the alarm")
+        free_etcd(secured.etcd)
+        wait_until(lambda: read("alarms") == 0, "the agent sees its end")
 
 
 def test_etcd_that_is_not_compacted(etcd_cluster_factory, monkeypatch):

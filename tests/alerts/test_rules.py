@@ -3,9 +3,13 @@
 import json
 import re
 
-from etcdmeta.report import compaction
-from tests.alerts.promtool import ALERTS, RULES, RULES_FILE, evaluate, expect, promtool, selector
+import yaml
 
+from etcdmeta.report import compaction
+from tests.alerts.promtool import ALERTS, RULES, RULES_FILE, evaluate, expect, parse, promtool
+
+DASHBOARD = json.loads(RULES_FILE.with_name("grafana-dashboard.json").read_text())
+QUERIES = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
 DAY = 86400
 IN_MAINTENANCE = "node_id: 2; maintenance_end_timestamp_seconds instance=b node=2: 9999"
 OTHER_IN_MAINTENANCE = IN_MAINTENANCE.replace("node=2", "node=3")
@@ -15,7 +19,9 @@ SLOW = "command_seconds_bucket outcome=done le=1: 0+{}x30; " + "; ".join(
 LEADER = "epoch_generation instance=b epoch=1: 1000+60x30"
 EXPIRY = "certificate_expiry_timestamp_seconds setting=cert"
 DISK = "disk_size_bytes node=2: 10000; disk_used_bytes node=2"
-GONE = "up: 1 1 0x30; node_id: 2 2 stale"
+GONE = "up: 1 1 0x30; node_id: 2 2 stale; up instance=b: 1"
+ETCD_IS_WELL = "cache_age_seconds instance=b: 1"
+NO_LEADER = "service_leads: 0; service_has_leader: 0"
 
 
 def lasting(series, minutes, *quiet):
@@ -32,16 +38,22 @@ def unless_in_maintenance(minutes, fires, *quiet):
     return minutes, [f"{fires}; {OTHER_IN_MAINTENANCE}"], [f"{fires}; {IN_MAINTENANCE}", *quiet]
 
 
-# Alert: minutes, cases that fire, cases that must not. A case is "metric label=value: samples; …", with samples in
-# promtool's notation. A single number lasts all the time. The default labels are job=prod and instance=a.
+# Alert: minutes, cases that fire, cases that must not. `parse` explains their notation.
 CASES = {
-    "StaleData": unless_in_maintenance(5, "cache_age_seconds: 0+60x5", "cache_age_seconds: 0 70 0x5"),
+    "NoMetrics": (
+        5,
+        ["up: 1 0x5; node_id: 1 stale"],
+        ["up: 1 0 1x4; node_id: 1 stale 1x4", "up: 0; up instance=b: 1; node_id instance=b: 1", "up: 0"],
+    ),
+    "StaleData": unless_in_maintenance(
+        5, f"cache_age_seconds: 0+60x5; {ETCD_IS_WELL}", f"cache_age_seconds: 0 70 0x5; {ETCD_IS_WELL}"
+    ),
     "NotServing": unless_in_maintenance(5, "state state=cold: 1", "state state=syncing: 1 0x5; state state=live: 1"),
     "ThroughPeer": unless_in_maintenance(16, "source source=agent: 1", "source source=etcd: 1"),
     "Problem": (
         6,
-        ["problem reason=UNAVAILABLE: 1", f"problem reason=SCHEMA_TOO_NEW: 1; {IN_MAINTENANCE}"],
-        ["problem reason=UNAVAILABLE: 1 1 stale", f"problem reason=UNAVAILABLE: 1; {IN_MAINTENANCE}"],
+        ["problem reason=UNAUTHENTICATED: 1", f"problem reason=SCHEMA_TOO_NEW: 1; {IN_MAINTENANCE}"],
+        ["problem reason=UNAUTHENTICATED: 1 1 stale", "problem reason=UNAVAILABLE: 1"],
     ),
     "NodeDown": (
         3,
@@ -76,15 +88,35 @@ CASES = {
     "EpochsDiffer": unless_in_maintenance(
         6, f"{LEADER}; epoch_generation epoch=2: 5", f"{LEADER}; epoch_generation epoch=2: 5 5 stale"
     ),
-    "ServiceNotRun": (6, ["service_leads: 0"], ["service_leads: 0; service_leads instance=b: 1"]),
-    "ServiceFails": (10, ["service_failures_total: 0+1x10"], ["service_failures_total: 9x4 10x5"]),
+    "ServiceNotRun": (
+        6,
+        [
+            f"{NO_LEADER}; live: 1; nodes liveness=live: 2",
+            f"{NO_LEADER}; {ETCD_IS_WELL}; service_has_leader instance=c: 1; cache_age_seconds instance=c: 99",
+            "service_leads: 0; live: 1; nodes liveness=live: 1",  # an older agent
+        ],
+        [
+            "service_leads: 0; service_leads instance=b: 1",
+            "service_leads: 0; service_has_leader: 1",  # Prometheus does not read the leader
+            "service_leads: 0; live: 1; nodes liveness=live: 2",  # the same with an older agent
+        ],
+    ),
+    "ServiceFails": (
+        10,
+        ["service_failing: 5+6x10", "service_failures_total: 0+1x10"],
+        [
+            "service_failing: 4",
+            "service_failing: 0; service_failures_total: 0+6x10",
+            "service_failures_total: 9x4 19x5",
+        ],
+    ),
     "ServiceWaits": lasting("service_waiting", 60),
     "AgentDown": (
         15,
         [
             f"{GONE}; maintenance_end_timestamp_seconds instance=b node=3: 9999",
             f"{GONE}; maintenance_end_timestamp_seconds instance=b node=2: 600x9 stale",
-            "up: 0; node_id instance=b: 1",
+            "up: 0; up instance=b: 1; node_id instance=b: 1",
         ],
         [f"{GONE}; maintenance_end_timestamp_seconds instance=b node=2: 9999", "up job=web: 0; node_id: 1"],
     ),
@@ -130,7 +162,11 @@ CASES = {
     ),
     "CopiesDiffer": lasting("verification_problems cause=withheld-rows", 15, "verification_problems cause=other: 1"),
     "HandOverBlocked": lasting("blocked_hand_overs", 60, "blocked_hand_overs: 1; nodes_down cause=agent: 1"),
-    "PlanBlocked": lasting("plans state=blocked", 10, "plans state=running: 1"),
+    "PlanBlocked": (
+        11,
+        ["unexplained_blocked_plans: 1", "plans state=blocked: 1"],
+        ["unexplained_blocked_plans: 1x9 0x2", "plans state=running: 1"],
+    ),
     "RetentionOverdue": lasting("overdue_groups", 60, "overdue_groups: 9; held: 1"),
     "ClusterRestored": (
         1,
@@ -161,17 +197,6 @@ CASES = {
     ),
     "EtcdAlarm": (1, ["etcd_alarms: 1"], ["etcd_alarms: 0"]),
 }
-
-
-def parse(case, minutes, job):
-    series = {}
-    for part in case.split("; "):
-        head, samples = part.split(": ")
-        name, *pairs = head.split()
-        labels = {"job": "prod", "instance": "a"} | dict(pair.split("=") for pair in pairs)
-        key = selector("up" if name == "up" else f"etcdmeta_{name}", labels | {"job": job + labels["job"]})
-        series[key] = f"{samples}x{minutes}" if re.fullmatch(r"-?\d+", samples) else samples
-    return series
 
 
 def test_each_alert_has_both_kinds_of_cases_and_is_documented():
@@ -207,9 +232,42 @@ def test_a_disk_has_one_alert_however_many_agents_report_it():
     evaluate(series, expectations)
 
 
+def test_a_cluster_that_was_never_read_has_one_alert():
+    own = 'prometheus_sd_discovered_targets{job="prometheus", name="scrape", config="%s"}'
+    healthy = parse("up: 1; node_id: 1", 5, "etcdmeta-") | {own % "etcdmeta-prod": "1x5"}
+    static_targets = parse("up job=test instance=a,b: 0", 5, "etcdmeta-")
+    no_target = {own % "etcdmeta-test": "0x5", own % "web": "0x5"}
+    for series, labels in [
+        (healthy | static_targets, ['{job="etcdmeta-test"}']),
+        (healthy | no_target, ['{job="etcdmeta-test"}']),
+        (no_target, ['{job="etcdmeta-test"}']),
+        (parse("up job=web: 1", 5, ""), ["{}"]),  # Prometheus does not read its own metrics
+        (parse("up: 1; node_id: 1", 5, ""), []),  # the job has another name
+    ]:
+        samples = [{"labels": job, "value": 1} for job in labels]
+        alerts = {"expr": "count by (job) (ALERTS)", "eval_time": "5m", "exp_samples": samples}
+        firing = alerts | {"expr": 'count by (job) (ALERTS{alertname="EtcdmetaNoMetrics", alertstate="firing"})'}
+        evaluate(series, [alerts, firing])
+
+
+def test_no_summary_shows_an_estimate_with_its_fractions():
+    for rule in yaml.safe_load(RULES)["groups"][0]["rules"]:
+        if "increase(" in rule["expr"] and "$value" in str(rule.get("annotations")):
+            assert rule["expr"].startswith("round("), rule["alert"]
+
+
+def test_each_query_of_the_dashboard_is_about_one_cluster():
+    variables = {variable["name"]: variable for variable in DASHBOARD["templating"]["list"]}
+    assert not variables["job"].get("multi")
+    assert not variables["job"].get("includeAll")
+    for query in (*QUERIES, variables["instance"]["query"]):
+        selectors = re.findall(r"\b(?:etcdmeta|process)_\w+(\{[^}]*)?", query)
+        assert selectors, query
+        assert all('job="$job"' in labels for labels in selectors), query
+
+
 def test_rules_and_panels_are_valid_and_keep_epochs_apart(tmp_path):
-    panels = json.loads(RULES_FILE.with_name("grafana-dashboard.json").read_text())["panels"]
-    queries = [target["expr"].replace("$__rate_interval", "5m") for panel in panels for target in panel["targets"]]
+    queries = [query.replace("$__rate_interval", "5m") for query in QUERIES]
     assert "etcdmeta_generation" not in RULES + "".join(queries)
     rules = [{"record": f"query:n{number}", "expr": query} for number, query in enumerate(queries)]
     (tmp_path / "panels.yml").write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
