@@ -9,7 +9,7 @@ another owner. `Copying` follows the metadata and calls the database's own code 
                 await job.report(done, total)
         ...
 
-    Copying(store, node_id, MyTransfer(), gate=gate, fence=AgentFence(store, node_id, "127.0.0.1:9188")).start()
+    Copying(store, node_id, MyTransfer(), gate=gate, fence=AgentFence(store, node_id, "127.0.0.1:8188")).start()
 """
 
 from __future__ import annotations
