@@ -5,7 +5,11 @@ etcd deletes the liveness key of a dead node, and keeps no time for that. Only a
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import chain
+
 from etcdmeta.commands.node import RecordDowntime, is_downtime_outdated
+from etcdmeta.model.entities import Node
 from etcdmeta.services.base import ClusterService, PassContext
 
 
@@ -16,13 +20,32 @@ class DowntimeService(ClusterService):
 
     def __init__(self, *, interval: float = 5.0) -> None:
         self.interval = interval
+        self._known: dict[int, Node] = {}
+        """The nodes after the last pass. A returning node resets its own time, so no commit of this service tells."""
+        self._lock_revision = 0
 
     def run(self, context: PassContext) -> str:
         snapshot = context.store.latest()
         if snapshot.cluster is None or snapshot.cluster.read_only:
             return ""
-        return "; ".join(
-            context.store.execute(RecordDowntime(node_id=node.id), fence=context.require_fence()).summary
-            for node in snapshot.nodes()
-            if is_downtime_outdated(snapshot, node, context.clock.now())
-        )
+        lock_revision = context.require_fence().create_revision
+        if lock_revision != self._lock_revision:  # what happened under another leader is not news
+            self._known, self._lock_revision = {node.id: node for node in snapshot.nodes()}, lock_revision
+        for node in snapshot.nodes():
+            if is_downtime_outdated(snapshot, node, context.clock.now()):
+                context.store.execute(RecordDowntime(node_id=node.id), fence=context.require_fence())
+        before = {node.id: node for node in snapshot.nodes()} | self._known
+        self._known = {node.id: node for node in context.store.latest().nodes()}
+        changes = (_describe_change(before.get(node.id, node), node) for node in self._known.values())
+        return "; ".join(chain.from_iterable(changes))
+
+
+def _describe_change(before: Node, after: Node) -> Iterator[str]:
+    """Describes events, not states: `agent status` still shows them when the state has changed again."""
+    name = f"node {after.id} ({after.host})"
+    if after.down_since and not before.down_since:
+        yield f"{name} went down"
+    if before.down_since and not after.down_since:
+        yield f"{name} came back"
+    if before.copies_failed_at and not after.copies_failed_at:
+        yield f"stopped avoiding {name} for new shards"

@@ -82,9 +82,7 @@ class RetentionService(ClusterService):
             marked += count
         left = len(unusual) - len(allowed)
         if left and not context.stopping.is_set():
-            note = ServiceNote(
-                cap_reached_message(left, cap), left, lambda: not any(expired_groups(context.store.latest(), now))
-            )
+            note = ServiceNote(cap_reached_message(left, cap), left, lambda: _count_expired(context, now) < left)
             context.notes.append(note)
             log.warning("%s", note.text)
         return marked
@@ -116,6 +114,10 @@ def _mark_groups(context: PassContext, group_ids: Sequence[int], now: int) -> It
             yield len(outcome.result["group_ids"])
             if not outcome.more:
                 break
+
+
+def _count_expired(context: PassContext, now: int) -> int:
+    return sum(1 for _ in expired_groups(context.store.latest(), now))
 
 
 def cap_reached_message(left: int, cap: int) -> str:

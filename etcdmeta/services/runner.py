@@ -13,6 +13,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import EtcdMetaError, Fenced, NoSpace, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
@@ -155,16 +156,20 @@ class ServiceRunner:
             worker.lock.release()
 
     def _wait(self, worker: _Worker, seconds: float) -> None:
-        """Wait for the next pass. End early if the status has become wrong, or it would be shown for up to an hour."""
+        """Wait for the next pass. End early if etcd is back or the status has become wrong."""
         status, end = worker.status, time.monotonic() + seconds
-        while (left := end - time.monotonic()) > 0 and not self._stopping.wait(min(left, self._ttl / 2)):
+        awaits_connection = status.waits_for_etcd and not self._is_connected()
+        step = _RETURN_CHECK_SECONDS if awaits_connection else self._ttl / 2
+        while (left := end - time.monotonic()) > 0 and not self._stopping.wait(min(left, step)):
             if status.leads and worker.lock.fence() is None:
                 return
-            try:
-                if any(note.is_outdated and note.is_outdated() for note in status.notes):
-                    return
-            except EtcdMetaError as error:
-                log.info("service %s: cannot check its notes: %s", worker.service.name, error.message)
+            if awaits_connection and self._is_connected():
+                return
+            if not awaits_connection and _current_notes(status) != status.notes:
+                return
+
+    def _is_connected(self) -> bool:
+        return self._store.freshness().state is FollowerState.LIVE
 
     def _try_pass(self, worker: _Worker) -> float:
         """Make a pass if this process is or becomes the leader. Returns the seconds until the next call."""
@@ -233,7 +238,7 @@ class ServiceRunner:
         worker.failed_tries += 1
         worker.timed_out_passes = worker.timed_out_passes + 1 if has_begun and points_to_etcd(error) else 0
         waits_for_etcd = self._is_caused_by_etcd(worker, error)
-        status.notes = _current_notes(status.notes)
+        status.notes = _current_notes(status)
         if status.last_error is None or type(status.last_error) is not type(error):
             log.warning("service %s: %s", service.name, error.message)
         status.last_error, status.problem, status.problem_at = error, error.message, self._clock.now()
@@ -253,12 +258,13 @@ class ServiceRunner:
         return not is_etcd_well(self._store)
 
 
-def _current_notes(notes: Sequence[ServiceNote]) -> tuple[ServiceNote, ...]:
+def _current_notes(status: ServiceStatus) -> tuple[ServiceNote, ...]:
     """The notes without those whose cause has ended. If that cannot be checked, they all stay."""
     try:
-        return tuple(note for note in notes if not (note.is_outdated and note.is_outdated()))
-    except EtcdMetaError:
-        return tuple(notes)
+        return tuple(note for note in status.notes if not (note.is_outdated and note.is_outdated()))
+    except EtcdMetaError as error:
+        log.info("service %s: cannot check its notes: %s", status.name, error.message)
+        return status.notes
 
 
 def _current_status(worker: _Worker) -> ServiceStatus:

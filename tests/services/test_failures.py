@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import EtcdMetaError, Unavailable
 from etcdmeta.services import runner as runner_module
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
@@ -158,6 +159,17 @@ def test_a_note_ends_with_its_cause_although_passes_fail(service: ScriptedServic
     assert service.after(lambda context: context.notes.append(ServiceNote("look", 1, is_over.is_set))).notes
     is_over.set()
     assert service.after(fail_with(errors.NodesRequired("no node"))).notes == ()
+
+
+def test_the_next_try_follows_the_return_of_etcd(
+    store: MetaStore, service: ScriptedService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    live = store.freshness()
+    states = iter([FollowerState.STALE] * 2)
+    monkeypatch.setattr(runner_module, "backoff_delay", lambda *_, **__: 3600.0)
+    monkeypatch.setattr(store, "freshness", lambda: replace(live, state=next(states, FollowerState.LIVE)))
+    assert service.after(fail_with(Unavailable("away"))).waits_for_etcd
+    assert not service.after(succeed).waits_for_etcd
 
 
 def test_a_defect_is_the_problem_of_the_service(service: ScriptedService) -> None:

@@ -63,6 +63,17 @@ def test_cap(local: World, new_context: PassContexts) -> None:
     assert len(deleted_groups(store)) == 20
 
 
+def test_note_is_outdated_when_fewer_groups_are_left(local: World, new_context: PassContexts) -> None:
+    store = local.open(clock=WrongClock())
+    create_groups(store, 40)
+    context = new_context(store, "retention")
+    RetentionService().run(context)
+    (note,) = context.notes
+    assert not note.is_outdated()
+    store.alter_policy("d", "autogen", duration="20h")
+    assert note.is_outdated()
+
+
 def test_early_pass_does_not_get_around_the_cap(local: World, new_context: PassContexts) -> None:
     """The runner repeats a pass within seconds if it failed, or if the leader lock was lost."""
     store = local.open(clock=WrongClock())

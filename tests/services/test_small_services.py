@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.commands.shard import BeginCopy
 from etcdmeta.model.durations import DAY
 from etcdmeta.records import keys
@@ -28,11 +29,30 @@ def test_downtime(local: World, new_context: PassContexts) -> None:
     assert service.run(context) == ""  # a node without an agent is not down
     report_live(local, store, 1)
     delete_liveness(local, store, 1)
-    assert service.run(context) == "node 1 (n1:1) is down"
+    assert service.run(context) == "node 1 (n1:1) went down"
     clock.by = 1
     assert (service.run(context), store.snapshot().node(1).down_since) == ("", NOW)
     report_live(local, store, 1)
-    assert (service.run(context), store.snapshot().node(1).down_since) == ("node 1 (n1:1) is live again", 0)
+    assert (service.run(context), store.snapshot().node(1).down_since) == ("node 1 (n1:1) came back", 0)
+
+
+@pytest.mark.parametrize("has_led_meanwhile", [True, False])
+def test_downtime_reports_a_node_that_has_recorded_its_own_return(
+    local: World, new_context: PassContexts, has_led_meanwhile: bool
+) -> None:
+    store = local.open(clock=WrongClock())
+    store.add_node("n1:1")
+    report_live(local, store, 1)
+    delete_liveness(local, store, 1)
+    service, context = DowntimeService(), new_context(store, "downtime")
+    assert service.run(context) == "node 1 (n1:1) went down"
+    report_live(local, store, 1)
+    store.execute(RecordDowntime(node_id=1))
+    if not has_led_meanwhile:
+        new_context.release()
+        context = new_context(store, "downtime")
+    assert service.run(context) == ("node 1 (n1:1) came back" if has_led_meanwhile else "")
+    assert service.run(context) == ""
 
 
 def test_precreation(local: World, new_context: PassContexts) -> None:
@@ -80,6 +100,24 @@ def test_ledger_with_unreadable_entries(
     assert (status.failures, status.last_error) == (0, None)
     assert [note.things for note in status.notes] == [2]
     assert status.notes[0].text.startswith(f"2 ledger entries, such as {key}, are unreadable")
+
+
+@pytest.mark.parametrize("key", [b"ledger/strange", b"ledger/\xff\\n\n"])
+def test_note_ends_when_the_ledger_entry_is_deleted(
+    local: World, new_context: PassContexts, monkeypatch: pytest.MonkeyPatch, key: bytes
+) -> None:
+    monkeypatch.setattr(ledger, "MIN_KEPT_ENTRIES", 1)
+    store = local.open(clock=WrongClock())
+    store.init_cluster()
+    local.commit(Put(key, b"\xff"))
+    for name in "ab":
+        store.create_database(name)
+    context = new_context(store, "ledger")
+    LedgerService().run(context)
+    (note,) = context.notes
+    assert not note.is_outdated()
+    local.commit(Delete(local.keyspace.absolute(key)))
+    assert note.is_outdated()
 
 
 def test_stuck_copy(local: World, new_context: PassContexts, caplog: pytest.LogCaptureFixture) -> None:
