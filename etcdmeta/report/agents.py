@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from textwrap import shorten
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 
@@ -80,6 +81,9 @@ class ServiceItem(Item):
     - ``did``: result of the last run that changed something; ``didAt`` is null while that run is in progress.
     - ``problem``: why the last failed run failed. ``failing``: whether that was the latest run.
     - ``notes``: what the latest run left for people to decide.
+    - ``waitsForEtcd``: whether the latest run, or the election, failed because etcd is away or full.
+    - ``failuresInARow``: failed runs since the last success, except those that etcd or a cluster that refuses all
+      changes explains; 0 unless this agent is the leader. This and ``waitsForEtcd`` are null for older agents.
     """
 
     name: str
@@ -97,6 +101,8 @@ class ServiceItem(Item):
     problem_at: OptionalTime
     failing: bool
     notes: ListOf[ServiceNoteItem]
+    waits_for_etcd: bool | None = None
+    failures_in_a_row: int | None = None
 
 
 class ServiceNoteItem(Item):
@@ -115,15 +121,21 @@ def find_dead_agents(snapshot: Snapshot) -> list[AgentItem]:
     for node in snapshot.nodes():
         if snapshot.is_live(node.id) is False and snapshot.liveness(node.id) is None:
             since = f" (down since {format_time_to_second(node.down_since)})" if node.down_since else ""
-            problem = f"start the agent of {node.host}{since}"
+            problem = f"start the agent of {node.host}, or read its log if it runs{since}"
             items.append(
                 AgentItem(address="", answers=False, node_id=node.id, host=node.host, state="down", problem=problem)
             )
     return items
 
 
-def make_agent_listing(items: list[AgentItem], cluster_id: int | None = None) -> Listing[AgentItem]:
-    """``cluster_id``: the cluster whose nodes reported these agents; None if the addresses were given by the caller."""
+def make_agent_listing(
+    items: list[AgentItem], cluster_id: int | None = None, *, hide_outage: bool = False
+) -> Listing[AgentItem]:
+    """Return the table of the agents, with warnings about them and their services.
+
+    - ``cluster_id``: the cluster whose nodes reported these agents; None if the addresses were given by the caller.
+    - ``hide_outage``: the caller has said why etcd is away, so the table does not repeat that for each agent.
+    """
     clusters = group_by_cluster(items)
     labels = {agent.address: label for label in clusters for agent in clusters[label]} if len(clusters) > 1 else {}
     cluster: list[Column[AgentItem]] = [Column("CLUSTER", lambda item: labels.get(item.address, "-"))] if labels else []
@@ -140,7 +152,7 @@ def make_agent_listing(items: list[AgentItem], cluster_id: int | None = None) ->
             Column("SOURCE", _format_source, drop_priority=2, instead=Column("SOURCE", lambda item: item.source)),
             Column("STREAMS", lambda item: item.streams, right=True, drop_priority=3),
             Column("VERSION", lambda item: item.version),
-            problem_column(_format_agent_problem),
+            problem_column(lambda item: "" if hide_outage and _lacks_only_etcd(item) else _format_agent_problem(item)),
             Column("HOST", lambda item: item.host, wide=True),
             Column("REVISION", lambda item: item.revision, right=True, wide=True),
             Column("REQUESTS", lambda item: item.requests, right=True, wide=True),
@@ -156,6 +168,12 @@ def make_agent_listing(items: list[AgentItem], cluster_id: int | None = None) ->
             *find_service_warnings(items),
         ],
     )
+
+
+def _lacks_only_etcd(item: AgentItem) -> bool:
+    """False for an agent whose services fail for another reason, such as a wrong password."""
+    has_other_trouble = any(service.failing and service.waits_for_etcd is False for service in item.services)
+    return item.state == "stale" and not has_other_trouble
 
 
 def _format_state(item: AgentItem) -> str:
@@ -176,7 +194,7 @@ def _format_source(item: AgentItem) -> str:
     return f"{item.source} {item.source_address}" if item.source_address else str(item.source)
 
 
-# same name.
+# --- Agents of several clusters. Two clusters can have the same name.
 
 _MAX_ADDRESSES_SHOWN = 3
 
@@ -233,11 +251,23 @@ def _format_addresses(agents: Sequence[AgentItem]) -> str:
     return list_some([agent.address for agent in agents], _MAX_ADDRESSES_SHOWN)
 
 
+class ServiceTrouble(NamedTuple):
+    """Why a service does not work at one agent. ``reason`` is "" if there is nothing to add to the agent's problem."""
+
+    agent: str
+    waits_for_etcd: bool
+    reason: str = ""
+    failed_at: int = 0
+
+
 class ServiceRow(NamedTuple):
     """A service of one cluster.
 
-    ``cluster``: label of the cluster, "" if there is only one. ``leader``: the node or agent that runs the service, ""
-    if there is none. ``report``: what the leader says about the service; None if it did not answer.
+    - ``cluster``: label of the cluster, "" if there is only one.
+    - ``leader``: the node or agent that runs the service, "" if none is known.
+    - ``report``: what the leader says about the service; None if it did not answer.
+    - ``troubles``: that of the leader; without a leader, those of the agents that may run the service.
+    - ``is_leader_unknown``: none of these agents can ask etcd who the leader is.
     """
 
     cluster: str
@@ -245,6 +275,8 @@ class ServiceRow(NamedTuple):
     leader: str
     since: int | None
     report: ServiceItem | None
+    troubles: tuple[ServiceTrouble, ...] = ()
+    is_leader_unknown: bool = False
 
 
 def make_service_rows(agents: Sequence[AgentItem]) -> list[ServiceRow]:
@@ -259,21 +291,46 @@ def make_service_rows(agents: Sequence[AgentItem]) -> list[ServiceRow]:
 
 
 def _make_service_row(cluster: str, name: str, agents: Sequence[AgentItem]) -> ServiceRow:
-    """If the leader does not answer, use what the other agents saw last."""
-    last_seen: tuple[int, str] = (0, "")
-    for agent in agents:
-        for service in agent.services:
-            if service.name != name:
-                continue
-            if service.leads:
-                leader = agent.address if agent.node_id is None else f"n{agent.node_id}"
-                return ServiceRow(cluster, name, leader, service.since, service)
-            last_seen = max(last_seen, (service.since or 0, service.leader or ""))
-    since, leader = last_seen
-    shown = _leader_name(leader, agents)
-    if leader and not shown:  # the time is that of its election, not of the loss
+    """If the leader does not answer, use what the other agents see. One in trouble has only an outdated view."""
+    views = [(agent, service) for agent in agents for service in agent.services if service.name == name]
+    troubles, seen = [], [(0, "")]
+    for agent, service in views:
+        trouble = _find_trouble(agent, service)
+        if service.leads:
+            return ServiceRow(cluster, name, _name_agent(agent), service.since, service, (trouble,) if trouble else ())
+        if trouble:
+            troubles.append(trouble)
+        else:
+            seen.append((service.since or 0, service.leader or ""))
+    since, leader = max(seen)
+    if shown := _leader_name(leader, agents):
+        return ServiceRow(cluster, name, shown, since or None, None)
+    if leader:  # the time is that of its election, not of the loss
         since = 0
-    return ServiceRow(cluster, name, shown, since or None, None)
+    # A full etcd still tells an agent that there is no leader.
+    is_unknown = len(troubles) == len(views) and all(agent.source != "etcd" for agent, _ in views)
+    return ServiceRow(cluster, name, "", since or None, None, tuple(troubles), is_unknown)
+
+
+def _find_trouble(agent: AgentItem, service: ServiceItem) -> ServiceTrouble | None:
+    if not service.failing:
+        # An agent notices that etcd is gone before its next attempt to become the leader has timed out.
+        is_cut_off = not service.leads and not agent.live
+        return ServiceTrouble(_name_agent(agent), waits_for_etcd=True) if is_cut_off else None
+    waits_for_etcd = service.waits_for_etcd
+    if waits_for_etcd is None:  # an older agent does not say it
+        waits_for_etcd = agent.source != "etcd"
+    if waits_for_etcd and agent.problem:
+        return ServiceTrouble(_name_agent(agent), waits_for_etcd)
+    failed_at = service.problem_at or 0
+    is_earlier_problem = not service.leads and failed_at < (service.pass_began or 0)
+    if service.problem is None or is_earlier_problem:  # an older agent records nothing if a defect ends the service
+        return ServiceTrouble(_name_agent(agent), waits_for_etcd=False, reason="see the agent's log")
+    return ServiceTrouble(_name_agent(agent), waits_for_etcd, service.problem, failed_at)
+
+
+def _name_agent(agent: AgentItem) -> str:
+    return agent.address if agent.node_id is None else f"n{agent.node_id}"
 
 
 def _leader_name(leader: str, agents: Sequence[AgentItem]) -> str:
@@ -288,14 +345,51 @@ def _leader_name(leader: str, agents: Sequence[AgentItem]) -> str:
 
 
 def find_service_warnings(agents: Sequence[AgentItem]) -> list[str]:
-    """Return warnings about services that have no leader, that fail, or that need a decision."""
+    """Return warnings about services that wait for etcd, have no leader, fail, or need a decision.
+
+    Services with the same trouble share one warning.
+    """
     warnings = []
-    for row in make_service_rows(agents):
-        prefix = f"cluster {row.cluster}: " if row.cluster else ""
-        if not row.leader:
-            warnings.append(f"{prefix}no agent runs the service {row.name}")
-        if report := row.report:
-            problems = [report.problem] if report.failing and report.problem else []
-            problems += [note.text for note in report.notes]
-            warnings += [f"{prefix}service {row.name}: {problem}" for problem in problems]
+    for cluster, group in groupby(make_service_rows(agents), lambda row: row.cluster):
+        rows = list(group)
+        waiting = [row for row in rows if _waits_for_etcd(row)]
+        others = [row for row in rows if not _waits_for_etcd(row)]
+        texts = [_describe_waiting(waiting)] if waiting else []
+        if unattended := [row for row in others if not row.leader]:
+            texts.append(f"no agent runs {_name_services(unattended)}")
+        texts += _describe_failures(others)
+        texts += [f"service {row.name}: {note.text}" for row in rows if row.report for note in row.report.notes]
+        warnings += [f"cluster {cluster}: {text}" if cluster else text for text in texts]
     return warnings
+
+
+def _waits_for_etcd(row: ServiceRow) -> bool:
+    return any(trouble.waits_for_etcd for trouble in row.troubles)
+
+
+def _describe_waiting(rows: Sequence[ServiceRow]) -> str:
+    troubles = [trouble for row in rows for trouble in row.troubles if trouble.waits_for_etcd]
+    agents = list_some(list(dict.fromkeys(trouble.agent for trouble in troubles)), _MAX_ADDRESSES_SHOWN)
+    text = f"{_name_services(rows)} {'waits' if len(rows) == 1 else 'wait'} for etcd on {agents}"
+    latest = max((trouble for trouble in troubles if trouble.reason), key=lambda found: found.failed_at, default=None)
+    if latest is None:
+        return text
+    return f"{text}; the last try failed at {format_time_to_second(latest.failed_at)}: {latest.reason}"
+
+
+def _describe_failures(rows: Sequence[ServiceRow]) -> list[str]:
+    """One text for each agent and reason. If all agents fail to become the leader, the first one stands for them."""
+    alike: dict[tuple[str, str], list[ServiceRow]] = {}
+    for row in rows:
+        if row.troubles:
+            alike.setdefault((row.troubles[0].agent, row.troubles[0].reason), []).append(row)
+    texts = []
+    for (agent, reason), failed in alike.items():
+        latest = max(row.troubles[0].failed_at for row in failed)
+        when = f" at {format_time_to_second(latest)}" if latest else ""
+        texts.append(f"{_name_services(failed)} failed on {agent}{when}: {reason}")
+    return texts
+
+
+def _name_services(rows: Sequence[ServiceRow]) -> str:
+    return f"the service{'' if len(rows) == 1 else 's'} {', '.join(row.name for row in rows)}"

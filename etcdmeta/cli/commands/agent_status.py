@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -16,8 +17,17 @@ from etcdmeta.cli.runtime.app import subcommand
 from etcdmeta.cli.runtime.exit_codes import DEGRADED, UNAVAILABLE
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, LimitReached
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.health import format_seconds
 from etcdmeta.model.names import pluralize
-from etcdmeta.report.agents import AgentItem, ServiceRow, find_dead_agents, make_agent_listing, make_service_rows
+from etcdmeta.report.agents import (
+    AgentItem,
+    ServiceItem,
+    ServiceRow,
+    find_dead_agents,
+    make_agent_listing,
+    make_service_rows,
+)
 from etcdmeta.report.listing import MIN_REASON_WIDTH, RED, Column, problem_column
 from etcdmeta.report.nodes import find_agent_nodes
 from etcdmeta.report.storage_problems import name_storage_problems
@@ -43,18 +53,21 @@ def status(
 ) -> int:
     """Show the state of each agent, and which one runs each service.
 
-    SOURCE is where an agent gets its data. If the agents belong to several clusters, the services are listed for each
-    of them.
+    SOURCE is where an agent gets its data. DID is the last change that a service has made on its present leader. If the
+    agents belong to several clusters, the services are listed for each of them.
     """
+    from etcdmeta.admin.operator import uses_agents
     from etcdmeta.store.agent_status import read_agent_statuses
 
     info: SnapshotInfo | None = None
     nodes: dict[str, int] = {}
     dead: list[AgentItem] = []
     warnings: list[str] = []
+    has_warned_of_outage = False
     given = split_addresses(",".join(addresses or ()))
     if not given:
-        session.store(or_agents=True)
+        store = session.store(or_agents=True)
+        has_warned_of_outage = uses_agents(store) and not session.settings.uses_agents
         snapshot, info = session.read_snapshot()
         nodes, dead = find_agent_nodes(snapshot), find_dead_agents(snapshot)
         warnings = [f"the database of n{r.node_id} is down: {r.database_problem}" for r in snapshot.down_databases()]
@@ -74,7 +87,9 @@ def status(
             raise answer
     items = [make_agent_item(address, answer, nodes.get(address)) for address, answer in answers.items()]
     items += [agent for agent in dead if all(item.node_id != agent.node_id for item in items)]
-    listing = make_agent_listing(items, None if info is None else info.cluster_id)
+    # If another agent is live, etcd is not away, and each stale agent has a trouble of its own.
+    hide_outage = has_warned_of_outage and session.output.format != "wide" and not any(item.live for item in items)
+    listing = make_agent_listing(items, None if info is None else info.cluster_id, hide_outage=hide_outage)
     session.output.print_listing(replace(listing, warnings=[*listing.warnings, *warnings]), info)
     if session.output.is_table:
         print_service_table(session.output, items)
@@ -107,7 +122,15 @@ def make_agent_item(address: str, answer: pb.StatusResponse | EtcdMetaError, nod
         source=_SOURCES.get(freshness.source, "unknown"),
         source_address=freshness.source_address,
         history=history,
+        services=[_make_service_item(service) for service in answer.services],
     )
+
+
+def _make_service_item(service: pb.ServiceStatus) -> ServiceItem:
+    item = ServiceItem.model_validate(service, from_attributes=True)
+    if service.HasField("waits_for_etcd"):
+        return item
+    return item.model_copy(update={"waits_for_etcd": None, "failures_in_a_row": None})  # an older agent
 
 
 # --- The table of services: for each, its leader and the result of the last run.
@@ -125,10 +148,10 @@ def print_service_table(output: Output, agents: Sequence[AgentItem]) -> None:
     columns: tuple[Column[ServiceRow], ...] = (
         *cluster,
         Column("SERVICE", lambda row: row.name),
-        Column("LEADER", lambda row: row.leader or "none", style=lambda row: "" if row.leader else RED),
+        Column("LEADER", _format_leader, style=lambda row: "" if row.leader else RED),
         Column("SINCE", lambda row: _format_time(row.since), drop_priority=1),
         Column("LAST PASS", _format_last_pass),
-        Column("DID", lambda row: row.report.did if row.report else None, min_width=MIN_REASON_WIDTH),
+        Column("DID", _format_last_change, min_width=MIN_REASON_WIDTH),
         problem_column(_format_service_problem),
         Column("PASSES", lambda row: row.report.passes if row.report else None, wide=True),
         Column("FAILURES", lambda row: row.report.failures if row.report else None, wide=True),
@@ -137,13 +160,28 @@ def print_service_table(output: Output, agents: Sequence[AgentItem]) -> None:
     output.print_table(columns, rows)
 
 
+def _format_leader(row: ServiceRow) -> str:
+    return row.leader or ("unknown" if row.is_leader_unknown else "none")
+
+
+def _format_last_change(row: ServiceRow) -> str:
+    """Most passes change nothing, so this has a time of its own. It is an age, because the table is narrow."""
+    report = row.report
+    if report is None or report.did is None:
+        return "-"
+    if report.did_at is None:
+        return f"so far: {report.did}"
+    age = (time.time_ns() - report.did_at) / SECOND
+    return f"{format_seconds(age)} ago: {report.did}"
+
+
 def _format_service_problem(row: ServiceRow) -> str:
     """Return a short text; the warnings have the complete one."""
     if row.report is None:
         return ""
-    parts = []
-    if row.report.failing:
-        parts.append(shorten(row.report.problem or "", _MAX_SERVICE_PROBLEM_LENGTH, placeholder=" …"))
+    # That the services wait for etcd is said once, in a warning.
+    reasons = [trouble.reason for trouble in row.troubles if not trouble.waits_for_etcd]
+    parts = [shorten(reason, _MAX_SERVICE_PROBLEM_LENGTH, placeholder=" …") for reason in reasons]
     if waiting := sum(note.things for note in row.report.notes):
         parts.append(f"{waiting} waiting")
     return "; ".join(parts)

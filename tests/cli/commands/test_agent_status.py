@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -193,8 +194,8 @@ def test_services_are_listed_with_leader_and_last_run(cli: Cli, serve: Serve) ->
     rows = {line.split()[0]: line for line in result.lines[result.lines.index("") + 1 :]}
     assert rows["SERVICE"].split() == ["SERVICE", "LEADER", "SINCE", "LAST", "PASS", "DID", "PROBLEM"]
     since = "2026-11-23T00:00:00Z"
-    done = f"retention n3 {since} 2026-11-23T01:00:01Z marked 10 expired shard groups deleted 213 waiting"
-    assert rows["retention"].split() == done.split()
+    done = f"retention n3 {since} 2026-11-23T01:00:01Z AGE ago: marked 10 expired shard groups deleted 213 waiting"
+    assert re.sub(r"\d+ \w+ ago", "AGE ago", rows["retention"]).split() == done.split()
     assert rows["plans"].split() == f"plans n3 {since} 2026-11-23T00:00:01Z running -".split()
     assert rows["ledger"].split() == f"ledger n3 {since} 2026-11-23T00:00:02Z failed - etcd is away".split()
     assert rows["precreation"].split() == f"precreation agent {UNREACHABLE} {since} - -".split()
@@ -204,7 +205,11 @@ def test_services_are_listed_with_leader_and_last_run(cli: Cli, serve: Serve) ->
     wide = cli("agent", "status", leading, other, "-o", "wide")
     assert "2026-11-23T00:30:00Z etcd was away" in wide.out
     result = cli("agent", "status", leading, other, "-o", "json")
-    assert result.json["warnings"][0] == "service retention: retention is held back by its cap"
+    assert result.json["warnings"] == [
+        "no agent runs the service repair",
+        "the service ledger failed on n3 at 2026-11-23T00:00:02Z: etcd is away",
+        "service retention: retention is held back by its cap",
+    ]
     assert result.items[0]["services"][0] == {
         "name": "retention",
         "leads": True,
@@ -221,9 +226,88 @@ def test_services_are_listed_with_leader_and_last_run(cli: Cli, serve: Serve) ->
         "problemAt": "2026-11-23T00:30:00Z",
         "failing": False,
         "notes": [{"text": "retention is held back by its cap", "things": 213}],
+        "waitsForEtcd": None,
+        "failuresInARow": None,
     }
     assert result.items[1]["services"][-1]["leader"] is None
     assert "retention=leads,plans=leads" in cli("agent", "status", leading, "-o", "csv").out
+
+
+def test_the_last_change_has_its_own_time(cli: Cli, serve: Serve) -> None:
+    now = time.time_ns()
+    downtime = pb.ServiceStatus(name="downtime", leads=True, pass_began=now, pass_ended=now)
+    downtime.did, downtime.did_at = "node 6 went down", now - 5 * 3600 * 10**9
+    plans = pb.ServiceStatus(name="plans", leads=True, pass_began=now, did="3 steps of plans")
+    lines = cli("agent", "status", serve(with_services(downtime, plans))).lines
+    assert lines[-2].endswith("  5 h ago: node 6 went down")
+    assert lines[-1].endswith("  so far: 3 steps of plans")
+
+
+def failed(name: str, problem: str, **fields: object) -> pb.ServiceStatus:
+    """Without ``waits_for_etcd``, it is the answer of an older agent."""
+    return pb.ServiceStatus(name=name, failing=True, problem=problem, problem_at=1795392002 * 10**9, **fields)
+
+
+def cut_off(*services: pb.ServiceStatus, node_id: int) -> pb.StatusResponse:
+    status = with_services(*services, node_id=node_id)
+    status.state, status.problem = "stale", "etcd has no majority"
+    status.freshness.CopyFrom(pb.Freshness(age=30, source=pb.Freshness.CACHE))
+    return status
+
+
+def test_waiting_for_etcd_is_said_once(cli: Cli, serve: Serve) -> None:
+    """The leader that these agents saw last may be gone, and one that they cannot see may exist."""
+    gone = f"agent {UNREACHABLE}"
+    new = cut_off(
+        failed("plans", "no leader", waits_for_etcd=True, leader=gone), not_leading("ledger", gone), node_id=1
+    )
+    old = cut_off(failed("plans", "no leader", leader=gone), failed("ledger", "timeout"), node_id=2)
+    result = cli("agent", "status", serve(new), serve(old))
+    assert result.err == "warning: the services plans, ledger wait for etcd on n1, n2\n"
+    assert [line.split()[:3] for line in result.lines[-2:]] == [["plans", "unknown", "-"], ["ledger", "unknown", "-"]]
+
+
+def test_a_full_etcd_still_shows_that_there_is_no_leader(cli: Cli, serve: Serve) -> None:
+    address = serve(with_services(failed("plans", "database space exceeded", waits_for_etcd=True)))
+    assert cli("agent", "status", address).lines[-1].split()[:2] == ["plans", "none"]
+
+
+AT = "at 2026-11-23T00:00:02Z"
+
+
+@pytest.mark.parametrize(
+    ("fields", "warnings"),
+    [
+        pytest.param(
+            {"leads": True, "waits_for_etcd": False, "failures_in_a_row": 5},
+            [f"the services a, b failed on n3 {AT}: why"],
+            id="the leader fails",
+        ),
+        pytest.param({"leads": True}, [f"the services a, b failed on n3 {AT}: why"], id="an older leader fails"),
+        pytest.param(
+            {"leads": True, "waits_for_etcd": True},
+            [f"the services a, b wait for etcd on n3; the last try failed {AT}: why"],
+            id="etcd is full",
+        ),
+        pytest.param(
+            {"waits_for_etcd": False},
+            ["no agent runs the services a, b", f"the services a, b failed on n3 {AT}: why"],
+            id="the election is refused",
+        ),
+        pytest.param(
+            {"pass_began": 1795393000 * 10**9},
+            ["no agent runs the services a, b", "the services a, b failed on n3: see the agent's log"],
+            id="a defect has ended them on an older agent",
+        ),
+    ],
+)
+def test_services_with_the_same_trouble_share_a_warning(
+    cli: Cli, serve: Serve, fields: dict[str, object], warnings: list[str]
+) -> None:
+    address = serve(with_services(failed("a", "why", **fields), failed("b", "why", **fields)))
+    result = cli("agent", "status", address, "-o", "json")
+    assert result.json["warnings"] == warnings
+    assert result.items[0]["services"][0]["waitsForEtcd"] == fields.get("waits_for_etcd")
 
 
 def test_services_are_listed_for_each_cluster(cli: Cli, serve: Serve) -> None:
