@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
@@ -127,12 +127,31 @@ def _left(deadline: float) -> float:
     return max(0.0, deadline - time.monotonic())
 
 
+def _time_the_tries(store: MetaStore, deadline: float) -> Iterator[object]:
+    """Yields when it is time to look again. A store that is still starting has no snapshots to wait for."""
+    while not _has_data(store, min(_READ_SECONDS, _left(deadline))):
+        yield None
+        if not _left(deadline):
+            return
+    yield from watch_snapshots(store, lambda: _left(deadline))
+
+
+def _has_data(store: MetaStore, seconds: float) -> bool:
+    """Waits for the first data for at most ``seconds``."""
+    if math.isinf(store.freshness().age):
+        try:
+            store.wait_live(seconds)
+        except Unavailable:
+            return False
+    return True
+
+
 def wait_until_nothing_is_missing(
     store: MetaStore, find_missing: Callable[[Snapshot], str], timeout: float | None, on_wait: OnWait | None
 ) -> Snapshot:
     """The first consistent snapshot in which nothing is missing. Outlasts an outage: etcd may be restarting, too."""
     deadline, missing = math.inf if timeout is None else time.monotonic() + timeout, ""
-    for _ in watch_snapshots(store, lambda: _left(deadline)):
+    for _ in _time_the_tries(store, deadline):
         before = missing
         try:
             snapshot = _read(store, min(_READ_SECONDS, _left(deadline)))
