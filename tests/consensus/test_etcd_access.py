@@ -177,6 +177,19 @@ def test_tls_without_a_client_certificate(tls_endpoint: str, certificates: TlsFi
     assert tls_endpoint in str(caught.value)
 
 
+@pytest.mark.parametrize("call", ["read", "watch"])
+def test_client_signs_in_when_authentication_is_turned_on(etcd_cluster_factory, certificates, open_client, call):
+    """etcd takes a request without a token as one of the certificate's name, and does not ask for a user."""
+    etcd = etcd_cluster_factory(1, tls=certificates, extra_args=["--bcrypt-cost=4"])
+    client = open_client(EtcdStrategy(etcd.endpoints, user="root", password=PASSWORD, **_files(certificates)))
+    revision = client.put("a")
+    etcd.enable_auth(PASSWORD)
+    if call == "read":
+        assert client.names() == ["a"]
+    else:
+        assert [event.kv.key for event in client.watch(revision).created().events(1)] == [client.key("a")]
+
+
 def test_wrong_scheme_has_a_remedy(tls_endpoint: str, etcd_cluster: Cluster, open_client: Open) -> None:
     plain = open_client(EtcdStrategy(tls_endpoint.replace("https://", "http://")))
     with pytest.raises(errors.Unavailable, match="https://"):

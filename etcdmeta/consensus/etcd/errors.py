@@ -78,8 +78,9 @@ _DEFINITE_MESSAGES: tuple[tuple[str, type[EtcdMetaError], str | None, str | None
     (
         "permission denied",
         PermissionDenied,
-        "the user's roles in etcd do not allow this key range",
-        "`etcdmeta cluster init --print-roles` prints the required roles",
+        "the user's roles in etcd do not allow this key range; each name of a cluster has its own roles",
+        "if the name is right, let etcd's root create and grant the roles that "
+        "`etcdmeta cluster init --print-roles` prints",
     ),
     ("requested lease not found", Fenced, "the lease of a key in this transaction has expired", None),
     ("too large lease TTL", InvalidInput, "etcd's leases last at most 9,000,000,000 seconds", None),
@@ -149,8 +150,11 @@ def cancelled_watch_error(reason: str, endpoint: str) -> Exception:
     )
 
 
-def needs_new_token(code: Any, message: str) -> bool:
+def needs_new_token(code: Any, message: str, *, had_token: bool = True) -> bool:
     """Whether signing in again may help. The refused request had no effect, so that it may be repeated."""
+    if not had_token and "permission denied" in message:
+        # Authentication was turned on after the sign-in, and etcd has taken the client certificate's name as the user.
+        return True
     return code in {Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT} and any(part in message for part in _TOKEN_ERRORS)
 
 

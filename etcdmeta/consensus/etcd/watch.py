@@ -59,7 +59,8 @@ class EtcdWatchStream(GrpcWatchStream):
                     yield response
             except (Unauthenticated, PermissionDenied):
                 # Until etcd 3.5, an expired token is reported as "permission denied" in the first response.
-                if began or not token:
+                # Without a token, authentication may have been turned on since the sign-in.
+                if began or not self._etcd.has_user:
                     raise
             else:
                 return
