@@ -40,3 +40,5 @@ def test_the_build_context_contains_all_files_of_the_dockerfile() -> None:
     with (ROOT / "pyproject.toml").open("rb") as file:
         project = tomllib.load(file)["project"]
     assert {project["readme"], *project["license-files"], "pyproject.toml", "etcdmeta"} <= allowed
+    links = [path for path in (ROOT / "etcdmeta").rglob("*") if path.is_symlink()]
+    assert {str(link.resolve().relative_to(ROOT.resolve())) for link in links} <= allowed

@@ -1,58 +1,176 @@
-"""The certificates, files and unit of the production guide lead to the status page. Only paths and ports differ."""
+"""The steps of the production guide, on an etcd with TLS and authentication. Only paths and addresses differ.
+
+tests/reference/test_secured.py continues with the database nodes.
+"""
 
 import http.client
+import json
 import re
 import socket
-import ssl
-import subprocess
-from contextlib import closing
+from contextlib import closing, contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from threading import Thread
 from urllib.parse import urlsplit
 
 import pytest
+import yaml
 
-from tests.agent.processes import AgentProcess
+from etcdmeta import MetaStore
+from etcdmeta.demo.writer import ask_node
+from etcdmeta.errors import PermissionDenied
 from tests.docs.pages import ROOT, CommandLine
+from tests.reference.guide import ETCD_USER, PASSWORDS, SECONDS, ask, find_block, install_site, start_etcd
 from tests.store.worlds import wait_until
+
+GUIDE = (ROOT / "etcdmeta" / "docs" / "production.md").read_text()
+
+
+class Ping(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(204 if self.path == "/ping" else 404)
+        self.end_headers()
+
+
+@contextmanager
+def run_database(machine):
+    with HTTPServer(("127.0.0.1", machine.database_port), Ping) as server:
+        Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield
+        finally:
+            server.shutdown()
+
+
+def start_agent(machine):
+    machine.start()
+    wait_until(lambda: ask_node(machine.page, "/ready", timeout=SECONDS).status == 200, "the agent is ready", SECONDS)
 
 
 @pytest.mark.long
-def test_the_guide_leads_to_the_status_page(tmp_path, etcd_cluster, etcd_prefix):
-    endpoints = f"http://{etcd_cluster.endpoints[0]}"
-    text = "".join(
-        (ROOT / name).read_text() for name in ("etcdmeta/docs/production.md", "scripts/etcdmeta-agent.service")
-    )
-    for old, new in {
-        r"\\\n": "",
-        r"/etc/etcdmeta|~/etcdmeta-ca|%d|%S": str(tmp_path),
-        r"http://etcd-1[^\"\s]*": endpoints,
-        r"0\.0\.0\.0:\d+": "127.0.0.1:0",
-        '"prod"': f'"{etcd_prefix}"',
-        "rsa:3072": "rsa:2048",
-    }.items():
-        text = re.sub(old, new, text)
-    steps = re.findall(r"^(?:name=.*|openssl req .*|.*/agent\.\w+ <<'END'\n(?s:.*?)^END)", text, re.MULTILINE)
-    arguments = re.search("ExecStart=.* agent run (.*)", text)[1]
-    script = "\n".join([*steps, f". {tmp_path}/agent.env", f"echo {arguments}"])
-    with AgentProcess(tmp_path, *subprocess.check_output(["bash", "-ec", script], text=True).split()) as agent:
-        agent.wait_for_log("ready")
-        settings = {
-            "ETCDMETA_ENDPOINTS": endpoints,
-            "ETCDMETA_CLUSTER": etcd_prefix,
-            "ETCDMETA_USER_PASSWORD": "secret",
-        }
-        CommandLine(settings).run(re.search("etcdmeta user create .*", text)[0])
-        url = urlsplit(re.search("open `(https://.*?)`", text)[1])
-        port = int(agent.wait_for_log("metrics at port ")["message"].rpartition(" ")[2])
-        browser = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        browser.load_verify_locations(tmp_path / "ca.pem")
+def test_the_guide_leads_to_the_status_page(tmp_path, etcd_cluster_factory):
+    with install_site(tmp_path, etcd_cluster_factory, 1, bare_agents=True) as site:
+        [machine] = site.machines
+        machine.configure({"advertise": f"{machine.name}:8188"})  # the agent answers only to its own name
+        start_agent(machine)
+        site.operate(find_block("--admin"))
+        url = urlsplit(re.search("open `(https://.*?)`", GUIDE)[1])
+        host, port = machine.page.split(":")
 
         def get(**headers):
             with closing(http.client.HTTPConnection(url.netloc)) as connection:
-                connection.sock = browser.wrap_socket(
-                    socket.create_connection(("127.0.0.1", port)), server_hostname=url.hostname
-                )
+                plain = socket.create_connection((host, int(port)))
+                connection.sock = site.client().wrap_socket(plain, server_hostname=url.hostname)
                 connection.request("GET", url.path, headers=headers)
                 return connection.getresponse().status
 
-        wait_until(lambda: get() == 401, "the agent asks for the admin's password")
-        assert get(Authorization="Token admin:secret") == 200
+        wait_until(lambda: get() == 401, "the agent asks for the admin's password", SECONDS)
+        assert get(Authorization=f"Token admin:{PASSWORDS['admin']}") == 200
+
+
+@pytest.mark.long
+def test_a_node_is_live_only_while_a_database_runs(tmp_path, etcd_cluster_factory):
+    with install_site(tmp_path, etcd_cluster_factory, 1, bare_agents=True) as site, site.open_store() as store:
+        [machine] = site.machines
+        terminal = site.open_terminal(ETCDMETA_TIMEOUT=f"{SECONDS:g}s")
+
+        def wait_for_refusal():
+            store.wait_for(lambda now: now.database_problem(1) == "connection refused", timeout=SECONDS)
+            assert not store.latest().is_live(1)
+
+        machine.configure({"ttl": "4s"})  # a new node is joining for this time
+        start_agent(machine)
+        wait_for_refusal()
+        assert "connection refused" in terminal.run("etcdmeta node show 1")
+        wait_until(lambda: "down (database)" in terminal.run("etcdmeta node list"), "the node is down", SECONDS)
+        health = " ".join(terminal.run("etcdmeta health").split())
+        assert health.startswith("UNAVAILABLE")
+        assert "connection refused" in health
+
+        with run_database(machine):
+            store.wait_for(lambda now: now.is_live(1), timeout=SECONDS)
+            assert machine.run(find_block("config.toml <<")).startswith("OK")
+            version = ".".join(map(str, site.etcd.binaries.version))
+            assert version in site.administer_etcd("etcdmeta health --cluster prod")
+        wait_for_refusal()
+
+        machine.node.stop()
+        machine.install_node()
+        site.start()
+        store.wait_for(lambda now: now.is_live(1), timeout=SECONDS)
+        health = terminal.run("etcdmeta health")
+        assert health.startswith("OK")
+        assert "database-check" not in health
+
+
+@pytest.mark.long
+def test_prometheus_is_told_of_a_new_node(tmp_path, etcd_cluster_factory):
+    [job] = yaml.safe_load(find_block("scrape_configs"))["scrape_configs"]
+    assert job["job_name"].startswith("etcdmeta")
+    [path] = {urlsplit(source["url"]).path for source in job["http_sd_configs"]}
+    with install_site(tmp_path, etcd_cluster_factory, 2, bare_agents=True) as site:
+        first, second = site.machines
+
+        def discover():
+            groups = json.loads(ask_node(first.page, path, timeout=SECONDS).text)
+            return {target for group in groups for target in group["targets"]}
+
+        start_agent(first)
+        first.run(find_block("9188/ready"))
+        start_agent(second)
+        wait_until(lambda: discover() == {first.page, second.page}, "both agents are targets", SECONDS)
+
+
+@pytest.mark.long
+def test_a_certificate_of_a_node_gives_no_rights_at_etcd(tmp_path, etcd_cluster_factory):
+    site = start_etcd(tmp_path, etcd_cluster_factory, 3)
+    site.operate("etcdmeta cluster init")
+    without_password = {**site.client_settings(), "user": None, "password": None}
+    with pytest.raises(PermissionDenied):
+        MetaStore.open(site.endpoints, timeout=SECONDS, **without_password)
+
+    member = site.etcd.members[0]
+    of_node = site.issue("db-1.db.example")
+    assert ask(of_node, member.endpoint, "/version").status == 200
+    assert ask(site.client(), member.endpoint, "/version").status is None
+
+    peer_port = urlsplit(member.address.peer_url).netloc
+    of_member = site.client(site.authority / "member.pem", site.authority / "member.key")
+    statuses = [ask(client, peer_port, "/version").status for client in (of_member, of_node, site.client())]
+    assert statuses == [200, None, None]
+
+
+@pytest.mark.long
+def test_the_trial_restore_needs_a_role_that_agents_do_not_get(tmp_path, etcd_cluster_factory):
+    with install_site(tmp_path, etcd_cluster_factory, 1) as site, site.open_store() as store:
+        [machine] = site.machines
+        site.start()
+        site.operate("etcdmeta db create weather")
+        store.wait_for(lambda now: now.is_live(1), timeout=SECONDS)
+        machine.run(find_block("config.toml <<") + find_block("cron.daily"))
+        [backup] = (machine.etc / "backups").iterdir()
+        epoch = store.read_consistent().cluster.epoch
+
+        def be_refused(terminal):
+            printed = terminal.run(f"etcdmeta restore {backup} --cluster prod-again --yes --timeout {SECONDS:g}s")
+            assert terminal.exit_code == 6, printed
+            return " ".join(printed.split())
+
+        operator = site.open_terminal()
+        refusal = be_refused(operator)
+        assert "each name of a cluster has its own roles" in refusal
+        way_out = operator.run(re.search("`(etcdmeta .*?)`", refusal)[1])
+        assert "grant-role USER etcdmeta-prod-again-writer" in way_out
+
+        site.administer_etcd(find_block("grant-role operator"))
+        for _ in range(2):
+            assert "identical" in machine.run(find_block("--verify"))
+            site.administer_etcd(find_block("etcdctl del"))
+        be_refused(CommandLine(site.variables(ETCD_USER)))
+        real = store.read_consistent()
+        assert (real.cluster.epoch, [database.name for database in real.databases()]) == (epoch, ["weather"])
+
+
+def test_the_files_that_the_guide_installs_are_those_of_scripts():
+    named = set(re.findall(r"/opt/etcdmeta/current/deploy/([\w.-]+)", GUIDE))
+    links = {file.name: file.resolve() for file in (ROOT / "etcdmeta" / "deploy").iterdir()}
+    assert links == {name: (ROOT / "scripts" / name).resolve() for name in named}

@@ -196,6 +196,16 @@ def test_tls_with_client_certificates(
         assert b'"health":"true"' not in plain.recv(4096)
 
 
+@pytest.mark.long
+def test_tls_between_members_belongs_to_the_data_directory(tmp_path: Path) -> None:
+    tls = replace(make_certificates(tmp_path), between_members=True)
+    for _ in range(2):
+        with Cluster(2, data_dir=tmp_path / "etcd", tls=tls) as cluster:
+            assert "http://" not in cluster.etcdctl("member", "list")
+    with pytest.raises(DataDirectoryMismatch, match="reach each other with https"):
+        Cluster(2, data_dir=tmp_path / "etcd", tls=replace(tls, between_members=False)).start()
+
+
 def test_options_are_passed_to_etcd(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory(1, quota_bytes=512 * 1024, extra_args=["--max-request-bytes=100000"])
     with pytest.raises(EtcdctlFailed, match="too large"):

@@ -69,7 +69,7 @@ class Machine:
         replacements = {
             r"(?m)^systemctl.*": "",
             "/etc/etcdmeta|/etc/systemd/system|/run/credentials/etcdmeta-agent.service|%d": str(self.etc),
-            "%S|/var/lib(?=/etcdmeta)": str(self.etc / "state"),
+            "(%S|/var/lib)(?=/etcdmeta)": str(self.etc / "state"),
             "/var/backups/etcdmeta": str(self.etc / "backups"),
             "/etc/cron.daily": str(self.etc),
             "/usr/local/bin/etcdmeta": "etcdmeta",
@@ -152,9 +152,11 @@ class Site:
             **{f"PASSWORD_OF_{user}": PASSWORDS[user] for user in (ETCD_USER, OPERATOR)},
             **variables,
         }
-        command = ["bash", "-e", "-o", "pipefail", "-c", block]
+        command = ["bash", "-ex", "-o", "pipefail", "-c", block]
         done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
         assert done.returncode == 0, f"{block}\n{done.stdout}{done.stderr}"
+        # The trace of bash has the arguments of each command, which others could see in the list of processes.
+        assert [user for user in (ETCD_USER, OPERATOR) if PASSWORDS[user] in done.stderr] == [], done.stderr
         return done.stdout
 
     def administer_etcd(self, block: str) -> str:
@@ -170,7 +172,7 @@ class Site:
         self.etcd = factory(members, tls=tls, extra_args=[*flags.split(), *options.pop("extra_args", ())], **options)
         self._programs.insert(0, self.etcd.binaries.etcdctl.parent)
         self._endpoints = ",".join(self.endpoints)
-        self.administer_etcd(find_block("auth enable"))
+        self.administer_etcd(find_block("openssl rand") + find_block("auth enable"))
 
     @property
     def endpoints(self) -> list[str]:
