@@ -25,8 +25,9 @@ def imported_by(*arguments: str, env: Mapping[str, str]) -> set[str]:
     return set(run_python(script, *arguments, env=env).splitlines()[-1].split())
 
 
-def test_version_imports_no_library(environ: dict[str, str]) -> None:
-    assert not imported_by("version", env=environ) & {"typer", "pydantic", "grpc", "google.protobuf", "rich", "ssl"}
+@pytest.mark.parametrize("word", ["version", "--version"])
+def test_version_imports_no_library(environ: dict[str, str], word: str) -> None:
+    assert not imported_by(word, env=environ) & {"typer", "pydantic", "grpc", "google.protobuf", "rich", "ssl"}
 
 
 def test_shard_status_imports_only_what_it_uses(
@@ -55,4 +56,6 @@ def test_application_can_still_import_the_client_of_etcd3(environ: dict[str, str
 def test_version_is_the_same_with_and_without_options(cli: Cli, output: str, terminal: bool) -> None:
     result = cli("version", env={"ETCDMETA_OUTPUT": output}, terminal=terminal)
     assert result == cli("version", "-o", output, terminal=terminal)
+    for arguments in (["--version", "-o", output], ["-o", output, "--version"], ["db", "-o", output, "--version"]):
+        assert result == cli(*arguments, terminal=terminal)
     assert re.search(rf"^pydantic[ ,]+{re.escape(pydantic.VERSION)}$", result.out, re.MULTILINE)

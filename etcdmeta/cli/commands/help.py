@@ -28,11 +28,25 @@ _PAGE_LINK = re.compile(r"\[([^]]+)\]\((\w+)\.md[^)]*\)")
 _CELL_PADDING = 3
 
 
+def _complete_topic(ctx: typer.Context) -> list[str]:
+    """Return the pages and the commands, or the subcommands of the group that has been typed."""
+    root = make_root_command()
+    match ctx.params.get("topic") or ():
+        case []:
+            return sorted({"api", *dict(_read_pages()), *root.list_commands(ctx)})
+        case [group]:
+            return list(getattr(root.get_command(ctx, group), "commands", ()))
+    return []
+
+
 @subcommand(app, "help")
 def help_(
     session: CliSession,
     topic: Annotated[
-        list[str] | None, typer.Argument(help="A page of the manual, or a command such as: shard status.")
+        list[str] | None,
+        typer.Argument(
+            help="A page of the manual, or a command such as: shard status.", autocompletion=_complete_topic
+        ),
     ] = None,
 ) -> None:
     """Show a page of the manual, or the help of a command. Without TOPIC, list the pages."""

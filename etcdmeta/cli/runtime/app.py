@@ -31,9 +31,10 @@ from typer.core import TyperCommand, TyperGroup
 from typer.exceptions import TyperException
 from typer.models import OptionInfo, ParameterInfo
 
-from etcdmeta.cli.runtime.known_names import complete_names, find_name_kind, suggest_similar_names
+from etcdmeta.cli.runtime.completion import find_completer
+from etcdmeta.cli.runtime.known_names import suggest_similar_names
 from etcdmeta.cli.runtime.session import CliSession, check_at_generation
-from etcdmeta.cli.tree import COMMANDS, OUTPUT_FORMATS, TopLevelCommand, translate_command
+from etcdmeta.cli.tree import COMMANDS, LOG_FORMATS, OUTPUT_FORMATS, TopLevelCommand, translate_command
 from etcdmeta.errors import NotFound, Unavailable
 from etcdmeta.quoting import quote_word
 
@@ -81,7 +82,7 @@ def subcommand(
     printed below the options. Its paragraphs are wrapped to the width of the terminal, except those that begin with a
     line that is only ``\b``. If a parameter has a dataclass as its type, the command gets the fields as options.
     ``session_options``: `YES` and `DRY_RUN`, if the command supports them. The session has their values.
-    The shell completes names according to a parameter's ``metavar``; see `find_name_kind`.
+    The shell completes a parameter according to its ``metavar``; see `find_completer`.
     """
 
     def decorate(function: F) -> F:
@@ -129,15 +130,12 @@ def _adapt_parameters(
 
 
 def _with_completion(param: inspect.Parameter, group: str, command: str) -> inspect.Parameter:
-    """Make the shell complete the parameter, if its values are names of things in the cluster."""
+    """Make the shell complete the parameter, if its ``metavar`` says how."""
     declared = copy(getattr(param.annotation, "__metadata__", [None])[0])  # commands share their annotations
     if not isinstance(declared, ParameterInfo):
         return param
     option = str(declared.default) if isinstance(declared, OptionInfo) else None  # in `Annotated`, this is the flag
-    kind = find_name_kind(group, command, declared.metavar or "", option)
-    if kind is None:
-        return param
-    declared.autocompletion = lambda ctx: complete_names(ctx, kind)
+    declared.autocompletion = declared.autocompletion or find_completer(group, command, declared.metavar or "", option)
     return param.replace(annotation=Annotated[get_args(param.annotation)[0], declared])
 
 
@@ -341,11 +339,17 @@ def _store_global_option(ctx: typer.Context, param: typer.CallbackParam, value: 
     ctx.obj.flags[name] = ctx.obj.flags.get(name, 0) + value if name == "verbose" else value
 
 
+def _print_version(ctx: typer.Context, value: bool) -> None:
+    if value and not ctx.resilient_parsing:
+        make_root_command().main(["version"], prog_name=PROGRAM, standalone_mode=False, obj=ctx.obj)
+        raise typer.Exit
+
+
 def _global_option(flags: str, help: str, kind: Any = str, **more: Any) -> inspect.Parameter:  # noqa: A002
     """``flags``: separated by spaces."""
-    option = typer.Option(
-        *flags.split(), help=help, callback=_store_global_option, expose_value=False, show_default=False, **more
-    )
+    more.setdefault("callback", _store_global_option)
+    more.setdefault("autocompletion", find_completer("", "", more.get("metavar", ""), flags))
+    option = typer.Option(*flags.split(), help=help, expose_value=False, show_default=False, **more)
     name = flags.split("--")[1].split(maxsplit=1)[0].replace("-", "_")
     return inspect.Parameter(
         name,
@@ -376,15 +380,26 @@ global_options.__signature__ = inspect.Signature([  # type: ignore[attr-defined]
     _global_option("--config", "Configuration file with settings and contexts.", metavar="FILE"),
     _global_option("--context", "Context of the configuration file to use.", metavar="NAME"),
     _global_option("--timeout", "Time limit for the whole command, such as 30s or 10m.", metavar="DURATION"),
-    _global_option("-o --output", f"Output format: {', '.join(OUTPUT_FORMATS)}.", metavar="FORMAT"),
+    _global_option(
+        "-o --output",
+        f"Output format: {', '.join(OUTPUT_FORMATS)}.",
+        metavar="FORMAT",
+        autocompletion=lambda: OUTPUT_FORMATS,
+    ),
     _global_option("-q --quiet", "Print only data, and warnings or errors about it.", bool),
     _global_option("-v --verbose", "Print what is being tried; -vv prints everything.", int, count=True),
-    _global_option("--log-format", "Format of the messages on stderr: text or json.", metavar="FORMAT"),
+    _global_option(
+        "--log-format",
+        "Format of the messages on stderr: text or json.",
+        metavar="FORMAT",
+        autocompletion=lambda: LOG_FORMATS,
+    ),
     _global_option(
         "--at-generation", "Show the metadata as it was at this generation (lists, screens).", int, metavar="N", min=1
     ),
     _global_option("--ascii", "Print words instead of symbols.", bool),
     _global_option("--raw", "With -o csv, tsv or name: do not escape formulas, control characters and commas.", bool),
+    _global_option("--version", "Print the versions, as `etcdmeta version` does.", bool, callback=_print_version),
 ])  # fmt: skip
 
 
