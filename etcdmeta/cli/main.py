@@ -9,7 +9,7 @@ import re
 import sys
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from etcdmeta.cli.display.pipes import ignore_broken_pipe
 from etcdmeta.cli.runtime.exit_codes import INTERRUPTED, USAGE, report_error, report_usage_error
@@ -46,13 +46,7 @@ def main(arguments: Sequence[str] | None = None, program: Program | None = None)
     code = 0
     try:
         if COMPLETE_VARIABLE in os.environ:  # set by the shell's completion script, with the words typed so far
-            from typer.completion import completion_init  # type: ignore[attr-defined]
-
-            from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
-
-            completion_init()
-            _rejoin_bash_words()
-            make_root_command().main(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE, obj=session)  # exits
+            _complete(session)
         code = run(session, list(sys.argv[1:] if arguments is None else arguments), program)
         session.stdout.flush()
     except BrokenPipeError:  # from what writes to sys.stdout itself: typer's help, and the demo
@@ -65,6 +59,8 @@ def main(arguments: Sequence[str] | None = None, program: Program | None = None)
 
 def run(session: CliSession, arguments: list[str], program: Program | None = None) -> int:
     """Run one command line with the streams and the environment of ``session``, and return its exit code."""
+    if program is None and arguments[:1] == ["--version"]:
+        arguments = ["version", *arguments[1:]]
     try:
         if program is None and arguments == ["version"] and session.settings.get("output") == "table":
             from etcdmeta.cli.runtime.installed import print_versions
@@ -97,9 +93,10 @@ def _parse_and_run(session: CliSession, arguments: list[str], program: Program |
     name, command = program or Program(PROGRAM, make_root_command())
     try:
         with closing(session), command.make_context(name, arguments, obj=session) as ctx:
-            code = command.invoke(ctx) or 0
-            session.repeat_old_data_warning()
-            return code
+            try:
+                return command.invoke(ctx) or 0
+            finally:
+                session.source_warning.release()
     except typer.Exit as exit_:
         return exit_.exit_code
     except TyperException as error:
@@ -111,6 +108,22 @@ def _parse_and_run(session: CliSession, arguments: list[str], program: Program |
 def _discard_buffered_output(session: CliSession) -> None:
     """Redirect stdout to /dev/null. Python flushes stdout at exit, which would fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), session.stdout.fileno())
+
+
+def _complete(session: CliSession) -> NoReturn:
+    """Print what the shell can offer, and exit."""
+    from typer.completion import completion_init  # type: ignore[attr-defined]
+
+    from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
+
+    completion_init()
+    _rejoin_bash_words()
+    try:
+        make_root_command().main(prog_name=PROGRAM, complete_var=COMPLETE_VARIABLE, obj=session)
+    except SystemExit as exit_:
+        # Typer has no way to ask the shell for paths, and the scripts of earlier releases rely on its exit code 1.
+        sys.exit(exit_.code or session.completion_exit_code)
+    sys.exit(0)
 
 
 def _rejoin_bash_words() -> None:

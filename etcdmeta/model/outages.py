@@ -10,6 +10,7 @@ from etcdmeta.model.health import format_seconds
 
 MAJORITY_RULE = "etcd has a leader only while a majority of its members run and reach each other"
 NO_MAJORITY = "etcd has no majority"
+RESTORED_DATA = "the data shown is from a restored etcd; see `etcdmeta health`"
 
 
 def no_leader(endpoint: str) -> Unavailable:
@@ -33,7 +34,7 @@ def combine_failures(failures: Mapping[str, EtcdMetaError], server: str, remedy:
     return kind(f"{summary}: {details}", value=",".join(failures), rule=cause.rule, remedy=remedy)
 
 
-def describe_old_data(age: float, problem: str, subject: str = "the data shown is") -> str:
+def describe_old_data(age: float, problem: str) -> str:
     """``the data shown is 24 s old: etcd has no majority``."""
     how_old = f"{format_seconds(age)} old" if math.isfinite(age) else "of unknown age"
-    return f"{subject} {how_old}" + (f": {problem}" if problem else "")
+    return f"the data shown is {how_old}" + (f": {problem}" if problem else "")

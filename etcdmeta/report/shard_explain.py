@@ -159,7 +159,13 @@ def explain_from_store(
 ) -> ShardExplanationItem:
     """Read the history of one shard of the view, and explain the shard. ``timeout`` is in seconds."""
     history = read_shard_history(store, status.shard_id, timeout)
-    return explain_shard(status, history, view.snapshot, find_active_moves(view.snapshot, status.shard_id), view.now)
+    plans = find_active_moves(view.snapshot, status.shard_id)
+    explanation = explain_shard(status, history, view.snapshot, plans, view.now)
+    if not view.problem or view.past:
+        return explanation
+    # Without current data, neither a repair nor "nothing to do" is sound advice.
+    advice = [AdviceItem.of(step) for step in view.advise()]
+    return ShardExplanationItem.of(explanation, advice=advice, next=[step.command for step in advice])
 
 
 def explain_shard(

@@ -28,7 +28,6 @@ from etcdmeta.model.health import (
 )
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.outages import describe_old_data
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
 from etcdmeta.model.snapshot import PolicyView, Snapshot
@@ -58,6 +57,7 @@ class StatusView(NamedTuple):
     - ``past``: the snapshot is an old one (``--at-generation``), so no commands are suggested.
     - ``warnings``: records that could not be decoded, and files that are kept after a restore.
     - ``troubles``: those of running plans; none with a filter.
+    - ``is_from_agents``: agents were asked, because etcd did not answer.
     """
 
     snapshot: Snapshot
@@ -72,6 +72,7 @@ class StatusView(NamedTuple):
     warnings: Sequence[str] = ()
     troubles: Sequence[PlanTrouble] = ()
     is_watched: bool = False
+    is_from_agents: bool = False
 
     def describe_causes(self) -> list[str]:
         """Return what is wrong, although all shards may be ok."""
@@ -94,7 +95,7 @@ class StatusView(NamedTuple):
         if self.snapshot.has_unaccepted_restore:
             return list(AFTER_RESTORE)
         if self.problem or self.summary.verdict is Health.UNKNOWN:
-            return [Advice(remark=describe_old_data(self.snapshot_info.age, self.problem, "This is") + "."), CHECK_ETCD]
+            return [CHECK_ETCD]
         advice = advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
         if self.is_watched and WATCH_COPIES in advice:
             advice.remove(WATCH_COPIES)
@@ -195,6 +196,7 @@ def evaluate_shards(
 
 NODE_STATE_FILTERS = (NodeAvailability.DOWN, NodeAvailability.GONE)
 """`--state` also accepts these states of an owner's node, besides the status of the owner."""
+STATE_FILTERS = frozenset({*OwnerStatus, CATCHING_UP, DAMAGED, *NODE_STATE_FILTERS})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -305,8 +307,7 @@ class ShardSelector:
 
     def _check_states(self) -> None:
         """Accept a status that this version does not know only if an owner has it; otherwise it is a typing error."""
-        known = {*OwnerStatus, CATCHING_UP, DAMAGED, *NODE_STATE_FILTERS}
-        if unknown := self._states - known:
+        if unknown := self._states - STATE_FILTERS:
             everything = evaluate_statuses(
                 self._snapshot, ShardStatusBuilder.of(self._snapshot, 0), include_deleted=True
             )
@@ -315,7 +316,7 @@ class ShardSelector:
             raise InvalidInput(
                 f"no owner has the state {state!r}",
                 value=state,
-                rule=f"the states are {', '.join(sorted(known))}",
+                rule=f"the states are {', '.join(sorted(STATE_FILTERS))}",
             )
 
 

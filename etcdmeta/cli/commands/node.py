@@ -13,18 +13,19 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from etcdmeta.cli.commands.node_list import NodeListScreen
 from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, ExitCode, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
-from etcdmeta.cli.runtime.exit_codes import DEGRADED, UNAVAILABLE
 from etcdmeta.cli.runtime.parse import new_random_id, parse_weight
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
+from etcdmeta.cli.runtime.watching import Watch
 from etcdmeta.commands.node import AddNode, LabelNode, SetNodeWeight, format_weight
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.advice import advise_on_lost_node
-from etcdmeta.model.health import NodeCondition, shown_reason
+from etcdmeta.model.advice import CHECK_ETCD, advise_on_lost_node
+from etcdmeta.model.health import shown_reason
 from etcdmeta.model.labels import find_label_warnings, parse_label_changes, parse_labels, show_label
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
@@ -53,26 +54,23 @@ def list_(
     session: CliSession,
     removed: Annotated[bool, typer.Option("--all", help="Include removed nodes.")] = False,
     exit_code: ExitCode = False,
+    watch: Watch = False,
 ) -> int:
     """List the nodes, in the order in which they joined.
 
     STATE is live, down, draining, joining (for 10 seconds), unknown (the node never reported), removing or removed. A
     node that lost its lease or was restarted three times in ten minutes is flapping. GENERATION is the one that the
     node last reported; LAG is how far that is behind, or "current" if the node is up to date and waits for its turn to
-    report. Exit code with --exit-code: 10 if a node is down, 11 if all nodes are down. "(database)" means that the
-    agent runs, but its check of the database fails. "(storage hangs)" and "(disk full)" are what a live node reports
-    about its storage; node show has the ways out. DISK is how full the disk with its shards is, or ? if that is
-    unknown. Above the low watermark (85 %, "> low"), a node gets new shards only if no other can take them. Above the
-    high one (90 %, "> high"), plan rebalance moves shards away from it.
+    report. "(database)" means that the agent runs, but its check of the database fails. "(storage hangs)" and "(disk
+    full)" are what a live node reports about its storage; node show has the ways out. DISK is how full the disk with
+    its shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node gets new shards only if no
+    other can take them. Above the high one (90 %, "> high"), plan rebalance moves shards away from it.
+
+    Exit code with --exit-code: 10 if a node is down, 11 if all nodes are down, 12 if the data is not current.
     """
-    is_current = session.store(or_agents=True).freshness().state == "live"
-    snapshot, info = session.read_snapshot()
-    listing = make_node_listing(snapshot, snapshot.nodes(include_removed=removed), is_current=is_current)
-    session.output.print_listing(listing, info)
-    down = [item.condition == NodeCondition.DOWN for item in listing.items if item.state != NodeState.REMOVED]
-    if exit_code and any(down):
-        return UNAVAILABLE if all(down) else DEGRADED
-    return 0
+    screen = NodeListScreen(session, include_removed=removed)
+    view = screen.watch() if watch else screen.print_once()
+    return view.exit_code if exit_code else 0
 
 
 @subcommand(app, "show")
@@ -94,7 +92,9 @@ def show(
 
     def draw(item: NodeItem) -> list[str]:
         below = []
-        if item.live is False and item.state != NodeState.REMOVED and session.at_generation is None:
+        if not is_current:  # the node may have returned, or its disk been relieved
+            below = ["", *next_lines([CHECK_ETCD], options)]
+        elif item.live is False and item.state != NodeState.REMOVED and session.at_generation is None:
             below = ["", *next_lines(advise_on_lost_node(snapshot, snapshot.node(item.id), time.time_ns()), options)]
         elif shows_advice and (advice := advise_on_disks(snapshot, [item.id], reliefs, now)):
             below = ["", *next_lines(advice, options)]

@@ -13,24 +13,23 @@ from typing import Annotated, Literal
 
 import typer
 
-from etcdmeta.cache.changes import Change
 from etcdmeta.cli.commands.shard_options import ShardOptions, make_status_view, parse_shard_id
-from etcdmeta.cli.display.output import Output, check_streaming_format, print_streamed_item
-from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.display.shard_screen import status_lines, status_screen
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import command_group, subcommand
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.runtime.session import CliSession
-from etcdmeta.cli.runtime.terminal import live_screen, print_screens, print_via_pager
+from etcdmeta.cli.runtime.terminal import format_warning, print_screens, print_via_pager
+from etcdmeta.cli.runtime.watching import Watch, WatchedScreen
 from etcdmeta.errors import GroupNotFound
 from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import Node
 from etcdmeta.model.health import DAMAGED, Health, Heat, NodeAvailability, OwnerDetails, ShardStatus
 from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.outages import describe_old_data
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
-from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.items import Item
 from etcdmeta.report.shard_status import ShardFilter, StatusView
 from etcdmeta.report.text import describe_copy, format_optional_time, format_size
 
@@ -53,22 +52,19 @@ def status(
     max_age: Annotated[
         str, typer.Option(metavar="DURATION", help="If the data is older than this, the health is unknown.")
     ] = "30s",
-    watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Update the output after each change, until Ctrl-C.")
-    ] = False,
+    watch: Watch = False,
 ) -> int:
     """Show the health of shards, problems first, and what to do."""
     output, max_age_seconds = session.output, int(parse_typed_duration(max_age, allow_forever=False)) / 1e9
     make_view = partial(make_status_view, session, shards, max_age=max_age_seconds)
     if watch:
-        check_streaming_format(output)
-    session.store(or_agents=True)
-    if watch:
-        session.read_snapshot()  # raises `NotInitialised`
-        view = (watch_screen if output.is_table else watch_json)(session, make_view)
+        view = ShardStatusScreen(session, make_view).watch()
     else:
+        session.store(or_agents=True)
         view = make_view()
         if output.is_table:
+            if view.problem and not view.past and not session.quiet:
+                session.source_warning.take()  # the first lines of the screen say it
             for warning in view.warnings:
                 session.note(warning, level="warning")
             print_via_pager(session, status_lines(view, output.render_options()))
@@ -81,80 +77,37 @@ def status(
 
 # --- ``shard status --watch``
 
-_IRRELEVANT_KINDS = frozenset({"user", "query", "subscription", "grant"})
-"""Changes of these records cannot change the status of a shard."""
 
+class ShardStatusScreen(WatchedScreen[StatusView, ShardStatus]):
+    """The screen of `shard status`."""
 
-def watch_screen(session: CliSession, make_view: Callable[[Snapshot], StatusView]) -> StatusView:
-    """Show the status again after each change, until ``--timeout`` or Ctrl-C; returns the last view.
+    def __init__(self, session: CliSession, make_view: Callable[[Snapshot], StatusView]) -> None:
+        super().__init__(session)
+        self._make_view = make_view
 
-    A terminal is updated in place. In a pipe, each new screen follows the previous one.
-    """
-    output = session.output
-    view: StatusView | None = None
-    if output.is_terminal:
-        with live_screen(output.stream) as draw_screen:
-            for snapshot in session.watch_snapshots():
-                view = make_view(snapshot)._replace(is_watched=True)
-                draw_screen(
-                    [add_connection_flags(line, session.flags) for line in status_screen(view, output.render_options())]
-                )
-    else:
-        last: list[str] = []
-        for snapshot in session.watch_snapshots():
-            if view is not None and not has_reader(output.stream):
-                break
-            if view is not None and snapshot is view.snapshot and session.store().freshness().problem is None:
-                continue  # only the ages have changed
-            view = make_view(snapshot)._replace(is_watched=True)
-            lines = status_screen(view, output.render_options())
-            if lines != last:
-                output.print_lines(["", *lines] if last else lines)
-                output.stream.flush()
-            last = lines
-    assert view is not None  # `watch_snapshots` always returns at least one
-    return view
+    def evaluate(self, snapshot: Snapshot) -> StatusView:
+        return self._make_view(snapshot)._replace(is_watched=True)
 
+    def draw(self, view: StatusView) -> list[str]:
+        screen = status_screen(view, self.session.output.render_options())
+        # With --quiet, the screen has no header to say it, and on a terminal stderr is silent while it is redrawn.
+        if view.problem and self.session.quiet and self.session.output.is_terminal:
+            return [*format_warning(self.session, describe_old_data(view.snapshot_info.age, view.problem)), *screen]
+        return screen
 
-def watch_json(session: CliSession, make_view: Callable[[Snapshot], StatusView]) -> StatusView:
-    """Print each shard, then each change of a shard, as one JSON object per line; returns the last view.
+    def summarise(self, view: StatusView) -> object:
+        return bool(view.problem), view.summary.verdict, view.summary.by_health
 
-    Ends with ``--timeout`` or Ctrl-C.
-    """
-    snapshot = session.store().snapshot()
-    changes = session.watch_changes(snapshot)
-    view = make_view(snapshot)
-    known = _print_changes(session.output, view, {}, new="present")
-    for change in changes:
-        if change is None:
-            if session.store().freshness().problem is None:
-                continue
-            view = make_view(view.snapshot)  # the health can become unknown without any change in etcd
-        elif change.snapshot is view.snapshot or (isinstance(change, Change) and change.kind in _IRRELEVANT_KINDS):
-            continue
-        else:
-            view = make_view(change.snapshot)
-        known = _print_changes(session.output, view, known)
-    return view
+    def find_rows(self, view: StatusView) -> Mapping[int, ShardStatus]:
+        return {status.shard_id: status for status in view.statuses}
 
+    def is_same_row(self, before: ShardStatus, after: ShardStatus) -> bool:
+        return _comparable_fields(before) == _comparable_fields(after)
 
-def _print_changes(
-    output: Output, view: StatusView, known: Mapping[int, ShardStatus], *, new: str = "appeared"
-) -> dict[int, ShardStatus]:
-    """Print how the shards of the view differ from the ``known`` ones; returns its shards by id."""
-    from etcdmeta.report.shard_json import ShardStatusChangeItem
+    def make_change_item(self, view: StatusView, action: str, row: ShardStatus) -> Item:
+        from etcdmeta.report.shard_json import ShardStatusChangeItem
 
-    current = {status.shard_id: status for status in view.statuses}
-    changes = [
-        ("changed" if status.shard_id in known else new, status)
-        for status in current.values()
-        if status.shard_id not in known or _comparable_fields(known[status.shard_id]) != _comparable_fields(status)
-    ]
-    changes += [("disappeared", status) for shard_id, status in known.items() if shard_id not in current]
-    for action, status in changes:
-        item = ShardStatusChangeItem.of(view.snapshot_info, action=action, verdict=view.summary.verdict, shard=status)
-        print_streamed_item(output, item, view.snapshot_info)
-    return current
+        return ShardStatusChangeItem.of(view.snapshot_info, action=action, verdict=view.summary.verdict, shard=row)
 
 
 def _comparable_fields(status: ShardStatus) -> tuple[int, Health, Heat, int, tuple[OwnerDetails, ...]]:

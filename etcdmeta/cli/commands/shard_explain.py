@@ -16,6 +16,7 @@ from etcdmeta.model.advice import Advice
 from etcdmeta.model.health import (
     Health,
 )
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
 from etcdmeta.report.shard_explain import ShardExplanationItem, explain_from_store, make_explanation_listing
 from etcdmeta.report.shard_status import ShardFilter
 from etcdmeta.report.text import format_time_to_second
@@ -66,7 +67,7 @@ def explain_shards(session: CliSession, ids: ShardIds) -> None:
     verified, and the commands that help.
     """
     session.store(or_agents=True)
-    view = make_status_view(session, ShardFilter(shards=ids))
+    view = make_status_view(session, ShardFilter(shards=ids), max_age=MAX_CACHE_AGE_SECONDS)
     explanations = [
         explain_from_store(session.store(), view, status, session.remaining_seconds()) for status in view.select(ids)
     ]

@@ -15,13 +15,23 @@ from etcdmeta.model.health import (
 )
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.parse import parse_id, parse_time_argument
-from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards, evaluate_shards
+from etcdmeta.report.shard_status import (
+    STATE_FILTERS,
+    ShardFilter,
+    StatusView,
+    evaluate_current_shards,
+    evaluate_shards,
+)
 
 parse_shard_id = partial(parse_id, what="shard")
 OptionalShardIds = Annotated[
     list[int] | None,
     typer.Argument(metavar="[ID]...", parser=parse_shard_id, help="Only these shards; default: all."),
 ]
+
+
+def _complete_state() -> list[str]:
+    return sorted(STATE_FILTERS)
 
 
 def make_status_view(
@@ -40,7 +50,8 @@ def make_status_view(
         if session.at_generation is not None:
             now = info.as_of or time.time_ns()
             return evaluate_shards(snapshot, info, shard_filter, now=now, problem="past snapshot", past=True)
-    return evaluate_current_shards(session.store(), snapshot, shard_filter, max_age=max_age, outage=session.outage)
+    view = evaluate_current_shards(session.store(), snapshot, shard_filter, max_age=max_age, outage=session.outage)
+    return view._replace(is_from_agents=session.is_from_agents)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +86,7 @@ class ShardOptions(ShardFilter):
         typer.Option(
             "--state",
             metavar="STATE",
+            autocompletion=_complete_state,
             help="Only shards with an owner that is active, copying, leaving, failed, catching-up or damaged, or whose "
             "node is down or gone.",
         ),

@@ -8,15 +8,18 @@ from typing import Annotated
 import typer
 
 from etcdmeta.cache.changes import INDEX_KINDS, Change, Lagged
+from etcdmeta.cache.state import FollowerState
 from etcdmeta.cli.display.output import Output, check_streaming_format, print_streamed_item
+from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.runtime.app import single_command, subcommand
-from etcdmeta.cli.runtime.session import CliSession
-from etcdmeta.errors import InvalidInput
+from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
+from etcdmeta.errors import InvalidInput, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.report.changes import ChangeItem, describe_change
 from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.text import format_time_to_second
+from etcdmeta.store import MetaStore
 
 app = single_command()
 
@@ -26,14 +29,20 @@ WATCHED_KINDS = tuple(kind.value for kind in RecordKind if kind not in INDEX_KIN
 @subcommand(
     app,
     "watch",
-    epilog="Runs until Ctrl-C (exit code 130) or --timeout (exit code 0). With -o jsonl it prints one object for each "
-    "change.",
+    epilog="With -o jsonl it prints one object for each change. It warns when it is cut off from etcd, keeps trying, "
+    "and then prints what it has missed.\n\nIt runs until Ctrl-C (exit code 130) or --timeout. It then waits up to 5 "
+    "more seconds for one last answer of etcd: the exit code is 0 with it, and 5 without.",
 )
 def watch(
     session: CliSession,
     kind: Annotated[
         list[str] | None,
-        typer.Option("--kind", metavar="KIND", help=f"Only this kind; repeatable: {', '.join(WATCHED_KINDS)}."),
+        typer.Option(
+            "--kind",
+            metavar="KIND",
+            help=f"Only this kind; repeatable: {', '.join(WATCHED_KINDS)}.",
+            autocompletion=lambda: WATCHED_KINDS,
+        ),
     ] = None,
 ) -> None:
     """Print changes to the metadata as they happen.
@@ -56,6 +65,27 @@ def watch(
             session.note(f"output is too slow: {skipped}", level="warning")
         elif change is not None and _is_shown(change, kinds):
             _print_change(output, change, store.freshness().age)
+    if has_reader(session.stdout):
+        _check_nothing_was_missed(store)
+
+
+def _check_nothing_was_missed(store: MetaStore) -> None:
+    """Raise `Unavailable` if the store does not follow etcd."""
+    freshness = store.freshness()
+    problem = freshness.problem
+    if freshness.state is FollowerState.LIVE:
+        try:
+            store.read_consistent(CONNECT_SECONDS)  # a frozen etcd looks like a quiet one for some seconds
+        except (Unavailable, WaitTimedOut) as error:
+            problem = error
+        else:
+            return
+    raise Unavailable(
+        f"the watch ended while it was cut off from etcd, so changes after generation {freshness.generation} may be "
+        "missing" + (f": {problem.message}" if problem else ""),
+        value=freshness.generation,
+        remedy="`etcdmeta health` shows what is wrong; when etcd is back, `etcdmeta history` lists the changes",
+    )
 
 
 def _is_shown(change: Change, kinds: frozenset[str]) -> bool:

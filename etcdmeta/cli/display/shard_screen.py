@@ -111,6 +111,8 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
     facts += view.describe_causes()
     if view.problem:
         facts.append(view.problem)
+        if view.is_from_agents:
+            facts.append("showing what the agents know")
     return [
         *verdict_lines(summary.verdict, facts, options),
         *join_to_width(_describe_counts(summary), " · ", 0, options),

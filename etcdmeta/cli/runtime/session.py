@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, TextIO, overload
 
 from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.runtime.passwords import find_etcd_password
+from etcdmeta.cli.runtime.source_warning import SourceWarning
 from etcdmeta.errors import ConfigurationInvalid, InvalidInput, Unavailable, WaitTimedOut
 from etcdmeta.quoting import escape_controls
 from etcdmeta.report.printed_commands import add_connection_flags
@@ -57,7 +58,9 @@ class CliSession:
         self.flags: dict[str, Any] = {}  # the global options that were given, by name with underscores
         self._warnings: deque[str] = deque(maxlen=1000)  # bounded, because a watch may run for days
         self.outage = ""  # why agents are used instead of etcd, if the cause is known
-        self._old_data = ""
+        self.is_from_agents = False  # whether agents are used because etcd does not answer
+        self.source_warning = SourceWarning(self._note_after_output)
+        self.completion_exit_code = 0  # asks the shell for paths; see `etcdmeta.cli.runtime.completion`
         self._started_at = time.monotonic()
         self._store: MetaStore | None = None
         self._resources = ExitStack()
@@ -156,11 +159,9 @@ class CliSession:
 
         return fit_to_terminal(escape_controls(text, keep="\n\t"), self.stderr)
 
-    def repeat_old_data_warning(self) -> None:
-        """For the end of a command: on a terminal, its output may have pushed the first warning out of sight."""
-        if self._old_data and self.stdout.isatty():
-            self.stdout.flush()
-            self.note(self._old_data, level="warning")
+    def _note_after_output(self, text: str, level: str) -> None:
+        self.stdout.flush()
+        self.note(text, level)
 
     def trace(self, text: str) -> None:
         """Write a message to stderr if ``--verbose`` was given."""
@@ -200,6 +201,7 @@ class CliSession:
         With ``wait=False`` it is returned before it has any data, even if etcd cannot be reached.
         ``sync=False`` is for commands that report on the endpoints in the settings: it uses exactly those.
         ``or_agents`` is for screens that must work without etcd: it then uses the `KnownAgents`, with a warning.
+        On a terminal, the screen may take that from `source_warning`; otherwise it follows the output.
         Raises ConfigurationInvalid, and what `MetaStore.open` raises.
         """
         if self._store is None:
@@ -222,10 +224,10 @@ class CliSession:
         self._show_log()
         with self.show_progress(f"connecting to {settings.endpoints}"):
             from etcdmeta.cli.runtime.known_agents import KnownAgents, wait_for_agent_data
-            from etcdmeta.model.outages import MAJORITY_RULE, NO_MAJORITY, describe_old_data
+            from etcdmeta.model.outages import MAJORITY_RULE, NO_MAJORITY
             from etcdmeta.store import MetaStore
 
-            agents = KnownAgents(settings, self.environ)
+            agents, etcd_problem = KnownAgents(settings, self.environ), ""
             accepts_old_data = wait and or_agents and settings.uses_agents
             has_fallback = or_agents and bool(agents.addresses)
             timeout = self.remaining_seconds(CONNECT_SECONDS) / (2 if has_fallback and settings.timeout else 1)
@@ -252,22 +254,34 @@ class CliSession:
                         separator = " " if (error.remedy or "").endswith("?") else "; "
                         error.remedy = separator.join(filter(None, (error.remedy, hint)))
                     raise
-                self.note(f"{error.message}; showing what the agents know", level="warning")
-                store, self.outage = fallback, NO_MAJORITY if error.rule == MAJORITY_RULE else ""
+                store, etcd_problem, self.is_from_agents = fallback, error.message, True
+                self.outage = NO_MAJORITY if error.rule == MAJORITY_RULE else ""
             self._resources.enter_context(store)
         if wait:
             agents.remember(store.latest())
             fresh = store.freshness()
             position = f"generation {fresh.generation}, revision {fresh.revision}"
             self.trace(f"{fresh.endpoint}: {position}, {time.monotonic() - self._started_at:.3f} s")
-            if fresh.state != "live":  # an agent that has lost its connection to etcd still serves what it has
-                self._old_data = describe_old_data(
-                    fresh.age, self.outage or (fresh.problem.message if fresh.problem else "")
-                )
-                self.note(self._old_data, level="warning")
-            elif store.latest().has_unaccepted_restore:
-                self.note("the data shown is from a restored etcd; see `etcdmeta health`", level="warning")
+            self._warn_about_source(store, etcd_problem, is_screen=or_agents)
         return store
+
+    def _warn_about_source(self, store: MetaStore, etcd_problem: str, *, is_screen: bool) -> None:
+        """``etcd_problem``: why the store uses agents although the settings name etcd; "" if it does not."""
+        from etcdmeta.model.outages import RESTORED_DATA, describe_old_data
+
+        fresh = store.freshness()
+        is_cut_off = fresh.state != "live"  # an agent that has lost its connection to etcd still serves what it has
+        parts = [etcd_problem, "showing what the agents know"] if etcd_problem else []
+        if is_cut_off:
+            agent_problem = fresh.problem.message if fresh.problem and not self.outage else ""
+            parts.append(describe_old_data(fresh.age, agent_problem))
+        elif store.latest().has_unaccepted_restore:
+            parts.append(RESTORED_DATA)
+        text = "; ".join(parts)
+        hold = is_screen and self.stdout.isatty() and self.stderr.isatty()
+        if text and hold:
+            self._warnings.append(text)  # JSON has it, although stderr gets it later
+        self.source_warning.begin(text, is_cut_off=is_cut_off, hold=hold)
 
     def _show_log(self) -> None:
         """Show the library's log messages on stderr until `close`: warnings and errors, with ``-v`` more."""
@@ -286,21 +300,33 @@ class CliSession:
         """See `etcdmeta.store.reading.watch_snapshots`. Ends after ``--timeout``."""
         from etcdmeta.store.reading import watch_snapshots
 
-        self._old_data = ""  # it may be outdated itself at the end
-        return watch_snapshots(self.store(), lambda: self.remaining_seconds(math.inf))
+        for snapshot in watch_snapshots(self.store(), lambda: self.remaining_seconds(math.inf)):
+            self._forget_ended_outage()
+            yield snapshot
+
+    def report_connection(self) -> None:
+        """Say on stderr when the store is cut off from etcd, and when it is back. For commands that go on for long."""
+        self._forget_ended_outage()
+        self.source_warning.update(self.store().freshness())
+
+    def _forget_ended_outage(self) -> None:
+        """The next outage may have another cause."""
+        if self.outage and self.store().freshness().state == "live":
+            self.outage = ""
 
     def watch_changes(self, snapshot: Snapshot) -> Iterator[Change | Lagged | None]:
         """Return each change after ``snapshot``, and None after each second without one.
 
         It subscribes now, not at the first iteration. Call it before you print anything, because earlier changes come
-        only as one difference. Ends after ``--timeout``, or when nobody reads stdout any more.
+        only as one difference. Ends after ``--timeout``, or when nobody reads stdout any more. Meanwhile, it
+        calls `report_connection`.
         """
-        self._old_data = ""
         stream = self._resources.enter_context(self.store().changes(since=snapshot))
         return self._read_changes(stream)
 
     def _read_changes(self, stream: ChangeStream) -> Iterator[Change | Lagged | None]:
         while (left := self.remaining_seconds(math.inf)) and has_reader(self.stdout) and not stream.closed:
+            self.report_connection()
             yield stream.wait(min(left, _REFRESH_SECONDS))
 
     def wait_for(self, goal: str, find_missing: Callable[[Snapshot], str], remedy: str) -> None:
@@ -314,6 +340,7 @@ class CliSession:
                 missing = find_missing(snapshot)
                 if not missing:
                     return
+                self.report_connection()
                 self.status_line.draw(missing)
         finally:
             self.status_line.draw("")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TextIO
 
-from etcdmeta.cli.display.text import count_rows, display_width
+from etcdmeta.cli.display.text import count_rows, display_width, escape_unprintable
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.report.listing import Listing, SnapshotInfo
 from etcdmeta.report.printed_commands import add_connection_flags, has_command
@@ -18,12 +18,21 @@ from etcdmeta.report.printed_commands import add_connection_flags, has_command
 def print_screens(
     session: CliSession, screens: Iterable[Sequence[str]], listing: Listing[Any], info: SnapshotInfo | None
 ) -> None:
-    """Print screens with an empty line between them if the format is for people, else the listing."""
+    """Print screens with an empty line between them if the format is for people, else the listing.
+
+    On a terminal, they begin with the warning about the source of the data, if there is one.
+    """
     if session.output.is_table:
         lines = [line for screen in screens for line in ("", *screen)]
-        print_via_pager(session, session.output.fit(lines[1:]))
+        warning = format_warning(session, session.source_warning.take())
+        print_via_pager(session, [*warning, *session.output.fit(lines[1:])])
     else:
         session.output.print_listing(listing, info)
+
+
+def format_warning(session: CliSession, text: str) -> list[str]:
+    """Return the lines that put a warning above a screen; none for an empty text."""
+    return [*session.output.fit([escape_unprintable(f"warning: {text}")]), ""] if text else []
 
 
 def print_via_pager(session: CliSession, lines: Iterable[str]) -> None:

@@ -30,6 +30,7 @@ from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.records import keys
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard
 from etcdmeta.report.shard_map import make_map
+from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_shards
 from etcdmeta.store import HistoryEntry
 from tests.report.plan_snapshots import plan_record, put_plan
@@ -254,6 +255,15 @@ def row_of(lines: Sequence[str], node: str) -> str:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("height", [12, HEIGHT], ids=["shortened", "complete"])
+@pytest.mark.parametrize("screen", ["status-small", "map-small", "timeline"])
+def test_a_legend_explains_exactly_the_marks_that_are_drawn(screen: str, height: int) -> None:
+    marks = {symbol.mark for symbol in OWNER_SYMBOLS.values()}
+    lines = draw(screen, replace(TERMINALS["utf8-200"], height=height))
+    (legend,) = [line for line in lines if line[:1] in marks]
+    assert marks & set(legend) == marks & set("".join(lines[: lines.index(legend)]))
+
+
 def test_a_map_column_shows_the_worst_of_its_shards() -> None:
     view = large()
     lines = map_lines(list(view.statuses.outlines()), make_map(view), RenderOptions(width=80))
