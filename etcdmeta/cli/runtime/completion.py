@@ -49,7 +49,7 @@ compdef _etcdmeta_completion etcdmeta""",
             __fish_complete_directories "$parts[3]" | string replace -r -- '^' "$parts[2]"
     end
 end
-complete --command etcdmeta --no-files --arguments '(__etcdmeta_completion)'""",
+complete --no-files --arguments '(__etcdmeta_completion)' --command etcdmeta""",
 }
 """By the name of the shell."""
 
