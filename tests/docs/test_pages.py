@@ -161,6 +161,7 @@ def test_help_does_not_break_options() -> None:
 def find_command_lines() -> list[str]:
     """Those that no other test runs: in the text, and in blocks."""
     lines = [line for block in find_blocks("sh") for line in block.text.replace("\\\n", "").splitlines()]
+    lines = [line.partition(" | ")[0] for line in lines]
     lines += [line[2:] for block in find_blocks("text") for line in block.text.splitlines() if line.startswith("$ ")]
     for path in PAGES:
         written, _, _generated = path.read_text().partition(reference.MARKER)

@@ -129,7 +129,8 @@ def test_a_certificate_of_a_node_gives_no_rights_at_etcd(tmp_path, etcd_cluster_
         MetaStore.open(site.endpoints, timeout=SECONDS, **without_password)
 
     member = site.etcd.members[0]
-    of_node = site.issue("db-1.db.example")
+    # It has this machine's address, or the peer port would refuse it for that reason alone.
+    of_node = site.client(site.authority / "desk.pem", site.authority / "desk.key")
     assert ask(of_node, member.endpoint, "/version").status == 200
     assert ask(site.client(), member.endpoint, "/version").status is None
 
