@@ -52,6 +52,7 @@ from etcdmeta.report.shard_overview import (
 )
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards, evaluate_shards
 from etcdmeta.report.text import list_some
+from etcdmeta.report.troubles import count_shard_troubles
 from etcdmeta.report.unchecked_databases import warn_of_unchecked_databases
 from etcdmeta.store import MetaStore
 from etcdmeta.store.metastore import read_member_statuses
@@ -192,6 +193,8 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str], of_etcd
     # Data that is not current has the verdict unknown, and `members` has the reason.
     of_etcd, of_nodes = ((), ()) if view.problem else (of_etcd, judge_nodes(nodes))
     verdicts = [view.summary.verdict, *(finding.verdict for finding in (*of_etcd, *of_nodes))]
+    if not view.problem and any(count_shard_troubles(view.snapshot, view.statuses, view.now).values()):
+        verdicts.append(Health.DEGRADED)  # A copy can be stalled although its shard is ok.
     causes = [finding.reason for finding in of_etcd[:1]]
     causes += [*view.describe_causes(), _describe_cause(view.summary, problems)]
     if flapping := nodes.unplanned(nodes.flapping):

@@ -229,7 +229,8 @@ def count_nodes(snapshot: Snapshot) -> NodeCounts:
             continue
         total += 1
         live += snapshot.is_live(node.id) is True
-        if condition is NodeCondition.DOWN:  # a node that is still starting is not down
+        # A node that is still starting is not down, unless its agent has already found that no database answers.
+        if condition is NodeCondition.DOWN or snapshot.database_problem(node.id):
             down.append(node.id)
         liveness = snapshot.liveness(node.id)
         if liveness is not None and liveness.is_flapping(now):

@@ -60,6 +60,8 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
     if isinstance(found.cache.problem, ClusterDestroyed):
         return [Advice("etcdmeta help recovery", "keep the agents running")]
     advice = advise_on_endpoints(found)
+    if any("in time" in error.message for error in found.problems.values()):
+        advice.append(Advice(remark="If it runs, but is slow, for example to sign in, raise --timeout."))
     if found.alarms:  # No other step works while etcd accepts no changes, and no agent gets a lease.
         return advice
     if found.cache.problem is not None:  # what the cache says about nodes and shards may be outdated

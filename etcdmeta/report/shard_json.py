@@ -111,12 +111,13 @@ def make_status_listing(view: StatusView, statuses: Sequence[ShardStatus] | None
     shown = view.statuses if statuses is None else statuses
     owners = cache(lambda: {s.shard_id: s.owners for s in (view.statuses.outlines() if statuses is None else statuses)})
     hold = summarise_hold(view.snapshot) if view.snapshot.is_held or view.snapshot.tables.file_reports else {}
+    alarms = {"etcdAlarms": list(view.alarms)} if view.alarms else {}
     return Listing(
         ShardStatusItem,
         LazyItems(ShardStatusItem, shown),
         name=lambda item: str(item.shard_id),
         csv_cells={"owners": lambda item: ",".join(map(format_owner_words, owners()[item.shard_id]))},
-        summary=summary_json(view.summary) | (overview_json(view) if statuses is None else {}) | hold,
+        summary=summary_json(view.summary) | (overview_json(view) if statuses is None else {}) | hold | alarms,
         warnings=view.warnings,
         make_dicts=partial(_make_status_dicts, view) if statuses is None else None,
     )

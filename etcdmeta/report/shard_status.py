@@ -6,13 +6,15 @@ the map (`etcdmeta.cli.commands.shard_map`) and the JSON (`etcdmeta.report.shard
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.errors import InvalidInput, PlanConflict, PolicyNotFound
+from etcdmeta.errors import InvalidInput, LimitReached, PlanConflict, PolicyNotFound, Unavailable
 from etcdmeta.model.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, advise_on_shards, without_repeats
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
@@ -35,6 +37,7 @@ from etcdmeta.model.states import OwnerStatus
 from etcdmeta.placement import UnderusedNode, find_underused_nodes
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
 from etcdmeta.report.disks import find_filling_disks, name_filling_disks
+from etcdmeta.report.etcd_alarms import describe_alarm, read_alarms
 from etcdmeta.report.hold_notices import advise_on_hold, find_file_warnings
 from etcdmeta.report.leftover_notices import name_nodes
 from etcdmeta.report.listing import SnapshotInfo
@@ -44,6 +47,8 @@ from etcdmeta.report.storage_problems import name_storage_problems
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
+
+ALARM_CHECK_SECONDS = 5.0
 
 
 class StatusView(NamedTuple):
@@ -58,6 +63,7 @@ class StatusView(NamedTuple):
     - ``warnings``: records that could not be decoded, and files that are kept after a restore.
     - ``troubles``: those of running plans; none with a filter.
     - ``is_from_agents``: agents were asked, because etcd did not answer.
+    - ``alarms``: those of etcd, if the caller has asked for them; see `with_alarms`.
     """
 
     snapshot: Snapshot
@@ -73,10 +79,19 @@ class StatusView(NamedTuple):
     troubles: Sequence[PlanTrouble] = ()
     is_watched: bool = False
     is_from_agents: bool = False
+    alarms: Sequence[str] = ()
+
+    def with_alarms(self, alarms: Sequence[str]) -> StatusView:
+        """While etcd has an alarm, some writes fail although all shards are ok. With a filter, only shards count."""
+        verdict = self.summary.verdict
+        if alarms and not self.filtered:
+            verdict = min(verdict, Health.DEGRADED, key=lambda health: health.severity)
+        return self._replace(alarms=alarms, summary=self.summary._replace(verdict=verdict))
 
     def describe_causes(self) -> list[str]:
         """Return what is wrong, although all shards may be ok."""
         return [
+            *map(describe_alarm, self.alarms),
             *["held after a restore"] * self.snapshot.is_held,
             *name_storage_problems(self.snapshot.all_storage_problems()),
             *name_filling_disks(find_filling_disks(self.snapshot)),
@@ -96,6 +111,8 @@ class StatusView(NamedTuple):
             return list(AFTER_RESTORE)
         if self.problem or self.summary.verdict is Health.UNKNOWN:
             return [CHECK_ETCD]
+        if self.alarms:  # No other step works until etcd accepts changes again.
+            return [Advice("etcdmeta health", "shows how to end etcd's alarm")]
         advice = advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
         if self.is_watched and WATCH_COPIES in advice:
             advice.remove(WATCH_COPIES)
@@ -143,6 +160,26 @@ def evaluate_current_shards(
         problem = outage or f"cache {freshness.state}"
     info = SnapshotInfo.of(snapshot, freshness.age)
     return evaluate_shards(snapshot, info, shard_filter, now=time.time_ns(), max_age=max_age, problem=problem)
+
+
+class AlarmCheck:
+    """Adds etcd's alarms to the views of one screen. No watch reports them, so etcd is asked every few seconds."""
+
+    def __init__(self) -> None:
+        self._alarms: Sequence[str] | None = None
+        self._next_time = -math.inf
+
+    def complete(self, view: StatusView, store: MetaStore, timeout: float) -> StatusView:
+        """Return the view with the alarms, or with a warning if they are unknown."""
+        if view.problem:  # The screen says already that it is not current.
+            return view
+        if time.monotonic() >= self._next_time:
+            with suppress(Unavailable, LimitReached):  # Then the last answer stays, if there was one.
+                self._alarms = read_alarms(store, timeout)
+            self._next_time = time.monotonic() + ALARM_CHECK_SECONDS
+        if self._alarms is None:
+            return view._replace(warnings=[*view.warnings, "etcd did not say in time whether it is full"])
+        return view.with_alarms(self._alarms)
 
 
 def evaluate_shards(

@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 
 from etcdmeta.agent.join import join_node, leave_node
 from etcdmeta.agent.service.dispatcher import Call
 from etcdmeta.agent.service.watchcache import FreshnessCheck, WatchCache, header_to_wire, record_to_wire
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.base import Command
-from etcdmeta.errors import ClusterRestored, CommandTooLarge, InvalidInput, PermissionDenied, UnreadableRequest
+from etcdmeta.errors import (
+    ClusterRestored,
+    CommandTooLarge,
+    EtcdMetaError,
+    InvalidInput,
+    PermissionDenied,
+    UnreadableRequest,
+)
 from etcdmeta.model.tables import GenerationRecord
 from etcdmeta.records import keys
+from etcdmeta.report.etcd_alarms import read_alarms
 from etcdmeta.rpc.commands import command_from_wire
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.position import decode_position, encode_position
@@ -28,6 +37,7 @@ _MAX_ACTOR_LENGTH = 200
 MAX_READ_KEYS = 10_000
 MAX_READ_BYTES = 3 * 2**20
 """Size of one response, because gRPC clients accept 4 MiB by default. A single record may be larger."""
+_ALARM_SECONDS = 2.0
 _SECRET_RANGE = (b"secret/", b"secret0")
 
 
@@ -161,11 +171,16 @@ class UnaryMethods:
 
     # --- reading
 
-    async def status(self, _: Call, __: pb.StatusRequest) -> pb.StatusResponse:
+    async def status(self, call: Call, request: pb.StatusRequest) -> pb.StatusResponse:
         status, snapshot = self._info.status(), self._watch_cache.log.snapshot
         if snapshot is not None:
             status.position = encode_position(snapshot.position)
             status.quarantined = len(snapshot.unreadable)
+        if request.ask_etcd and status.freshness.live:
+            # The rest of the status must reach the caller even if etcd has stopped answering just now.
+            with suppress(EtcdMetaError):
+                seconds = min(_ALARM_SECONDS, call.remaining_seconds() / 2)
+                status.etcd_alarms.extend(await call.run_in_thread(read_alarms, self._store, seconds))
         return status
 
     async def read(self, call: Call, request: pb.ReadRequest) -> pb.ReadResponse:

@@ -8,7 +8,6 @@ JSON are imported where they are used, so that the screen of `shard status` appe
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Annotated, Literal
 
 import typer
@@ -18,7 +17,7 @@ from etcdmeta.cli.display.shard_screen import status_lines, status_screen
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import command_group, subcommand
 from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
-from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.runtime.terminal import format_warning, print_screens, print_via_pager
 from etcdmeta.cli.runtime.watching import Watch, WatchedScreen
 from etcdmeta.errors import GroupNotFound
@@ -30,7 +29,7 @@ from etcdmeta.model.outages import describe_old_data
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.items import Item
-from etcdmeta.report.shard_status import ShardFilter, StatusView
+from etcdmeta.report.shard_status import AlarmCheck, ShardFilter, StatusView
 from etcdmeta.report.text import describe_copy, format_optional_time, format_size
 
 app = command_group("shard")
@@ -56,7 +55,13 @@ def status(
 ) -> int:
     """Show the health of shards, problems first, and what to do."""
     output, max_age_seconds = session.output, int(parse_typed_duration(max_age, allow_forever=False)) / 1e9
-    make_view = partial(make_status_view, session, shards, max_age=max_age_seconds)
+    alarm_check = AlarmCheck()
+
+    def make_view(snapshot: Snapshot | None = None) -> StatusView:
+        view = make_status_view(session, shards, snapshot, max_age=max_age_seconds)
+        timeout = min(CONNECT_SECONDS, session.remaining_seconds(CONNECT_SECONDS))
+        return alarm_check.complete(view, session.store(), timeout)
+
     if watch:
         view = ShardStatusScreen(session, make_view).watch()
     else:

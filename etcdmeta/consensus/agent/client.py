@@ -205,7 +205,7 @@ class AgentStrategy(Strategy):
 
     def status(self, endpoint: str, *, deadline: float) -> MemberStatus:
         """The status of an agent. Its ``member_id`` is the node's id."""
-        response = self.call("Status", pb.StatusRequest(), deadline=deadline, endpoint=endpoint)
+        response = self.call("Status", pb.StatusRequest(ask_etcd=True), deadline=deadline, endpoint=endpoint)
         return MemberStatus(
             endpoint,
             response.version,
@@ -213,7 +213,7 @@ class AgentStrategy(Strategy):
             member_id=response.node_id,
             leader=int(response.freshness.live),
             alarms=(response.problem,) if response.problem else (),
-            relayed_alarms=(),
+            relayed_alarms=tuple(response.etcd_alarms),
         )
 
     def close(self) -> None:

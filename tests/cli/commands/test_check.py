@@ -150,8 +150,11 @@ def test_warnings_about_release_and_quota(etcd_cli: Cli, etcd_cluster: Cluster) 
     assert parse_status_line(result)[0] == ("WARNING" if defects else "OK")
     assert all(defect in result.out for defect in defects)
     result = etcd_cli("check", "--any-version", "--quota", "1")
-    assert parse_status_line(result)[0] == "WARNING"
-    assert "stops accepting writes at 0 MiB" in result.out
+    if etcd_cluster.binaries.version >= (3, 6):  # It reports its own quota, and the option does not count.
+        assert parse_status_line(result)[0] == "OK"
+    else:
+        assert parse_status_line(result)[0] == "WARNING"
+        assert "stops accepting writes at 0 MiB" in result.out
 
 
 def test_unreachable_members(etcd_cli: Cli, cli: Cli, etcd_cluster: Cluster) -> None:

@@ -14,8 +14,10 @@ import pytest
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.cli.runtime.parse import parse_size
+from etcdmeta.consensus.etcd.client import EtcdStrategy
 from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, NotInitialised, Unavailable
 from etcdmeta.model.entities import Liveness, Node
+from etcdmeta.model.outages import no_leader
 from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
 from etcdmeta.report.cluster_health import (
@@ -64,6 +66,9 @@ CASES = [
     (answers(Member("a"), Member("b"), unreachable="c"), CURRENT, "degraded", "c: connection refused"),
     (answers(unreachable="ab"), CURRENT, "unavailable", "no endpoint answers: a: connection refused; b"),
     (answers(Member("a", leader=0), unreachable="b"), CURRENT, "unavailable", "etcd has no leader"),
+    ({"a": no_leader("a"), "b": Unavailable("refused")}, CURRENT, "unavailable", "etcd has no leader"),
+    ({"a": no_leader("a"), "b": Member("b", version="", leader=0)}, CURRENT, "degraded", "a has no leader"),
+    (answers(Member("a", version="", leader=0, alarms=("NOSPACE",))), CURRENT, "unavailable", "etcd is full"),
     (answers(Member("a", leader=0), Member("b")), CURRENT, "degraded", "a has no leader"),
     (answers(Member("a", leader=1), Member("b", leader=2)), CURRENT, "degraded", "disagree"),
     (answers(Member("a", alarms=("NOSPACE",)), Member("b")), CURRENT, "unavailable", "etcd is full, and accepts no"),
@@ -85,7 +90,8 @@ AGENT_CASES = [
     (answers(*AGENTS), "ok", ""),
     (answers(*AGENTS, unreachable="c"), "degraded", "c: connection refused"),
     (answers(Member("a", leader=0), Member("b", leader=0)), "degraded", "no agent is connected to etcd"),
-    (answers(Member("a", leader=1, alarms=("etcd was restored",)), AGENTS[1]), "degraded", "a: etcd was restored"),
+    (answers(Member("a", alarms=("etcd was restored",), relayed_alarms=())), "degraded", "a: etcd was restored"),
+    (answers(Member("a", relayed_alarms=("NOSPACE",))), "unavailable", "etcd is full"),
 ]
 NODE_CASES = [
     (NodeCounts(total=2, live=1), "ok", ""),
@@ -211,6 +217,8 @@ def test_count_nodes() -> None:
     interruptions = tuple(now - n * 10**9 for n in range(3))
     builder.put(keys.liveness(6), Liveness(node_id=6, instance=1, since=now, interruptions=interruptions))
     assert count_nodes(builder.snapshot()) == NodeCounts(total=5, live=2, down=[2], flapping=[6])
+    builder.put(keys.liveness(5), Liveness(node_id=5, instance=1, since=now, database_problem="connection refused"))
+    assert count_nodes(builder.snapshot()).databases_down == (5,)
 
 
 def test_cluster_with_a_learner(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
@@ -286,6 +294,21 @@ def test_unreachable_member(etcd_cli: Cli, etcd_cluster: object) -> None:
     assert result.code == 10
     assert result.lines[0].startswith("DEGRADED")
     assert "127.0.0.1:1" in result.lines[1]
+
+
+def test_a_slow_member_gets_the_whole_timeout(etcd_cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    status = EtcdStrategy.status
+
+    def needs_ten_minutes(strategy: EtcdStrategy, endpoint: str, *, deadline: float) -> MemberStatus:
+        if deadline - time.monotonic() < 600:
+            raise Unavailable(f"{endpoint} did not answer in time")
+        return status(strategy, endpoint, deadline=deadline)
+
+    monkeypatch.setattr(EtcdStrategy, "status", needs_ten_minutes)
+    assert etcd_cli("cluster", "init").code == 0
+    assert "raise --timeout" in etcd_cli("health", "--timeout", "1m").out
+    for command in ("health", "check"):
+        assert etcd_cli(command, "--any-version", "--timeout", "20m").code == 0
 
 
 @pytest.mark.parametrize("command", [("health",), ("check",), ("agent", "status", "127.0.0.1:1")])
