@@ -13,24 +13,25 @@ from etcdmeta.errors import NodeNotFound, NodeRemoved
 from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.report.plan_review import describe_short_downtimes, describe_stalled_copy
-from tests.cli.test_troubles import TIMEOUT, Site, _nodes_are_not_new, site
+from tests.cli.sites import TIMEOUT, SecuredSite, Site, _nodes_are_not_new, secure, secured, site
 from tests.store.worlds import wait_until
 
-__all__ = ["_nodes_are_not_new", "site"]
+__all__ = ["_nodes_are_not_new", "secure", "secured", "site"]
 
 
 def owners(site: Site, shard_id: int = 1) -> set[int]:
     return {owner.node_id for owner in site.store.read_consistent().shard(shard_id).owners}
 
 
-def test_shard_without_owners(site: Site) -> None:
-    (node,) = site.create(nodes=2, replicas=1)
-    site.store.remove_owner(1, node, force=True, reason="a mistake", allow_last=True)
-    status = site.check_row("A shard has lost its last owner", node=node)
-    assert "`etcdmeta shard repair 1`" in site.run("etcdmeta group create metrics --at now").messages
-    repaired = site.follow(site.follow(status, "shard explain"), "shard repair")
+@pytest.mark.long
+def test_shard_without_owners(secured: SecuredSite) -> None:
+    (node,) = secured.create(nodes=2, replicas=1)
+    secured.store.remove_owner(1, node, force=True, reason="a mistake", allow_last=True)
+    status = secured.check_row("A shard has lost its last owner", node=node)
+    assert "`etcdmeta shard repair 1`" in secured.run("etcdmeta group create metrics --at now").messages
+    repaired = secured.follow(secured.follow(status, "shard explain"), "shard repair")
     assert "no node owns shard 1 (metrics.autogen, " in repaired.messages
-    site.check_healthy()
+    secured.check_healthy()
 
 
 def test_forced_removal_names_the_lost_data_and_assigns_empty_owners(site: Site) -> None:
@@ -60,39 +61,42 @@ def test_overlapping_drains_use_the_free_nodes(site: Site, verb: str) -> None:
             site.stop(number)
 
 
-def test_overlapping_drains_without_a_free_node(site: Site) -> None:
-    site.create(nodes=1, replicas=1, services=("plans",))
-    site.start(2)
-    site.transfer.hanging.add((1, 1))
-    started = site.run("etcdmeta node drain 1 --detach")
-    site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
-    site.run("etcdmeta node drain 2 --detach")
-    site.store.wait_for(lambda snapshot: not snapshot.shard(1).owner(2), TIMEOUT)
-    status = site.check_row("Two drains overlap, and no node is free", node=1)
-    assert "add a node" in site.follow(status, "plan show").messages
-    site.start(3)
-    site.follow(started, "plan apply")
-    assert owners(site) == {3}
-    site.check_healthy()
+@pytest.mark.long
+def test_overlapping_drains_without_a_free_node(secured: SecuredSite) -> None:
+    secured.create(nodes=1, replicas=1, services=("plans",))
+    secured.start(2)
+    secured.transfer.hanging.add((1, 1))
+    started = secured.run("etcdmeta node drain 1 --detach")
+    secured.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
+    secured.run("etcdmeta node drain 2 --detach")
+    secured.store.wait_for(lambda snapshot: not snapshot.shard(1).owner(2), TIMEOUT)
+    status = secured.check_row("Two drains overlap, and no node is free", node=1)
+    assert "add a node" in secured.follow(status, "plan show").messages
+    secured.start(3)
+    secured.follow(started, "plan apply")
+    assert owners(secured) == {3}
+    secured.check_healthy()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("give_up", [False, True])
-def test_nobody_can_copy(site: Site, give_up: bool) -> None:
-    site.create(nodes=1, replicas=1, services=("plans",))
-    site.store.add_node("db-2:8088")
-    started = site.run("etcdmeta node drain 1 --detach --yes")
+def test_nobody_can_copy(secured: SecuredSite, give_up: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("etcdmeta.model.health.COPY_STALL_TIMEOUT", 0)
+    secured.create(nodes=1, replicas=1, services=("plans",))
+    secured.store.add_node("db-2:8088")
+    started = secured.run("etcdmeta node drain 1 --detach --yes")
     assert "no agent runs on n2 (db-2:8088): nothing is copied" in started.messages
-    site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
-    snapshot = site.store.snapshot()
+    secured.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2), TIMEOUT)
+    snapshot = secured.store.snapshot()
     assert "n2 reports no progress" in describe_stalled_copy(snapshot, snapshot.plan_moves(1), time.time_ns() + HOUR)[0]
-    shown = site.follow(site.check_row("Nobody can copy", node=2), "plan show")
+    shown = secured.follow(secured.check_row("Nobody can copy", node=2), "plan show")
     if give_up:
-        site.follow(shown, "plan abort")
+        secured.follow(shown, "plan abort")
     else:
-        site.start(2)
-        site.follow(shown, "plan apply")
-    assert owners(site) == {1 if give_up else 2}
-    site.check_healthy()
+        secured.start(2)
+        secured.follow(shown, "plan apply")
+    assert owners(secured) == {1 if give_up else 2}
+    secured.check_healthy()
 
 
 def test_node_that_has_just_gone_down(site: Site) -> None:

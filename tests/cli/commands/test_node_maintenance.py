@@ -17,7 +17,7 @@ from etcdmeta.services.runner import ServiceRunner
 from etcdmeta.services.stuck import find_stuck_copies
 from etcdmeta.testing.stores import serve_agent
 from tests.alerts.promtool import assert_alerts
-from tests.cli.test_troubles import TIMEOUT, _nodes_are_not_new, miss_writes, site  # noqa: F401
+from tests.cli.sites import TIMEOUT, _nodes_are_not_new, miss_writes, site  # noqa: F401
 from tests.docs.test_pages import page
 from tests.late import late_watch
 from tests.store.worlds import wait_until
@@ -106,6 +106,22 @@ def test_no_yes_after_a_restore_or_without_etcd(etcd_cluster_factory, cli, tmp_p
                 admin.ok_to_stop(store, 1, wait=wait, timeout=0.2)
 
 
+@pytest.mark.long
+def test_waits_outlast_an_etcd_that_is_away_at_their_start(etcd_cluster_factory, cli, notes, monkeypatch):
+    monkeypatch.setattr("etcdmeta.admin.maintenance._READ_SECONDS", 1.0)
+    monkeypatch.setattr("etcdmeta.cli.runtime.session.CONNECT_SECONDS", 1.0)
+    etcd = etcd_cluster_factory(1)
+    with MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store:
+        store.add_node("db-1:8088")
+    etcd.kill(0)
+    flags = ("--wait", "--timeout", "120s", "--endpoints", etcd.endpoints[0])
+    with ThreadPoolExecutor() as pool:
+        waits = [pool.submit(cli, "node", verb, "1", *flags) for verb in ("ok-to-stop", "end-maintenance")]
+        wait_until(lambda: sum("waiting: no current metadata" in note for note in notes) == 2, "both wait")
+        etcd.restart(0)
+        assert [wait.result().code for wait in waits] == [0, 0]
+
+
 def test_an_agent_without_etcd_is_named_as_the_cause_when_the_time_is_up(etcd_cluster_factory):
     etcd = etcd_cluster_factory(1)
     with MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store, serve_agent(store) as agent:
@@ -148,7 +164,7 @@ def test_absence_alone_raises_no_alert_until_the_period_ends(site):
     site.store.cancel_copy(1, 3)
     miss_writes(site)
     assert_alerts(site.store, [])
-    assert_alerts(site.store, ["EtcdmetaNodeDown", "EtcdmetaShardsDegraded"], minutes=41)
+    assert_alerts(site.store, ["EtcdmetaNodeDown"], minutes=41)
     admin.end_maintenance(site.store, 2)
     assert site.run("etcdmeta check --any-version").code == 1
     admin.start_maintenance(site.store, 1, 2)

@@ -1,0 +1,300 @@
+"""Clusters with real agents in this process, and an operator's terminal: on an open etcd, or on a secured one."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shlex
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from etcdmeta import MetaStore
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.agent.tls import ServerTls
+from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
+from etcdmeta.embedded import Cluster
+from etcdmeta.model import health
+from etcdmeta.page import page_routes
+from etcdmeta.services.copying import Copying, CopyJob, ShardTransfer
+from etcdmeta.store import SystemClock
+from etcdmeta.testing.plugin import ClusterFactory
+from tests.alerts import promtool
+from tests.cli.conftest import Cli, CliResult
+from tests.docs.test_pages import find_table, page
+from tests.reference import guide
+
+TIMEOUT = 60.0
+ROWS = {row[0]: row[1:] for row in find_table(page("operating").read_text(), "## When something is wrong")}
+JOB = "etcdmeta-prod"
+LABELS = {"job": JOB, "instance": "db-1.db.example:9188"}
+TROUBLED_MINUTES = 65
+"""Longer than any alert waits."""
+
+
+class Cause(NamedTuple):
+    """How a trouble is named by `health` and `check`, and in the headline of the status page."""
+
+    in_health: str
+    on_page: str
+
+
+CAUSES = {
+    "A node is down": Cause("down: n", "node down: n"),
+    "A database is down, and its agent runs": Cause("database down: n1", "database down: n1"),
+    "A node has missed writes": Cause("1 shard catching up", "catching up: n2"),
+    "A node's storage hangs": Cause("storage hangs: n2", "storage hangs: n2"),
+    "A node's disk is above the high watermark": Cause("high watermark: n1", "high watermark: n1"),
+    "A node's disk is full": Cause("disk full: n2", "disk full: n2"),
+    "A copy is damaged": Cause("1 shard with a damaged copy", "damaged: n2"),
+    "The last serving copy is damaged": Cause("1 shard unavailable", "damaged: n1"),
+    "A node is gone for good": Cause("down: n", "node down: n"),
+    "A node was rebuilt with an empty disk, and its agent is refused": Cause("down: n", "node down: n"),
+    "A copy makes no progress": Cause("1 shard with a copy that makes no progress", "no progress"),
+    "Too few nodes for the replication factor": Cause("more replicas than there are nodes", "too few nodes"),
+    "etcd has no majority": Cause("etcd has no", "etcd has no majority"),
+    "etcd is full": Cause("etcd is full", "etcd is full"),
+    "A copy is lost or has failed": Cause("1 shard with a failed copy", "failed: n"),
+    "The last complete copy is gone": Cause("1 shard unavailable", "node down: n1"),
+    "All owners of a shard have failed": Cause("1 shard unavailable", "failed: n1, n2"),
+    "A shard has lost its last owner": Cause("1 shard unavailable", "no owners"),
+    "Two drains overlap, and no node is free": Cause("plan 1 is blocked", "plan 1 is blocked"),
+    "Nobody can copy": Cause("1 shard with a copy that makes no progress", "no progress"),
+}
+
+
+class Transfer(ShardTransfer):
+    """Copies at once. An attempt in ``hanging``, as (shard, attempt), never ends."""
+
+    def __init__(self) -> None:
+        self.hanging: set[tuple[int, int]] = set()
+
+    async def copy(self, job: CopyJob) -> None:
+        if (job.shard.id, job.shard.last_attempt) in self.hanging:
+            await asyncio.Event().wait()
+
+    async def drop(self, shard_id: int) -> None:
+        return
+
+    async def shards(self) -> Collection[int]:
+        return ()
+
+
+class Site:
+    """Machines ``db-N`` with real agents, and the operator's terminal."""
+
+    def __init__(self, cli: Cli, etcd: Cluster, folder: Path, settings: dict[str, str]) -> None:
+        """``settings``: those of the operator, such as the cluster's name."""
+        self.store = MetaStore.open(etcd.endpoints, timeout=TIMEOUT, **settings)
+        self.variables = {f"ETCDMETA_{name.upper()}": value for name, value in settings.items()}
+        self.variables |= {"ETCDMETA_ENDPOINTS": ",".join(etcd.endpoints), "ETCDMETA_TIMEOUT": "60s"}
+        self.agent_options = {"endpoints": etcd.endpoints, "listen": "127.0.0.1:0", "timeout": TIMEOUT, **settings}
+        self.transfer = Transfer()
+        self.etcd = etcd
+        self.folder = folder
+        self._cli = cli
+        self._machines: dict[int, ExitStack] = {}
+        self.agents: dict[int, Agent] = {}
+
+    def create(self, *, nodes: int, replicas: int = 2, services: tuple[str, ...] = ()) -> list[int]:
+        """Start machines, and create a database with one shard group. Returns the nodes that own shard 1."""
+        for number in range(1, nodes + 1):
+            self.start(number, services)
+        self.store.create_database("metrics", replicas=replicas)
+        group = self.store.create_shard_group("metrics", "autogen", at=SystemClock().now())
+        return [owner.node_id for owner in group.shards[0].owners]
+
+    def start(self, number: int, services: tuple[str, ...] = (), kind=Agent, **options) -> None:
+        config = AgentConfig(
+            data_dir=self.folder / f"db-{number}",
+            host=f"db-{number}:8088",
+            ttl=TIMEOUT,
+            services=services,
+            **self.agent_options,
+            **options,
+        )
+        machine = self._machines[number] = ExitStack()
+        agent = self.agents[number] = machine.enter_context(kind(config))
+        copying = Copying(agent.store, agent.node_id, self.transfer, fence=agent.fence)
+        copying.start()
+        machine.callback(copying.stop)
+        self.store.wait_for(lambda snapshot: snapshot.is_live(agent.node_id), TIMEOUT)
+
+    def stop(self, number: int) -> None:
+        self._machines.pop(number).close()
+        self.store.wait_for(lambda snapshot: not snapshot.is_live(snapshot.node(f"db-{number}:8088").id), TIMEOUT)
+
+    def close(self) -> None:
+        for machine in self._machines.values():
+            machine.close()
+        self.store.close()
+
+    def run(self, line: str, *, timeout: str = "60s") -> CliResult:
+        """Run a line on a terminal, as a shell would, and answer its question with yes."""
+        program, *arguments = shlex.split(line, comments=True)
+        assert program == "etcdmeta"
+        env = self.variables | {"ETCDMETA_TIMEOUT": timeout, "PAGER": "", "NO_COLOR": "1"}
+        return self._cli(*arguments, env=env, stdin="y\n", terminal=True)
+
+    def run_in_script(self, *arguments: str) -> CliResult:
+        """Run a command without a terminal."""
+        return self._cli(*arguments, env=self.variables)
+
+    def follow(self, screen: CliResult | str, words: str, *, code: int = 0) -> CliResult:
+        """Run the first command on the screen that contains these words. It must exit with ``code``."""
+        text = screen if isinstance(screen, str) else screen.out + screen.err
+        commands = [line for line in re.findall(r"etcdmeta [^`#\n]+", text) if words in line]
+        assert commands, f"no command with {words!r} in:\n{text}"
+        result = self.run(commands[0])
+        assert result.code == code, f"$ {commands[0]}\n{result.out}{result.err}"
+        return result
+
+    def check_no_circle(self, screens, *path):
+        """Follow each suggested screen, and those that it suggests."""
+        if path[-1] not in screens:
+            screens[path[-1]] = self.run(f"etcdmeta {path[-1]}")
+        text = screens[path[-1]].out.partition("Next")[2] + screens[path[-1]].err
+        for command in set(re.findall(r"etcdmeta (health|shard status(?! -)|\w+ (?:show|explain)(?: \d+)+)", text)):
+            assert command not in path, " → ".join([*path, command])
+            self.check_no_circle(screens, *path, command)
+
+    def check_healthy(self) -> None:
+        for command in ("shard status", "health"):
+            screen = self.run(f"etcdmeta {command}")
+            assert (screen.code, "Next" in screen.out) == (0, False), screen.out + screen.err
+
+
+class SecuredSite(Site):
+    """The etcd, the users, the roles and the certificates of the production guide.
+
+    One more agent, which has no node, serves the status page and the metrics.
+    """
+
+    def __init__(self, cli: Cli, installed: guide.Site, folder: Path) -> None:
+        super().__init__(cli, installed.etcd, folder, installed.client_settings())
+        self.installed = installed
+        settings = installed.client_settings(guide.ETCD_USER)
+        tls = ServerTls(*(Path(settings[name]) for name in ("cert", "key", "cacert")))
+        self.agent_options |= {**settings, "tls": tls}
+        self.screens: dict[str, CliResult] = {}
+        """Those of the last `check_row`, by command."""
+        self._troubled_samples: dict[str, str] = {}
+        assert self.run("etcdmeta cluster init").code == 0
+        self.store.create_user("admin", guide.PASSWORDS["admin"], admin=True)
+        config = AgentConfig(metrics_listen="127.0.0.1:0", http_auth=True, **self.agent_options)
+        self._machines[0] = ExitStack()
+        self.monitor = self._machines[0].enter_context(Agent(config, routes=page_routes))
+
+    def check_row(self, trouble: str, *, node: int, timeout: str = "60s", alerts: Collection[str] = ()) -> CliResult:
+        """Check that all screens say what the row quotes, and that only its alert fires. Returns `shard status`."""
+        commands = ("shard status", "health", "shard explain 1", f"node show {node}")
+        screens = [self.run(f"etcdmeta {command}", timeout=timeout) for command in commands]
+        self.screens = dict(zip(commands, screens, strict=True))
+        for screen, cell in zip(screens, ROWS[trouble], strict=False):
+            for quote in re.findall(r"`([^`]+)`", cell):
+                assert quote in " ".join((screen.out + screen.err).split()), screen.out + screen.err
+        health, check = self.screens["health"], self.run("etcdmeta check --any-version", timeout=timeout)
+        assert (health.code, check.code) in {(10, 1), (11, 2)}, health.out + check.out
+        cause = CAUSES[trouble]
+        assert cause.in_health in " ".join(health.out.split()), health.out
+        assert cause.in_health in check.out
+        self._wait_for_page(lambda verdict, text: verdict != "ok" and cause.on_page in text)
+        if promtool.IS_EXPECTED:
+            self._troubled_samples = self._scrape(TROUBLED_MINUTES)
+            alerts = alerts or re.findall(r"`(\w+)`", ROWS[trouble][-1])
+            promtool.evaluate(self._troubled_samples, [promtool.expect(JOB, TROUBLED_MINUTES, alerts, ".*")])
+        if screens[0].code != 12:  # without etcd, each further screen would wait for it
+            self.check_no_circle(self.screens, "shard status")
+        return screens[0]
+
+    def check_healthy(self) -> None:
+        """All screens say ok, and five minutes after the trouble no alert fires or is pending."""
+        super().check_healthy()
+        check = self.run("etcdmeta check --any-version")
+        assert check.code == 0, check.out
+        self._wait_for_page(lambda verdict, _: verdict == "ok")
+        if promtool.IS_EXPECTED:
+            before, after = self._troubled_samples, self._scrape(5)
+            series = {
+                name: f"{before.get(name, f'_x{TROUBLED_MINUTES + 1}')} {after.get(name, 'stale')}"
+                for name in before | after
+            }
+            promtool.evaluate(series, [{"expr": "ALERTS", "eval_time": f"{TROUBLED_MINUTES + 6}m", "exp_samples": []}])
+
+    def _wait_for_page(self, is_expected: Callable[[str, str], bool]) -> None:
+        """The page shows a change after a moment."""
+        deadline = time.monotonic() + TIMEOUT
+        while not is_expected(*(headline := self._read_headline())):
+            assert time.monotonic() < deadline, headline
+
+    def _read_headline(self) -> tuple[str, str]:
+        """The verdict and its cause, as page.js takes them from the documents."""
+
+        def read(name: str) -> dict:
+            page = f"127.0.0.1:{self.monitor.metrics_port}"
+            return json.loads(guide.ask(self.installed.client(), page, f"/api/v1/{name}", user="admin").text)["summary"]
+
+        summary = read("summary")
+        if summary["cacheProblem"]:
+            return summary["verdict"], read("members")["cause"] or ""
+        return summary["verdict"], summary["cause"]
+
+    def _scrape(self, minutes: int) -> dict[str, str]:
+        """The series that Prometheus would have if the cluster stayed as it is for so long."""
+        store = self.monitor.store
+        has_etcd = self.store.freshness().problem is None
+        if has_etcd:
+            store.wait_live(TIMEOUT)
+            store.internal.read_with_liveness(TIMEOUT)
+        series = {promtool.selector("up", LABELS): f"1x{minutes}"}
+        for name, labels, value, *_ in promtool.scrape(store, minutes):
+            values = f"{value:f}x{minutes}"
+            if name == "etcdmeta_cache_age_seconds":
+                values = f"0x{minutes}" if has_etcd else f"{value:f}+60x{minutes}"
+            if name in promtool.RULES:
+                series[promtool.selector(name, LABELS | labels)] = values
+        return series
+
+
+@pytest.fixture(autouse=True)
+def _nodes_are_not_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a node that stops in its first seconds is joining, not down."""
+    monkeypatch.setattr(health, "JOINING_TIMEOUT", 0)
+
+
+@pytest.fixture
+def site(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> Iterator[Site]:
+    with closing(Site(cli, etcd_cluster, tmp_path, {"cluster": etcd_prefix})) as site:
+        yield site
+
+
+@pytest.fixture
+def secure(
+    cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[..., SecuredSite]]:
+    """Starts a `SecuredSite`. The arguments are those of its etcd."""
+    monkeypatch.setattr("etcdmeta.agent.etcd_usage.SCRAPE_WAIT_SECONDS", TIMEOUT)
+    monkeypatch.setattr("etcdmeta.page.server.MEMBERS_SECONDS", 0.5)
+    with ExitStack() as stack:
+
+        def start(members: int = 1, **options) -> SecuredSite:
+            installed = guide.start_etcd(tmp_path, etcd_cluster_factory, members, **options)
+            return stack.enter_context(closing(SecuredSite(cli, installed, tmp_path)))
+
+        yield start
+
+
+@pytest.fixture
+def secured(secure: Callable[..., SecuredSite]) -> SecuredSite:
+    return secure()
+
+
+def miss_writes(site: Site) -> None:
+    """Node 2 misses writes of shard 1 that node 1 has stored."""
+    site.store.execute(SetGateUse(node_id=2, uses_gate=True))
+    site.store.execute(MarkMissedWrites(node_id=2, marks=((1, 0, 1),), reason="no answer"))
