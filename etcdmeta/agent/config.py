@@ -325,6 +325,7 @@ DEFAULT_SERVICES = tuple(name for name in SERVICE_CLASSES if name != REPAIR_SERV
 
 def parse_services(text: str) -> tuple[str, ...]:
     """Parses ``all``, ``none``, or names separated by commas. Raises `ConfigurationInvalid`."""
+    text = text.removesuffix(",")
     if text == "all":
         return DEFAULT_SERVICES
     if text == "none":

@@ -213,6 +213,8 @@ def _service_metrics(services: Sequence[pb.ServiceStatus]) -> Iterator[Metric]:
 
     leads = by_service(lambda service: service.leads)
     yield gauge("service_leads", "1: this agent is the leader of the service.", leads, "service")
+    has_leader = by_service(lambda service: service.leads or bool(service.leader))
+    yield gauge("service_has_leader", "1: some agent was the leader at this one's last check.", has_leader, "service")
     text, times = "Start of the last run at this agent; 0: never.", by_service(lambda service: service.pass_began / 1e9)
     yield gauge("service_pass_began_timestamp_seconds", text, times, "service")
     text = "End of the last successful run at this agent; 0: never."

@@ -196,10 +196,11 @@ class Demo:
         etcd.kill(leader)
         self._show_more_writes()
         etcd.wait_until_serving(*(index for index in range(len(etcd.members)) if index != leader))
-        transcript.run("etcdmeta health", expect=(_DEGRADED,))
+        # The etcd of a trial is often an old one, and its defects are not what this scene is about.
+        transcript.run("etcdmeta health --any-version", expect=(_DEGRADED,))
         transcript.explain("The etcd member starts again and catches up.")
         etcd.restart(leader)
-        transcript.run("etcdmeta health")
+        transcript.run("etcdmeta health --any-version")
 
     def _count_points(self) -> None:
         transcript = self._transcript

@@ -36,6 +36,7 @@ def measured_store() -> Iterator[tuple[MetaStore, AgentMetrics]]:
             "retention", leads=True, passes=7, pass_ended=1795392000 * 10**9, notes=(ServiceNote("look", 213),)
         ),
         ServiceStatus("plans", failures=2, failures_in_a_row=1),
+        ServiceStatus("ledger", leader="db-2:8188"),
     )
     runner = mock.Mock()
     runner.status.return_value = services
@@ -91,6 +92,8 @@ def test_metrics_of_cluster_services(measured_store: tuple[MetaStore, AgentMetri
     _, metrics = measured_store
     found = samples(metrics)
     assert [found["etcdmeta_service_leads", name] for name in ("retention", "plans")] == [1, 0]
+    has_leader = [found["etcdmeta_service_has_leader", name] for name in ("retention", "plans", "ledger")]
+    assert has_leader == [1, 0, 1]
     assert found["etcdmeta_service_passes_total", "retention"] == 7
     assert found["etcdmeta_service_failures_total", "plans"] == 2
     assert [found["etcdmeta_service_failing", name] for name in ("retention", "plans")] == [0, 1]

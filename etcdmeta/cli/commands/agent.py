@@ -100,7 +100,8 @@ class AgentOptions:
         str | None,
         typer.Option(
             metavar="DURATION",
-            help="A node that stops reporting is marked down after this time (at most twice as long).  [default: 10s]",
+            help="A node that stops reporting is marked down after this time; later if etcd elects a leader.  "
+            "[default: 10s]",
         ),
     ] = None
     max_age: Annotated[

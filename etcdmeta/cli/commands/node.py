@@ -45,6 +45,7 @@ from etcdmeta.report.nodes import (
 )
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.text import format_time_to_second
+from etcdmeta.report.unchecked_databases import find_unchecked_databases
 
 app = command_group("node")
 
@@ -213,6 +214,8 @@ def format_node_details(
         fields.append(("Maintenance", f"{until}: {item.maintenance_reason}" if item.maintenance_reason else until))
     if item.database_problem:
         fields.append(("Database", f"down: {item.database_problem}"))
+    elif item.id in find_unchecked_databases(snapshot):
+        fields.append(("Database", "unknown: the agent has no --database-check"))
     for problem in item.storage_problems or ():
         since = f" since {format_time_to_second(problem.since)}" if problem.since else ""
         fields.append(("Storage", problem.summary + since + (f": {problem.detail}" if problem.detail else "")))

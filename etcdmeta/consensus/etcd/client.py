@@ -184,6 +184,11 @@ class EtcdStrategy(Strategy):
         """The members' client addresses."""
         return self._transport.endpoints
 
+    @property
+    def signed_in_user(self) -> str | None:
+        """The user whose password etcd has accepted, for the history. None if there is none."""
+        return self._transport.signed_in_user
+
     def transact(self, txn: Transaction, *, deadline: float) -> TxnResult:
         """Sends the transaction once, to a member that has answered just now or in the last seconds.
 

@@ -62,6 +62,16 @@ def render(format: str) -> str:  # noqa: A002
     return stream.getvalue()
 
 
+def test_a_database_without_a_check_is_unknown() -> None:
+    cluster = ClusterBuilder()
+    add(cluster, 1, {"database_unchecked": True})
+    add(cluster, 2, {})
+    snapshot = cluster.snapshot()
+    unchecked, other = make_node_listing(snapshot, snapshot.nodes()).items
+    assert "unknown: the agent has no --database-check" in "\n".join(format_node_details(snapshot, unchecked))
+    assert "Database" not in "\n".join(format_node_details(snapshot, other))
+
+
 def test_the_table() -> None:
     header, *rows = [line.split() for line in render("table").replace("live (flapping)", "live(flapping)").splitlines()]
     since = "2026-11-25T11:00:00Z"
