@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.cli.conftest import _patient_health, cli, environ, etcd_cli
+from tests.cli.conftest import cli, environ, etcd_cli
 from tests.leftovers.disks import Site
 from tests.store.worlds import etcd_world
 
-__all__ = ["_patient_health", "cli", "environ", "etcd_cli", "site"]
+__all__ = ["cli", "environ", "etcd_cli", "site"]
 
 
 @pytest.fixture

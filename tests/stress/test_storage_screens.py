@@ -7,12 +7,12 @@ from contextlib import closing
 import pytest
 
 from etcdmeta.model.entities import StorageProblemKind
-from tests.cli.conftest import _patient_health, cli, environ, etcd_cli
+from tests.cli.conftest import cli, environ, etcd_cli
 from tests.damage.cluster import wait_until
 from tests.node.nodes import TIMEOUT, Site, make_points, times
 from tests.stress.full_disks import SimulatedDisk
 
-__all__ = ["_patient_health", "cli", "environ", "etcd_cli"]
+__all__ = ["cli", "environ", "etcd_cli"]
 pytestmark = pytest.mark.long
 
 
