@@ -117,7 +117,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} database nodes are down"
+          summary: "database nodes are down: {{ $value }}"
           description: "`etcdmeta node list` shows the nodes, `etcdmeta shard status` the affected shards."
       - alert: EtcdmetaNotLive
         expr: >-
@@ -270,7 +270,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "the database is down on {{ $value }} nodes whose agents run"
+          summary: "databases are down although their agents run: {{ $value }}"
           description: "`etcdmeta node list` shows the nodes, and `etcdmeta node show` why the check fails."
       - alert: EtcdmetaNodeBusy
         expr: >-

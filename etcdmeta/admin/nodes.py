@@ -385,7 +385,7 @@ def _replace_question(snapshot: Snapshot, old_node: Node, new_node: Node, draft:
         verb = "is" if to_new_node == 1 else "are"
         text += f", after {pluralize(to_new_node, 'shard')} {verb} moved to node {new_node.id} ({new_node.host})"
     if elsewhere := len(draft.moves) - to_new_node:
-        text += f", and {elsewhere} that node {new_node.id} already owns to other nodes"
+        text += f", and {elsewhere} to other nodes, because of zones or because node {new_node.id} has a copy already"
     if draft.left_out:
         text += f"; {describe_left_out(draft.left_out)}; node {old_node.id} is removed when it owns no shards any more"
     return text

@@ -254,6 +254,11 @@ class FallbackStrategy:
         return (*self._etcd.endpoints, PEERS_ENDPOINT)
 
     @property
+    def signed_in_user(self) -> str | None:
+        """For the history: only the connection to etcd commits."""
+        return getattr(self._etcd, "signed_in_user", None)
+
+    @property
     def peer(self) -> str | None:
         """Address of the peer in use; None while the agent uses etcd."""
         peer = self._peer

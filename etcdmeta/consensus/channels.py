@@ -290,6 +290,8 @@ _COULD_NOT_CONNECT = re.compile(r"failed to connect to all addresses|errors reso
 _TLS_FAILED = re.compile(r"TSI_|SSL|[Hh]andshake")
 _CLOSED = re.compile(r"Socket closed|reset by peer|Broken pipe|End of TCP stream")
 """With TLS 1.3, a server refuses a client's certificate only after the handshake. The client may see just this."""
+_SILENT = re.compile(r"before receiving SETTINGS|Handshake read failed \(Endpoint closing\)|Handshake timed out")
+"""The client has given up, without TLS or during its handshake. The operating system had accepted the connection."""
 _VALIDITY_RULE = "TLS refuses a certificate outside its period of validity"
 _CHECK_CLOCK = "or correct this machine's clock"
 _FIRST_START_ENDPOINTS = ("localhost:2379", "127.0.0.1:2379")
@@ -318,6 +320,8 @@ def could_not_connect(error: grpc.RpcError) -> bool:
 def may_be_tls_refusal(error: grpc.RpcError) -> bool:
     """Whether a certificate can be the cause."""
     message = code_and_message(error)[1]
+    if _SILENT.search(message):
+        return False
     is_closed = could_not_connect(error) and _CLOSED.search(message)
     return bool(is_closed or _TLS_FAILED.search(message)) and "WRONG_VERSION_NUMBER" not in message
 
@@ -354,8 +358,7 @@ def connection_error(error: grpc.RpcError, endpoint: str, who: str, server: str)
         text = f"{who} closed the connection immediately"
         rule = f"an {server} with TLS may require a client certificate that its CA has signed and that has not expired"
         remedy = "use https:// or agents:// with TLS, http:// or agent:// without; give --cacert, --cert and --key"
-    elif "before receiving SETTINGS" in message:
-        # The operating system accepted the connection, but the server does not read.
+    elif _SILENT.search(message):
         text = f"{who} accepts connections but does not answer: is it paused or overloaded?"
         remedy = "check its process, or use another endpoint"
     return Unavailable(text, value=endpoint, rule=rule, remedy=remedy)

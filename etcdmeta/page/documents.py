@@ -25,6 +25,7 @@ from etcdmeta.report.cluster_health import (
     MAX_CACHE_AGE_SECONDS,
     ClusterHealth,
     Finding,
+    NodeCounts,
     count_nodes,
     find_snapshot_warnings,
     judge_health,
@@ -52,7 +53,7 @@ from etcdmeta.report.shard_overview import (
 )
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards, evaluate_shards
 from etcdmeta.report.text import list_some
-from etcdmeta.report.troubles import count_shard_troubles
+from etcdmeta.report.troubles import count_shard_troubles, describe_shard_troubles
 from etcdmeta.report.unchecked_databases import warn_of_unchecked_databases
 from etcdmeta.store import MetaStore
 from etcdmeta.store.metastore import read_member_statuses
@@ -190,26 +191,35 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str], of_etcd
     known = view
     if view.summary.verdict is Health.UNKNOWN:
         known = evaluate_shards(view.snapshot, view.snapshot_info, ShardFilter(), now=view.now)
-    # Data that is not current has the verdict unknown, and `members` has the reason.
-    of_etcd, of_nodes = ((), ()) if view.problem else (of_etcd, judge_nodes(nodes))
-    verdicts = [view.summary.verdict, *(finding.verdict for finding in (*of_etcd, *of_nodes))]
-    if not view.problem and any(count_shard_troubles(view.snapshot, view.statuses, view.now).values()):
-        verdicts.append(Health.DEGRADED)  # A copy can be stalled although its shard is ok.
-    causes = [finding.reason for finding in of_etcd[:1]]
+    # Data that is not current has the verdict unknown, and the document `members` has the reason.
+    findings = [] if view.problem else [*of_etcd, *_judge_besides_shards(view, nodes)]
+    verdicts = [view.summary.verdict, *(finding.verdict for finding in findings)]
+    causes = [] if view.problem else [finding.reason for finding in of_etcd[:1]]
     causes += [*view.describe_causes(), _describe_cause(view.summary, problems)]
     if flapping := nodes.unplanned(nodes.flapping):
         causes.append(f"flapping: {list_some([f'n{node}' for node in flapping], 3)}")
+    advice = view.advise()
+    is_idle_node_down = nodes.unplanned(nodes.down) and view.summary.verdict is Health.OK
+    if not view.problem and (of_etcd or flapping or is_idle_node_down):
+        advice.insert(0, Advice("etcdmeta health", "shows what to do"))  # The advice on shards does not cover these.
     summary = {
         **listing.summary,
         "verdict": min(verdicts, key=lambda verdict: verdict.severity),
         "cluster": cluster,
         "cause": " · ".join(causes),
         "problems": [describe_problem(problem) for problem in problems],
-        "advice": _list_steps(view.advise(), flags),
+        "advice": _list_steps(advice, flags),
         "cacheProblem": view.problem or None,
         "lastKnownVerdict": None if known.summary.verdict is Health.UNKNOWN else known.summary.verdict,
     }
     return replace(listing, summary=summary, warnings=[add_connection_flags(text, flags) for text in warnings])
+
+
+def _judge_besides_shards(view: StatusView, nodes: NodeCounts) -> Iterator[Finding]:
+    """What `etcdmeta health` finds although all shards may be ok, such as a stalled extra copy."""
+    yield from judge_nodes(nodes)
+    for reason in describe_shard_troubles(count_shard_troubles(view.snapshot, view.statuses, view.now)):
+        yield Finding(Health.DEGRADED, reason)
 
 
 def _list_steps(advice: Iterable[Advice], flags: Mapping[str, str]) -> list[dict[str, str]]:

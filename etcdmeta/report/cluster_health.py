@@ -271,7 +271,9 @@ class Finding(NamedTuple):
 
 def judge_health(found: ClusterHealth) -> tuple[Health, list[str]]:
     """Return the verdict and its reasons, the worst first."""
-    findings = [*judge_endpoints(found), *_judge_cache(found), *judge_nodes(found.nodes), *_judge_shards(found)]
+    findings = [*judge_endpoints(found), *_judge_cache(found)]
+    if found.cache.age <= MAX_CACHE_AGE_SECONDS:  # Older data says nothing about the nodes and shards of now.
+        findings += [*judge_nodes(found.nodes), *_judge_shards(found)]
     findings.sort(key=lambda finding: finding.verdict.severity)
     return (findings[0].verdict if findings else Health.OK), [finding.reason for finding in findings]
 
@@ -330,7 +332,8 @@ def _judge_cache(found: ClusterHealth) -> Iterator[Finding]:
     if found.quarantined:
         records = pluralize(found.quarantined, "record")
         yield Finding(Health.DEGRADED, f"{records} cannot be decoded; `etcdmeta shard status` lists them")
-    cause = f": {problem.message}" if problem else ""
+    is_explained = found.has_no_majority or not found.running  # The endpoints' errors would only be repeated.
+    cause = f": {problem.message}" if problem and not is_explained else ""
     if cache.state is FollowerState.LIVE:
         return
     if math.isinf(cache.age):

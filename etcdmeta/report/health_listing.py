@@ -37,7 +37,7 @@ class EtcdMemberItem(Item, kind="HealthList", plural="endpoints"):
 
     ``dbSize``, ``dbSizeInUse`` and ``quota`` are in bytes. ``downgradeTo`` is the target version of a downgrade in
     progress. etcd reports it and ``quota`` since 3.6. For an agent, these four, ``leader`` and ``learner`` are null,
-    and ``problem`` may describe a problem with its data.
+    ``alarms`` are those of etcd, and ``problem`` may describe a problem with its data.
     """
 
     endpoint: str
@@ -161,7 +161,8 @@ def make_member_item(endpoint: str, member: MemberStatus | EtcdMetaError, is_age
         return EtcdMemberItem(endpoint=endpoint, alarms=list(member.alarms))
     if is_agent:
         problem = "; ".join(member.alarms) or None
-        return EtcdMemberItem.of(member, leader=None, learner=None, db_size=None, alarms=[], problem=problem)
+        alarms = list(member.relayed_alarms or ())
+        return EtcdMemberItem.of(member, leader=None, learner=None, db_size=None, alarms=alarms, problem=problem)
     return EtcdMemberItem.of(member, leader=member.is_leader, learner=member.is_learner)
 
 

@@ -242,6 +242,8 @@ class SecuredSite(Site):
         summary = read("summary")
         if summary["cacheProblem"]:
             return summary["verdict"], read("members")["cause"] or ""
+        if summary["verdict"] != "ok":
+            assert summary["advice"], summary
         return summary["verdict"], summary["cause"]
 
     def _scrape(self, minutes: int) -> dict[str, str]:

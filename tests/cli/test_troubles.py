@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import shutil
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +18,6 @@ from etcdmeta.agent.process import StandaloneAgent
 from etcdmeta.cli.runtime.known_agents import KnownAgents
 from etcdmeta.commands.damage import AcceptDamage, EndDamage, ReportDamage
 from etcdmeta.commands.replication import SetGateUse
-from etcdmeta.embedded import Cluster, EtcdctlFailed
 from etcdmeta.errors import NodeExists
 from etcdmeta.model import health
 from etcdmeta.model.disks import DiskLevel, level_of
@@ -28,6 +26,7 @@ from etcdmeta.page import page_routes
 from etcdmeta.page.documents import read_state
 from etcdmeta.report.changes import describe_change
 from tests.agent.disks import Disk
+from tests.alerts.full_etcd import QUOTA_BYTES, fill_etcd
 from tests.cli.conftest import Cli
 from tests.cli.sites import (
     CAUSES,
@@ -60,6 +59,7 @@ def test_node_down(secured: SecuredSite) -> None:
     status = secured.check_row("A node is down", node=node)
     assert f"Next: n{node} (db-{node}:8088)" in status.out
     assert "repair" not in status.out
+    assert secured.store.history(limit=1)[0].actor.endswith(" as agents")
     agents = secured.run("etcdmeta agent status -o json")
     dead = agents.items[-1]
     assert (agents.code, dead["state"], dead["host"], dead["address"]) == (10, "down", f"db-{node}:8088", None)
@@ -164,19 +164,21 @@ def test_etcd_without_majority(secure, cli: Cli, tmp_path: Path, monkeypatch: py
     site.check_healthy()
 
 
-def fill(etcd: Cluster) -> None:
-    """Write until etcd raises its alarm. Nearly all of it is history, which a compaction frees."""
-    with suppress(EtcdctlFailed):
-        for _ in range(1000):
-            etcd.etcdctl("put", "ballast", stdin="x" * 300_000)
-    assert "NOSPACE" in etcd.etcdctl("alarm", "list")
+@pytest.mark.long
+def test_a_frozen_etcd_is_no_mistake_of_tls(secured: SecuredSite) -> None:
+    secured.etcd.freeze(0)
+    try:
+        health = secured.run("etcdmeta health", timeout="4s")
+    finally:
+        secured.etcd.thaw(0)
+    assert (health.code, "--cacert" in health.out) == (11, False), health.out
 
 
 def test_etcd_is_full(secure) -> None:
-    site = secure(quota_bytes=2 << 20)
+    site = secure(quota_bytes=QUOTA_BYTES)
     site.create(nodes=2)
     assert site.run("etcdmeta node ok-to-stop 1").code == 0
-    fill(site.etcd)
+    fill_etcd(site.etcd)
 
     site.check_row("etcd is full", node=1)
     through_agent = f"--endpoints agents://{site.store.snapshot().liveness(1).agent_address}"

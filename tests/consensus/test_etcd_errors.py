@@ -160,6 +160,11 @@ MESSAGES = [
         "h:1 refused the connection",
     ),
     (f"{CONNECT}UNAVAILABLE: Socket closed", errors.Unavailable, "h:1 closed the connection immediately"),
+    (
+        f"{CONNECT}UNAVAILABLE: ipv4:127.0.0.1:1: Handshake read failed (Endpoint closing)",
+        errors.Unavailable,
+        "h:1 accepts connections but does not answer: is it paused or overloaded?",
+    ),
     ("etcdserver: no leader", errors.Unavailable, "h:1: no leader"),
 ]
 

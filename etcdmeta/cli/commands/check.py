@@ -118,7 +118,7 @@ def format_performance_data(found: ClusterHealth, *, quota: int) -> list[str]:
         return number if is_current else "U"
 
     members = len(found.members)
-    values = [f"members={len(found.answering)};{members}:;;0;{members}"]
+    values = [f"members={found.running};{members}:;;0;{members}"]
     if found.reporting and not found.are_agents:
         fullest = max(found.reporting, key=lambda member: member.db_size / (member.quota or quota))
         limit = fullest.quota or quota

@@ -157,7 +157,7 @@ class EtcdTransport(Transport):
         give_ups = self._give_ups[endpoint]
         timeout = max(0.0, min(deadline - time.monotonic(), threading.TIMEOUT_MAX))
         if not lock.acquire(timeout=timeout):
-            raise Unavailable("another thread is signing in to etcd, and did not finish in time")
+            raise Unavailable(f"{endpoint} did not answer the sign-in in time", value=endpoint)
         try:
             if self._give_ups[endpoint] != give_ups:  # otherwise each waiting thread would try this member in turn
                 raise Unavailable(f"{endpoint} did not answer in time", value=endpoint)
