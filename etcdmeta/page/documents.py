@@ -53,7 +53,7 @@ from etcdmeta.report.shard_overview import (
 )
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards, evaluate_shards
 from etcdmeta.report.text import list_some
-from etcdmeta.report.troubles import count_shard_troubles, describe_shard_troubles
+from etcdmeta.report.troubles import count_shard_troubles
 from etcdmeta.report.unchecked_databases import warn_of_unchecked_databases
 from etcdmeta.store import MetaStore
 from etcdmeta.store.metastore import read_member_statuses
@@ -191,20 +191,18 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str], of_etcd
     known = view
     if view.summary.verdict is Health.UNKNOWN:
         known = evaluate_shards(view.snapshot, view.snapshot_info, ShardFilter(), now=view.now)
-    # Data that is not current has the verdict unknown, and the document `members` has the reason.
-    findings = [] if view.problem else [*of_etcd, *_judge_besides_shards(view, nodes)]
-    verdicts = [view.summary.verdict, *(finding.verdict for finding in findings)]
-    causes = [] if view.problem else [finding.reason for finding in of_etcd[:1]]
-    causes += [*view.describe_causes(), _describe_cause(view.summary, problems)]
-    if flapping := nodes.unplanned(nodes.flapping):
-        causes.append(f"flapping: {list_some([f'n{node}' for node in flapping], 3)}")
-    advice = view.advise()
-    is_idle_node_down = nodes.unplanned(nodes.down) and view.summary.verdict is Health.OK
-    if not view.problem and (of_etcd or flapping or is_idle_node_down):
-        advice.insert(0, Advice("etcdmeta health", "shows what to do"))  # The advice on shards does not cover these.
+    verdict, advice = view.summary.verdict, view.advise()
+    causes = [*view.describe_causes(), _describe_cause(view.summary, problems)]
+    if not view.problem:  # Otherwise the verdict is unknown, and the document `members` has the reason.
+        verdict = _find_worst_verdict(view, nodes, of_etcd)
+        if other_causes := _name_other_causes(nodes, of_etcd):
+            causes = [*other_causes, *causes]
+        # The advice on shards covers neither those causes, nor a node that is down and owns no shards.
+        if other_causes or (nodes.unplanned(nodes.down) and view.summary.verdict is Health.OK):
+            advice.insert(0, Advice("etcdmeta health", "shows what to do"))
     summary = {
         **listing.summary,
-        "verdict": min(verdicts, key=lambda verdict: verdict.severity),
+        "verdict": verdict,
         "cluster": cluster,
         "cause": " · ".join(causes),
         "problems": [describe_problem(problem) for problem in problems],
@@ -215,11 +213,20 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str], of_etcd
     return replace(listing, summary=summary, warnings=[add_connection_flags(text, flags) for text in warnings])
 
 
-def _judge_besides_shards(view: StatusView, nodes: NodeCounts) -> Iterator[Finding]:
-    """What `etcdmeta health` finds although all shards may be ok, such as a stalled extra copy."""
-    yield from judge_nodes(nodes)
-    for reason in describe_shard_troubles(count_shard_troubles(view.snapshot, view.statuses, view.now)):
-        yield Finding(Health.DEGRADED, reason)
+def _find_worst_verdict(view: StatusView, nodes: NodeCounts, of_etcd: Sequence[Finding]) -> Health:
+    """The page says ok only if both `etcdmeta shard status` and `etcdmeta health` would."""
+    verdicts = [view.summary.verdict, *(finding.verdict for finding in (*of_etcd, *judge_nodes(nodes)))]
+    if any(count_shard_troubles(view.snapshot, view.statuses, view.now).values()):
+        verdicts.append(Health.DEGRADED)  # An extra copy can be stalled although its shard is ok.
+    return min(verdicts, key=lambda verdict: verdict.severity)
+
+
+def _name_other_causes(nodes: NodeCounts, of_etcd: Sequence[Finding]) -> list[str]:
+    """The causes that `etcdmeta shard status` does not name. ``of_etcd`` has the worst first."""
+    causes = [finding.reason for finding in of_etcd[:1]]
+    if flapping := nodes.unplanned(nodes.flapping):
+        causes.append(f"flapping: {list_some([f'n{node}' for node in flapping], 3)}")
+    return causes
 
 
 def _list_steps(advice: Iterable[Advice], flags: Mapping[str, str]) -> list[dict[str, str]]:

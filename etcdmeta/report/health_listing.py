@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
@@ -16,7 +17,7 @@ from etcdmeta.model.advice import (
 )
 from etcdmeta.model.health import Health
 from etcdmeta.model.outages import MAJORITY_RULE
-from etcdmeta.report.cluster_health import ClusterHealth
+from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.etcd_alarms import advise_on_alarms
 from etcdmeta.report.hold_notices import advise_on_hold
@@ -27,6 +28,7 @@ from etcdmeta.report.storage_problems import make_storage_problem_items
 from etcdmeta.report.text import format_size
 
 if TYPE_CHECKING:
+    from etcdmeta.model.snapshot import Snapshot
     from etcdmeta.store import MemberStatus, MetaStore
 
 
@@ -66,14 +68,8 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
         return advice
     if found.cache.problem is not None:  # what the cache says about nodes and shards may be outdated
         return advice or [Advice(remark=f"The data is not current: {found.cache.problem}.")]
-    if down := found.nodes.unplanned(found.nodes.down):
-        advice += advise_on_down_nodes(store.snapshot(), down, time.time_ns())
-    if troubled := {*found.nodes.storage_problems, *found.nodes.filling_disks}:
-        snapshot, now = store.snapshot(), time.time_ns()
-        advice += advise_on_disks(snapshot, troubled, find_reliefs_of(snapshot, troubled, now), now)
-    reports = (store.snapshot().liveness(node_id) for node_id in found.nodes.unplanned(found.nodes.flapping))
-    if flapping := [report for report in reports if report and report.is_flapping(time.time_ns())]:
-        advice += advise_on_flapping(flapping)
+    if found.nodes.total:  # A store that is still starting has no snapshot, and so no nodes.
+        advice += _advise_on_nodes(store.snapshot(), found.nodes, time.time_ns())
     if found.hold["held"]:
         advice += advise_on_hold(store.snapshot())
     if found.unavailable_shards:
@@ -83,21 +79,40 @@ def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
     return without_repeats(advice)
 
 
+def _advise_on_nodes(snapshot: Snapshot, nodes: NodeCounts, now: int) -> Iterator[Advice]:
+    if down := nodes.unplanned(nodes.down):
+        yield from advise_on_down_nodes(snapshot, down, now)
+    if troubled := {*nodes.storage_problems, *nodes.filling_disks}:
+        yield from advise_on_disks(snapshot, troubled, find_reliefs_of(snapshot, troubled, now), now)
+    reports = map(snapshot.liveness, nodes.unplanned(nodes.flapping))
+    if flapping := [report for report in reports if report and report.is_flapping(now)]:
+        yield from advise_on_flapping(flapping)
+
+
 def advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
     """An error with a rule has a known cause, such as a certificate. To start something does not help then."""
-    problems = found.problems
-    explained = {name: error for name, error in problems.items() if error.rule not in (None, MAJORITY_RULE)}
-    silent = [name for name, error in problems.items() if error.rule is None]
-    remedies = [e.remedy for name, e in problems.items() if name in explained or has_command(e.remedy or "")]
-    steps = [f"{remedy[0].upper()}{remedy[1:]}." for remedy in dict.fromkeys(remedies) if remedy]
-    if silent:
-        steps.insert(
-            0, f"Start {'the agent' if found.are_agents else 'etcd'} at {', '.join(silent)}, or check the network."
-        )
-    has_no_leader = found.has_no_majority or (found.reporting and not any(member.leader for member in found.reporting))
-    if has_no_leader or not (found.running or explained or found.are_agents or len(problems) == 1):
+    steps = []
+    if silent := [name for name, error in found.problems.items() if error.rule is None]:
+        program = "the agent" if found.are_agents else "etcd"
+        steps.append(f"Start {program} at {', '.join(silent)}, or check the network.")
+    errors = found.problems.values()
+    remedies = [error.remedy for error in errors if _has_own_cause(error) or has_command(error.remedy or "")]
+    steps += [f"{remedy[0].upper()}{remedy[1:]}." for remedy in dict.fromkeys(remedies) if remedy]
+    if _may_lack_majority(found):
         steps.append("More than half of etcd's members must run and reach each other.")
     return [*(Advice(remark=step) for step in steps), *advise_on_alarms(found.alarms)]
+
+
+def _has_own_cause(error: EtcdMetaError) -> bool:
+    return error.rule not in (None, MAJORITY_RULE)
+
+
+def _may_lack_majority(found: ClusterHealth) -> bool:
+    if found.are_agents:
+        return bool(found.answering) and not any(agent.leader for agent in found.answering)
+    if found.running:
+        return found.has_no_majority
+    return len(found.problems) > 1 and not any(map(_has_own_cause, found.problems.values()))
 
 
 def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> Listing[EtcdMemberItem]:

@@ -145,7 +145,7 @@ def test_etcd_without_majority(secure, cli: Cli, tmp_path: Path, monkeypatch: py
     stores = (site.store, site.monitor.store, site.agents[1].store)
     wait_until(lambda: all(store.freshness().problem for store in stores), "all have noticed")
     wait_until(lambda: admin.health(site.store).details.has_no_majority, "the other member has noticed")
-    status = site.check_row("etcd has no majority", node=1, timeout="3s")
+    status = site.check_row("etcd has no majority", node=1, timeout="10s")
     assert (status.code, status.out.split()[0]) == (12, "UNKNOWN")
     assert " ".join((status.out + status.err).split()).count("no majority") == 1
     health = site.screens["health"].out

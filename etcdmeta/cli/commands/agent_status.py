@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from textwrap import shorten
@@ -57,7 +57,6 @@ def status(
     agents belong to several clusters, the services are listed for each of them.
     """
     from etcdmeta.admin.operator import uses_agents
-    from etcdmeta.store.agent_status import read_agent_statuses
 
     info: SnapshotInfo | None = None
     nodes: dict[str, int] = {}
@@ -73,18 +72,7 @@ def status(
         warnings = [f"the database of n{r.node_id} is down: {r.database_problem}" for r in snapshot.down_databases()]
         warnings += name_storage_problems(snapshot.all_storage_problems())
     targets = list(dict.fromkeys(given or [*nodes, *_configured_agents(session)]))
-    with session.show_progress(f"asking {pluralize(len(targets), 'agent')}"):
-        answers = read_agent_statuses(
-            targets,
-            timeout=max(1.0, session.remaining_seconds(CONNECT_SECONDS)),  # waiting for etcd may have used it up
-            ca=session.settings.get("cacert"),
-            cert=session.settings.get("cert"),
-            key=session.settings.get("key"),
-        )
-    for address, answer in answers.items():
-        # An invalid address in a node's record is not the caller's mistake, so the table shows it.
-        if isinstance(answer, ConfigurationInvalid) or (address in given and isinstance(answer, InvalidInput)):
-            raise answer
+    answers = _ask_agents(session, targets, given)
     items = [make_agent_item(address, answer, nodes.get(address)) for address, answer in answers.items()]
     items += [agent for agent in dead if all(item.node_id != agent.node_id for item in items)]
     # If another agent is live, etcd is not away, and each stale agent has a trouble of its own.
@@ -97,6 +85,27 @@ def status(
     if answering < len(items):
         return DEGRADED if answering else UNAVAILABLE
     return 0
+
+
+def _ask_agents(
+    session: CliSession, targets: list[str], given: Collection[str]
+) -> Mapping[str, pb.StatusResponse | EtcdMetaError]:
+    """``given``: the targets that the user has typed. Raises `ConfigurationInvalid`, `InvalidInput`."""
+    from etcdmeta.store.agent_status import read_agent_statuses
+
+    with session.show_progress(f"asking {pluralize(len(targets), 'agent')}"):
+        answers = read_agent_statuses(
+            targets,
+            timeout=max(1.0, session.remaining_seconds(CONNECT_SECONDS)),  # waiting for etcd may have used it up
+            ca=session.settings.get("cacert"),
+            cert=session.settings.get("cert"),
+            key=session.settings.get("key"),
+        )
+    for address, answer in answers.items():
+        # An invalid address in a node's record is not the caller's mistake, so the table shows it.
+        if isinstance(answer, ConfigurationInvalid) or (address in given and isinstance(answer, InvalidInput)):
+            raise answer
+    return answers
 
 
 def _configured_agents(session: CliSession) -> tuple[str, ...]:

@@ -209,16 +209,7 @@ def format_node_details(
         ("Disk", usage + remark if item.disk_level and not is_current else usage),
         *(("", line) for line in meaning),
     ]
-    if item.maintenance_until:
-        until = f"until {format_time(item.maintenance_until)}"
-        fields.append(("Maintenance", f"{until}: {item.maintenance_reason}" if item.maintenance_reason else until))
-    if item.database_problem:
-        fields.append(("Database", f"down: {item.database_problem}"))
-    elif item.id in find_unchecked_databases(snapshot):
-        fields.append(("Database", "unknown: the agent has no --database-check"))
-    for problem in item.storage_problems or ():
-        since = f" since {format_time_to_second(problem.since)}" if problem.since else ""
-        fields.append(("Storage", problem.summary + since + (f": {problem.detail}" if problem.detail else "")))
+    fields += _format_unusual_facts(snapshot, item)
     if item.instance is not None:
         fields += [
             ("Version", item.version or "?"),
@@ -233,6 +224,22 @@ def format_node_details(
     max_shard_lines = None if height is None else height - len(fields) - 2  # an empty line, and the shell's prompt
     fields += owned_shard_fields(snapshot, item.id, max_shard_lines)
     return format_fields(fields)
+
+
+def _format_unusual_facts(snapshot: Snapshot, item: NodeItem) -> list[tuple[str, str]]:
+    """The lines that an ordinary node does not have."""
+    fields = []
+    if item.maintenance_until:
+        until = f"until {format_time(item.maintenance_until)}"
+        fields.append(("Maintenance", f"{until}: {item.maintenance_reason}" if item.maintenance_reason else until))
+    if item.database_problem:
+        fields.append(("Database", f"down: {item.database_problem}"))
+    elif item.id in find_unchecked_databases(snapshot):
+        fields.append(("Database", "unknown: the agent has no --database-check"))
+    for problem in item.storage_problems or ():
+        since = f" since {format_time_to_second(problem.since)}" if problem.since else ""
+        fields.append(("Storage", problem.summary + since + (f": {problem.detail}" if problem.detail else "")))
+    return fields
 
 
 def _format_lag(snapshot: Snapshot, item: NodeItem) -> str:
