@@ -28,6 +28,7 @@ from tests.alerts import promtool
 from tests.cli.conftest import Cli, CliResult
 from tests.docs.test_pages import find_table, page
 from tests.reference import guide
+from tests.store.worlds import wait_until
 
 TIMEOUT = 60.0
 ROWS = {row[0]: row[1:] for row in find_table(page("operating").read_text(), "## When something is wrong")}
@@ -205,7 +206,7 @@ class SecuredSite(Site):
         assert cause.in_health in check.out
         self._wait_for_page(lambda verdict, text: verdict != "ok" and cause.on_page in text)
         if promtool.IS_EXPECTED:
-            self._troubled_samples = self._scrape(TROUBLED_MINUTES)
+            self._troubled_samples = self._scrape(TROUBLED_MINUTES, has_etcd=trouble != "etcd has no majority")
             alerts = alerts or re.findall(r"`(\w+)`", ROWS[trouble][-1])
             promtool.evaluate(self._troubled_samples, [promtool.expect(JOB, TROUBLED_MINUTES, alerts, ".*")])
         if screens[0].code != 12:  # without etcd, each further screen would wait for it
@@ -246,12 +247,15 @@ class SecuredSite(Site):
             assert summary["advice"], summary
         return summary["verdict"], summary["cause"]
 
-    def _scrape(self, minutes: int) -> dict[str, str]:
+    def _does_monitor_follow_etcd(self) -> bool:
+        freshness = self.monitor.store.freshness()
+        return freshness.state == "live" and freshness.endpoint in self.installed.endpoints
+
+    def _scrape(self, minutes: int, *, has_etcd: bool = True) -> dict[str, str]:
         """The series that Prometheus would have if the cluster stayed as it is for so long."""
         store = self.monitor.store
-        has_etcd = self.store.freshness().problem is None
         if has_etcd:
-            store.wait_live(TIMEOUT)
+            wait_until(self._does_monitor_follow_etcd, "the agent has returned from its peer to etcd", TIMEOUT)
             store.internal.read_with_liveness(TIMEOUT)
         series = {promtool.selector("up", LABELS): f"1x{minutes}"}
         for name, labels, value, *_ in promtool.scrape(store, minutes):

@@ -51,6 +51,7 @@ def test_each_row_names_its_cause() -> None:
     assert set(ROWS) == set(CAUSES)
 
 
+@pytest.mark.long
 def test_node_down(secured: SecuredSite) -> None:
     node, _ = secured.create(nodes=2)
     secured.stop(node)
@@ -216,6 +217,7 @@ def test_ok_names_the_databases_that_nobody_checks(site: Site) -> None:
     assert warning in read_state(site.store, {})["summary"].body.decode()
 
 
+@pytest.mark.long
 def test_lost_copy(secured: SecuredSite) -> None:
     node, _ = secured.create(nodes=2)
     secured.store.fail_owner(1, node, "checksum error")
