@@ -31,7 +31,11 @@ from tests.reference import guide
 from tests.store.worlds import wait_until
 
 TIMEOUT = 60.0
-ROWS = {row[0]: row[1:] for row in find_table(page("operating").read_text(), "## When something is wrong")}
+_MANUAL = page("operating").read_text()
+ROWS = {row[0]: row[1:] for row in find_table(_MANUAL, "### What the screens say")}
+"""For each trouble, what `shard status`, `health`, `shard explain` and `node show` print."""
+ALERT_CELLS = {trouble: alert for trouble, alert, _ in find_table(_MANUAL, "## When something is wrong")}
+"""For each trouble, the text of the manual that names its alerts."""
 JOB = "etcdmeta-prod"
 LABELS = {"job": JOB, "instance": "db-1.db.example:9188"}
 TROUBLED_MINUTES = 65
@@ -196,7 +200,7 @@ class SecuredSite(Site):
         commands = ("shard status", "health", "shard explain 1", f"node show {node}")
         screens = [self.run(f"etcdmeta {command}", timeout=timeout) for command in commands]
         self.screens = dict(zip(commands, screens, strict=True))
-        for screen, cell in zip(screens, ROWS[trouble], strict=False):
+        for screen, cell in zip(screens, ROWS[trouble], strict=True):
             for quote in re.findall(r"`([^`]+)`", cell):
                 assert quote in " ".join((screen.out + screen.err).split()), screen.out + screen.err
         health, check = self.screens["health"], self.run("etcdmeta check --any-version", timeout=timeout)
@@ -207,7 +211,7 @@ class SecuredSite(Site):
         self._wait_for_page(lambda verdict, text: verdict != "ok" and cause.on_page in text)
         if promtool.IS_EXPECTED:
             self._troubled_samples = self._scrape(TROUBLED_MINUTES, has_etcd=trouble != "etcd has no majority")
-            alerts = alerts or re.findall(r"`(\w+)`", ROWS[trouble][-1])
+            alerts = alerts or re.findall(r"`(\w+)`", ALERT_CELLS[trouble])
             promtool.evaluate(self._troubled_samples, [promtool.expect(JOB, TROUBLED_MINUTES, alerts, ".*")])
         if screens[0].code != 12:  # without etcd, each further screen would wait for it
             self.check_no_circle(self.screens, "shard status")

@@ -29,6 +29,7 @@ from tests.agent.disks import Disk
 from tests.alerts.full_etcd import QUOTA_BYTES, fill_etcd
 from tests.cli.conftest import Cli
 from tests.cli.sites import (
+    ALERT_CELLS,
     CAUSES,
     ROWS,
     TIMEOUT,
@@ -48,7 +49,7 @@ __all__ = ["_nodes_are_not_new", "secure", "secured", "site"]
 
 
 def test_each_row_names_its_cause() -> None:
-    assert set(ROWS) == set(CAUSES)
+    assert set(ROWS) == set(ALERT_CELLS) == set(CAUSES)
 
 
 @pytest.mark.long
