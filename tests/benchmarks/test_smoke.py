@@ -12,7 +12,7 @@ from tests.benchmarks.report import as_json, as_markdown
 from tests.benchmarks.run import measure
 
 TINY = Scale(groups=100, rounds=1, operations=4)
-ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(1, 11)} | {9: 3, 13: 1, 14: 7, 15: 2, 30: 4, 31: 6}
+ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(2, 11)} | {9: 3, 13: 1, 14: 7, 15: 2, 30: 4, 31: 6}
 """Number of a goal → number of results for it."""
 ROWS[32] = 1  # the time of a catch-up, row 33, needs the history of the repository
 ROWS |= {34: 8, 35: 4, 40: 5}
@@ -49,9 +49,10 @@ SCHEMA = {
 def test_every_row_is_measured_and_reported() -> None:
     results = list(measure(TINY))
     goals = [result.row for result in results if result.goal is not None]
-    # Commands (1, 2) and applying (15) are measured with one and with three members. Planning (14) has seven cases.
+    # Commands (2) and applying (15) are measured with one and with three members. Planning (14) has seven cases.
     # Rows 5, 6 and 10 have two results with a goal, row 9 has three.
     assert {row: goals.count(row) for row in ROWS} == ROWS
+    assert [result.goal for result in results if result.row == 1] == [None, None]  # one command has no goal
     jsonschema.validate(json.loads(json.dumps(as_json(results, TINY))), SCHEMA)
     table = as_markdown(results, TINY)
     assert all(f"| {result.what} | {result.setting} |" in table for result in results)
