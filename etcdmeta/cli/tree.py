@@ -1,7 +1,7 @@
 """The list of commands, with the module and the one-line help of each.
 
 ``etcdmeta --help`` prints this list without importing any command, because the commands import gRPC and pydantic.
-To add a command: write its module, which binds the command to ``app``, and add it to `COMMANDS`.
+To add a command: write its module, which binds the command to ``app``, and add it to one of the `HELP_SECTIONS`.
 """
 
 from __future__ import annotations
@@ -39,46 +39,67 @@ class TopLevelCommand(NamedTuple):
         return app
 
 
-COMMANDS: tuple[TopLevelCommand, ...] = (
+_EVERY_DAY: Final = (
     TopLevelCommand("health", "Check etcd, the local cache and the nodes."),
-    TopLevelCommand("check", "The same check for monitoring systems: one line, exit codes 0–3."),
-    TopLevelCommand("watch", "Print changes to the metadata as they happen."),
-    TopLevelCommand("history", "Show who changed what, and when."),
-    TopLevelCommand("query", "Execute InfluxQL statements about metadata."),
-    TopLevelCommand("export", "Write the metadata to a file, for InfluxDB or as JSON."),
-    TopLevelCommand("import", "Import metadata from InfluxDB, an export or a backup.", ("import_",)),
-    TopLevelCommand("backup", "Back up the metadata of the cluster to one file."),
-    TopLevelCommand("restore", "Restore a backup into an emptied etcd, or as a copy."),
-    TopLevelCommand("demo", "Show a typical day: nodes join, one crashes, shards move."),
     TopLevelCommand(
-        "cluster",
-        "The cluster itself: create it, show it, block changes to it.",
-        ("cluster", "recover", "cluster_hold"),
+        "shard",
+        "Shards and their owners: what is wrong, and how to fix it.",
+        ("shard", "shard_explain", "shard_map", "shard_owners", "shard_verify"),
     ),
     TopLevelCommand(
         "node",
         "Database nodes: join, label, drain, replace, remove, test.",
         ("node", "node_drain", "node_maintenance", "node_test"),
     ),
-    TopLevelCommand("agent", "The agent that runs beside each database node.", ("agent", "agent_status")),
+    TopLevelCommand("plan", "Plans: sets of shard moves between nodes."),
+    TopLevelCommand("history", "Show who changed what, and when."),
+)
+_DATABASES: Final = (
     TopLevelCommand("db", "Databases."),
     TopLevelCommand("rp", "Retention policies: how long data is kept, in how many copies."),
     TopLevelCommand("group", "Shard groups: the time ranges that a policy is divided into."),
-    TopLevelCommand(
-        "shard",
-        "Shards and their owners: what is wrong, and how to fix it.",
-        ("shard", "shard_explain", "shard_map", "shard_owners", "shard_verify"),
-    ),
-    TopLevelCommand("plan", "Plans: sets of shard moves between nodes."),
+    TopLevelCommand("user", "Database users, their passwords and privileges."),
     TopLevelCommand("cq", "Continuous queries."),
     TopLevelCommand("sub", "Subscriptions."),
-    TopLevelCommand("user", "Database users, their passwords and privileges."),
-    TopLevelCommand("etcd", "Run an etcd for trying things out. Not for production."),
-    TopLevelCommand("help", "Read the manual: operating, production, agents, embedding …"),
-    TopLevelCommand("config", "Show the settings and where each one comes from; test them."),
-    TopLevelCommand("version", "Print the versions of etcdmeta, Python and etcd."),
-    TopLevelCommand("completion", "Print a completion script for your shell."),
+    TopLevelCommand("query", "Execute InfluxQL statements about metadata."),
 )
+_RUNNING: Final = (
+    TopLevelCommand(
+        "cluster",
+        "The cluster itself: create it, show it, block changes to it.",
+        ("cluster", "recover", "cluster_hold"),
+    ),
+    TopLevelCommand("agent", "The agent that runs beside each database node.", ("agent", "agent_status")),
+    TopLevelCommand("check", "Health for monitoring systems: one line, exit codes 0–3."),
+    TopLevelCommand("watch", "Print changes to the metadata as they happen."),
+)
+_FILES: Final = (
+    TopLevelCommand("backup", "Back up the metadata of the cluster to one file."),
+    TopLevelCommand("restore", "Restore a backup into an emptied etcd, or as a copy."),
+    TopLevelCommand("export", "Write the metadata to a file, for InfluxDB or as JSON."),
+    TopLevelCommand("import", "Import metadata from InfluxDB, an export or a backup.", ("import_",)),
+)
+_LEARNING: Final = (
+    TopLevelCommand("help", "Read the manual. Begin with: etcdmeta help tutorial"),
+    TopLevelCommand("demo", "Show a typical day: nodes join, one crashes, shards move."),
+    TopLevelCommand("etcd", "Run an etcd for trying things out. Not for production."),
+    TopLevelCommand("config", "Show the settings and where each one comes from; test them."),
+    TopLevelCommand("completion", "Print a completion script for your shell."),
+    TopLevelCommand("version", "Print the versions of etcdmeta, Python and etcd."),
+)
+
+HELP_SECTIONS: Final[Mapping[str, tuple[TopLevelCommand, ...]]] = MappingProxyType(
+    {
+        "Everyday commands": _EVERY_DAY,
+        "Databases and users": _DATABASES,
+        "Running and monitoring a cluster": _RUNNING,
+        "Backups, export and import": _FILES,
+        "Learning and setting up": _LEARNING,
+    }
+)
+"""The headings of ``etcdmeta --help`` in their order, each with its commands."""
+
+COMMANDS: tuple[TopLevelCommand, ...] = tuple(command for section in HELP_SECTIONS.values() for command in section)
 
 COMMAND_SUGGESTIONS: Final[Mapping[str, str]] = MappingProxyType(
     {

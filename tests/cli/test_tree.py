@@ -80,6 +80,15 @@ def test_help_does_not_import_the_store() -> None:
     assert all(f"  {command.name} " in result.stdout for command in COMMANDS)
 
 
+def test_help_lists_each_command_once_and_the_everyday_ones_first(cli: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli("--help").code == 0
+    _usage, _purpose, _options, *sections = capsys.readouterr().out.split("\n\n")
+    listed = {lines[0]: [line.split()[0] for line in lines[1:]] for lines in map(str.splitlines, sections)}
+    assert next(iter(listed.items())) == ("Everyday commands:", ["health", "shard", "node", "plan", "history"])
+    assert sorted(name for names in listed.values() for name in names) == sorted(COMMAND_NAMES)
+    assert max(map(len, listed.values())) <= 8, "a longer section needs a new heading"
+
+
 def test_global_options_in_any_position(cli: Any) -> None:
     before = cli("-o", "json", "--cluster", "x", "config", "show")
     between = cli("config", "-o", "json", "--cluster", "x", "show")

@@ -68,7 +68,8 @@ def _options(command: Any, context: Any) -> str:
     formatter = context.make_formatter()
     command.format_options(context, formatter)
     text: str = formatter.getvalue()
-    return text[: text.index("\nCommands:")].strip("\n") if "\nCommands:" in text else text.strip("\n")
+    options, _, _commands = text.partition("\n\n")
+    return options.strip("\n")
 
 
 def _help(command: Any, context: Any) -> str:

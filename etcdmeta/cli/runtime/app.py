@@ -34,7 +34,7 @@ from typer.models import OptionInfo, ParameterInfo
 from etcdmeta.cli.runtime.completion import find_completer
 from etcdmeta.cli.runtime.known_names import suggest_similar_names
 from etcdmeta.cli.runtime.session import CliSession, check_at_generation
-from etcdmeta.cli.tree import COMMANDS, LOG_FORMATS, OUTPUT_FORMATS, TopLevelCommand, translate_command
+from etcdmeta.cli.tree import COMMANDS, HELP_SECTIONS, LOG_FORMATS, OUTPUT_FORMATS, TopLevelCommand, translate_command
 from etcdmeta.errors import NotFound, Unavailable
 from etcdmeta.quoting import quote_word
 
@@ -193,8 +193,11 @@ class RootGroup(_SuggestingGroup):
         return super().resolve_command(ctx, args) if group is None else (args[0], group, args[1:])
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002  typer's signature
-        with formatter.section("Commands"):
-            formatter.write_dl([(command.name, command.help) for command in COMMANDS])
+        # The names are padded, so that the descriptions of all sections begin in the same column.
+        width = max(len(command.name) for command in COMMANDS)
+        for heading, commands in HELP_SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(command.name.ljust(width), command.help) for command in commands])
 
 
 @cache
