@@ -564,7 +564,7 @@ def test_reference_nodes_side_by_side(old, new):
         cluster.check_reads([older])
 
         older.stop()
-        [go_back] = [b.text for b in read_blocks(ROOT / "etcdmeta/docs/reference.md") if "DROP COLUMN" in b.text]
+        [go_back] = [b.text for b in read_blocks(ROOT / "etcdmeta/docs/changes.md") if "DROP COLUMN" in b.text]
         command = go_back.replace("python", shlex.quote(sys.executable), 1)
         subprocess.run(["bash", "-ec", command], cwd=older.shards.parent, check=True)
         old.start_node(older, *options)
