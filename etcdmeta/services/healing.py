@@ -1,4 +1,4 @@
-"""Heals the copies that a database has reported to its gate: step 2 of "Checked copies" in schemas/README.md."""
+"""Heals the copies that a database has reported to its gate: steps 2 and 3 of "Checked copies" (schemas/README.md)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The service ``retention``: deletes expired shard groups, in two steps.
 
 1. An expired shard group is marked as deleted.
-2. After a grace period of 24 hours, its record is removed. The nodes delete its files after a grace period of their
-   own.
+2. After one to two grace periods of 24 hours, its record is removed. The nodes delete its files after a grace period
+   of their own.
 
 Two precautions limit the damage of a mistake:
 

@@ -1,4 +1,4 @@
-"""Gives the serving owners of a shard the rows that this node has: step 4 of "Checked copies" in schemas/README.md.
+"""Gives the serving owners of a shard the rows that this node has: step 5 of "Checked copies" in schemas/README.md.
 
 This is all that verification and hand-over need of a database. The metadata layer knows nothing about rows or digests.
 """
