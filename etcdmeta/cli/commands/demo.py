@@ -23,7 +23,7 @@ app = single_command()
 
 _NEXT_COMMANDS = {
     "demo --keep": "keep this cluster, to try commands",
-    "help storage": "build a node on your own storage",
+    "help tutorial": "run a cluster yourself, then build a node",
     "help production": "set up a real cluster",
 }
 _NEXT_COMMANDS_WITH_CLUSTER = {
