@@ -24,7 +24,7 @@ MAX_WIDTH = 100
 
 _CODE_FENCE = re.compile(r"^```.*\n", re.MULTILINE)
 _TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
-_PAGE_LINK = re.compile(r"\[([^]]+)\]\((\w+)\.md[^)]*\)")
+_PAGE_LINK = re.compile(r"\[([^]]+)\]\(([\w-]+)\.md[^)]*\)")
 _CELL_PADDING = 3
 
 
