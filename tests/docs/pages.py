@@ -22,6 +22,7 @@ PAGES = (
     ROOT / "README.md",
     *sorted((ROOT / "etcdmeta" / "docs").glob("*.md")),
     ROOT / "etcdmeta" / "README.md",
+    ROOT / ".github" / "CONTRIBUTING.md",
     ROOT / "schemas" / "README.md",
     ROOT / "tests" / "README.md",
     ROOT / "tests" / "benchmarks" / "README.md",

@@ -154,6 +154,11 @@ def test_help_fits_the_terminal(width: int, monkeypatch: pytest.MonkeyPatch) -> 
         assert "".join(rows).count("…") == path.read_text().count("…"), "nothing is cut"
 
 
+def test_help_turns_a_link_into_the_command_that_shows_the_page() -> None:
+    shown = " ".join(CommandLine({"PAGER": "cat"}).run("etcdmeta help tutorial").split())
+    assert "How it works (etcdmeta help how-it-works)" in shown
+
+
 def test_help_does_not_break_options() -> None:
     assert re.findall(r".*(?:[a-z]-|\[default:)$", reference.write_reference(), re.MULTILINE) == []
 
@@ -161,7 +166,7 @@ def test_help_does_not_break_options() -> None:
 def find_command_lines() -> list[str]:
     """Those that no other test runs: in the text, and in blocks."""
     lines = [line for block in find_blocks("sh") for line in block.text.replace("\\\n", "").splitlines()]
-    lines = [line.partition(" | ")[0] for line in lines]
+    lines = [line.partition(" | ")[0].removesuffix(" &") for line in lines]
     lines += [line[2:] for block in find_blocks("text") for line in block.text.splitlines() if line.startswith("$ ")]
     for path in PAGES:
         written, _, _generated = path.read_text().partition(reference.MARKER)
@@ -296,6 +301,22 @@ def test_the_configuration_file_is_valid(tmp_path: Path) -> None:
     file.write_text(block.text)
     for context in tomllib.loads(block.text)["contexts"]:
         assert CliSettings({"config": str(file), "context": context}, {}).file.context.value == context
+
+
+@pytest.mark.parametrize(
+    ("fact", "home"),
+    [
+        (r"\b0\.[12]\.0\b|(?:[Rr]eleases?|[Vv]ersions?|etcdmeta|[Aa]gents of) (?:up to )?0\.[12]\b", "changes"),
+        (r"100,000 ids", "recovery"),
+        (r"3\.5\.33", "production"),
+    ],
+    ids=["older releases", "the margin of ids", "the recommended versions of etcd"],
+)
+def test_a_fact_that_changes_stands_in_one_page(fact: str, home: str) -> None:
+    def prose(path: Path) -> str:
+        return re.sub(r"(?ms)^```.*?^```$", "", path.read_text())
+
+    assert [path for path in PAGES if re.search(fact, prose(path))] == [page(home)]
 
 
 def test_lengths() -> None:

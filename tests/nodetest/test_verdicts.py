@@ -67,6 +67,18 @@ def test_the_node_of_the_manual_passes(tmp_path):
 
 
 @pytest.mark.long
+def test_the_node_of_the_readme_works_until_all_owners_crash(tmp_path):
+    [program] = [block.text for block in read_blocks(DOCS.parents[1] / "README.md") if "MyStorage" in block.text]
+    (tmp_path / "my_node.py").write_text(program)
+    command = [sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED]
+    assert run_node_test(command, only=["storage", "copy", "versions"], timeout=TIMEOUT).passed
+    result = run_node_test(command, only="durability", timeout=TIMEOUT)
+    assert not result.passed
+    shutil.rmtree(result.logs)
+    assert result.failure.name == "durability"
+
+
+@pytest.mark.long
 def test_a_scan_that_continues_without_the_field_breaks_its_rule(tmp_path):
     correct = next(read_blocks(DOCS / "storage.md")).text
     wrong = correct.replace("(time, series, field) > (?, ?, ?)", "(time, series, '') > (?, ?, ?)")
