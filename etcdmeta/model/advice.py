@@ -10,7 +10,7 @@ later ones. They point to `health` only while the data is not current, and it po
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -39,6 +39,9 @@ from etcdmeta.quoting import quote_arguments
 
 _UNREACHABLE = (NodeAvailability.DOWN, NodeAvailability.GONE)
 _INCOMPLETE = (OwnerStatus.FAILED, OwnerStatus.COPYING)
+
+_CountedShards = Sequence[tuple[ShardStatus, int]]
+"""One shard of each kind, and how many shards are of that kind. See `count_kinds`."""
 
 
 class Advice(NamedTuple):
@@ -81,44 +84,102 @@ def advise_on_shards(
     """
     if not statuses:
         return [] if filtered else [_create_first_shard(snapshot)]
+    # Shards of one kind need the same advice, so one sample stands for all of them.
     counted = count_kinds(statuses)
     samples = [status for status, _ in counted]
     if samples[0].health is Health.UNKNOWN:
         return [CHECK_ETCD]
-    unhealthy = [(status, number) for status, number in counted if status.health is not Health.OK]
-    down, needed = Counter[int](), Counter[int]()
-    for status, number in unhealthy:
-        for node in _down_nodes(status):
-            down[node] += number
-            needed[node] += 0 if status.ready else number
-    advice = advise_on_down_nodes(snapshot, sorted(down, key=lambda n: (-needed[n], -down[n], n)), now, max_nodes)
-    troubled = sorted({node for status in samples if not status.is_deleted for node in _troubled_nodes(status)})
-    advice += advise_on_storage_problems(snapshot, troubled, now, max_nodes)
+    unhealthy = _select_unhealthy(counted)
+    down = _rank_down_nodes(unhealthy)
+
+    advice = advise_on_down_nodes(snapshot, down, now, max_nodes)
+    advice += advise_on_storage_problems(snapshot, _all_troubled_nodes(samples), now, max_nodes)
     if not down and not filtered:
         advice += islice(_show_stuck_plans(snapshot), 1)
-    for status, owner in islice(
-        ((s, o) for s in samples if s.ready and not s.is_deleted for o in s.owners if o.stalled), 1
-    ):
-        advice.append(_cancel_copy(status, owner, find_active_moves(snapshot, status.shard_id)))
-    for status in islice((status for status, _ in unhealthy if status.ready and status.missing_nodes), 1):
-        advice += _add_node_or_lower_replicas(status)
+    advice += _cancel_first_stalled_copy(snapshot, samples)
+    advice += _advise_on_first_lack_of_nodes(unhealthy)
     advice += _advise_on_catching_up(snapshot, unhealthy, max_nodes)
-    if unhealthy:
-        advice.append(Advice(f"etcdmeta shard explain {unhealthy[0][0].shard_id}"))
-    elif failed := [s for s in samples if not s.is_deleted and any(o.condition == "failed" for o in s.owners)]:
-        advice.append(Advice(f"etcdmeta shard explain {failed[0].shard_id}"))
-    elif any(owner.status == OwnerStatus.COPYING for s in samples if not s.is_deleted for owner in s.owners):
-        advice.append(WATCH_COPIES)
-    elif any(status.shared_zone for status in samples):
-        advice.append(Advice("etcdmeta plan rebalance"))
-    targets = _target_nodes(snapshot)
-    # A repair of everything would also replace the nodes that only need to be started.
-    if not down and sum(number for status, number in unhealthy if _is_repairable(status, targets)) > 1:
-        advice.append(Advice("etcdmeta shard repair", "all at once"))
-    paused = [plan.id for plan in snapshot.plans() if plan.state == PlanState.PAUSED]
-    if advice and paused and not filtered:
-        advice.append(Advice(f"etcdmeta plan apply {paused[0]}", "it is paused"))
+    advice += _choose_next_screen(samples)
+    if not down:  # a repair of everything would also replace the nodes that only need to be started
+        advice += _repair_all_at_once(snapshot, unhealthy)
+    if advice and not filtered:
+        advice += _resume_first_paused_plan(snapshot)
     return advice
+
+
+def _select_unhealthy(counted: _CountedShards) -> _CountedShards:
+    return [(status, number) for status, number in counted if status.health is not Health.OK]
+
+
+def _rank_down_nodes(unhealthy: _CountedShards) -> list[int]:
+    """The owners that are down. Those with most unavailable shards come first, then those with most unhealthy ones."""
+    affected, unavailable = Counter[int](), Counter[int]()
+    for status, number in unhealthy:
+        for node in _down_nodes(status):
+            affected[node] += number
+            if not status.ready:
+                unavailable[node] += number
+    return sorted(affected, key=lambda node: (-unavailable[node], -affected[node], node))
+
+
+def _all_troubled_nodes(samples: Sequence[ShardStatus]) -> list[int]:
+    """The nodes with a storage problem that own a shard which is not deleted."""
+    return sorted({node for status in samples if not status.is_deleted for node in _troubled_nodes(status)})
+
+
+def _cancel_first_stalled_copy(snapshot: Snapshot, samples: Sequence[ShardStatus]) -> list[Advice]:
+    """Leaves out shards that no owner serves, because a new copy would have no source."""
+    for status in samples:
+        if status.is_deleted or not status.ready:
+            continue
+        for owner in status.owners:
+            if owner.stalled:
+                return [_cancel_copy(status, owner, find_active_moves(snapshot, status.shard_id))]
+    return []
+
+
+def _advise_on_first_lack_of_nodes(unhealthy: _CountedShards) -> list[Advice]:
+    for status, _ in unhealthy:
+        if _lacks_nodes(status):
+            return _add_node_or_lower_replicas(status)
+    return []
+
+
+def _choose_next_screen(samples: Sequence[ShardStatus]) -> list[Advice]:
+    """Return the one command that shows more about the worst finding; nothing if there is no finding."""
+    if status := _find_shard_to_explain(samples):
+        return [Advice(f"etcdmeta shard explain {status.shard_id}")]
+    owners = (owner for status in samples if not status.is_deleted for owner in status.owners)
+    if any(owner.status == OwnerStatus.COPYING for owner in owners):
+        return [WATCH_COPIES]
+    if any(status.shared_zone for status in samples):
+        return [Advice("etcdmeta plan rebalance")]
+    return []
+
+
+def _find_shard_to_explain(samples: Sequence[ShardStatus]) -> ShardStatus | None:
+    """The worst unhealthy shard, or else the first healthy one that has a failed owner."""
+    for status in samples:
+        if status.health is not Health.OK:
+            return status
+    for status in samples:
+        if not status.is_deleted and any(owner.condition == "failed" for owner in status.owners):
+            return status
+    return None
+
+
+def _repair_all_at_once(snapshot: Snapshot, unhealthy: _CountedShards) -> list[Advice]:
+    """Offer it for two or more shards. For a single one, `shard explain` has the exact command."""
+    targets = _target_nodes(snapshot)
+    repairable = sum(number for status, number in unhealthy if _is_repairable(status, targets))
+    return [Advice("etcdmeta shard repair", "all at once")] if repairable > 1 else []
+
+
+def _resume_first_paused_plan(snapshot: Snapshot) -> list[Advice]:
+    for plan in snapshot.plans():
+        if plan.state == PlanState.PAUSED:
+            return [Advice(f"etcdmeta plan apply {plan.id}", "it is paused")]
+    return []
 
 
 def _show_stuck_plans(snapshot: Snapshot) -> Iterator[Advice]:
@@ -156,59 +217,143 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         return []
     if status.health is Health.UNKNOWN:
         return [CHECK_ETCD]
-    shard, down, targets = status.shard_id, _down_nodes(status), _target_nodes(snapshot)
-    advice = advise_on_down_nodes(snapshot, down, now)
+    targets = _target_nodes(snapshot)
+
+    # First come the steps that lose no points.
+    advice = advise_on_down_nodes(snapshot, _down_nodes(status), now)
     advice += advise_on_storage_problems(snapshot, _troubled_nodes(status), now)
-    copies = [owner for owner in status.owners if _gets_copy(owner)]
-    sources = [owner.node_id for owner in status.owners if owner.serves]
-    # An owner that catches up chooses another source by itself.
-    blocked = [o for o in copies if o.stalled or not (sources if _is_behind(o) else o.record.source in sources)]
     advice += _advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
-    active = {planned.plan.id: planned.plan.state for planned in plans if not planned.is_settled}
-    for owner in blocked if sources else ():
-        advice.append(_cancel_copy(status, owner, plans))
-        if not active and owner.node_id in targets and not owner.catching_up:
-            source = next((node for node in sources if node != owner.record.source), sources[0])
-            advice.append(Advice(f"etcdmeta shard copy {shard} --from {source} --to {owner.node_id}", "then try again"))
-    if status.ready and status.missing_nodes:
+    advice += _restart_blocked_copies(status, plans, targets)
+    if _lacks_nodes(status):
         advice += _add_node_or_lower_replicas(status)
-    if status.owners and all(owner.status in _INCOMPLETE for owner in status.owners):
+
+    # If no intact copy can be reached, the remaining ways out can lose points.
+    if _has_only_incomplete_copies(status):
         return advice + _give_up_data(status, plans)
     if is_served_only_damaged(status):
         return advice + _advise_on_last_damaged_copy(status)
-    complete = [f"n{o.node_id}" for o in status.owners if o.record.has_intact_copy]
-    # Forcing a copy is refused while an intact one is on a live node, even if its storage hangs.
-    if not sources and complete and not any(o.is_up and o.record.has_intact_copy for o in status.owners):
-        advice += _force_best_copy(status, f"only if the data of {' and '.join(complete)} is gone for good")
-    if active:
-        for plan_id, state in active.items():
-            if state == PlanState.ABORTING:
-                advice.append(Advice(f"etcdmeta plan abort {plan_id}", "completes the abort"))
-            else:
-                remark = "it is paused" if state == PlanState.PAUSED else "waits for the plan"
-                advice.append(Advice(f"etcdmeta plan apply {plan_id}", remark))
-    elif status.health is Health.SURPLUS:  # the owner that was added last is the least likely to be in use
-        unwanted = next(filter(snapshot.storage_problem, sources), sources[-1])
-        advice.append(Advice(f"etcdmeta shard remove-owner {shard} {unwanted}"))
-    elif _is_repairable(status, targets):
-        advice.append(Advice(f"etcdmeta shard repair {shard}", f"only if n{down[0]} is gone for good" if down else ""))
-    elif sources:
-        failed = [o.node_id for o in status.owners if o.has_failed and o.node_id in targets]
-        advice += [Advice(f"etcdmeta shard copy {shard} --from {sources[0]} --to {node}") for node in failed]
-    if copies and not blocked:
-        goal = "ok" if status.ready + len(copies) == status.wanted else "active"
-        advice.append(Advice(f"etcdmeta shard wait {shard} --for {goal}"))
-    if status.ready and not active:
+    advice += _advise_on_unreachable_intact_copies(status)
+
+    # While a plan moves the shard, changing its owners is left to that plan.
+    if unsettled := _unsettled_plans(plans):
+        advice += _continue_plans(unsettled)
+        advice += _wait_for_copies(status)
+    else:
+        advice += _correct_owners(snapshot, status, targets)
+        advice += _wait_for_copies(status)
         advice += _advise_on_draining_owners(snapshot, status, targets)
+
     if advice or status.health is Health.OK:
         return advice
+    return _explain_why_nothing_helps(snapshot, status, targets, now)
+
+
+def _unsettled_plans(plans: Sequence[PlannedMove]) -> dict[int, PlanState | str]:
+    """The state of each plan that has not finished its move of the shard, by the plan's id."""
+    return {planned.plan.id: planned.plan.state for planned in plans if not planned.is_settled}
+
+
+def _serving_nodes(status: ShardStatus) -> list[int]:
+    """The owners that serve the shard now, and can therefore be the source of a copy."""
+    return [owner.node_id for owner in status.owners if owner.serves]
+
+
+def _is_blocked(owner: OwnerDetails, sources: Sequence[int]) -> bool:
+    """For an owner that gets a copy: whether the copy makes no progress, or has no source that serves."""
+    if owner.stalled:
+        return True
+    if _is_behind(owner):  # an owner that catches up chooses another source by itself
+        return not sources
+    return owner.record.source not in sources
+
+
+def _restart_blocked_copies(status: ShardStatus, plans: Sequence[PlannedMove], targets: set[int]) -> Iterator[Advice]:
+    """Cancel each blocked copy, and begin it again unless a plan or the owner itself will do that."""
+    sources = _serving_nodes(status)
+    if not sources:
+        return
+    for owner in filter(_gets_copy, status.owners):
+        if not _is_blocked(owner, sources):
+            continue
+        yield _cancel_copy(status, owner, plans)
+        restarts_without_help = owner.catching_up or _unsettled_plans(plans)
+        if not restarts_without_help and owner.node_id in targets:
+            # The old source may be the reason, so another one is preferred.
+            source = next((node for node in sources if node != owner.record.source), sources[0])
+            command = f"etcdmeta shard copy {status.shard_id} --from {source} --to {owner.node_id}"
+            yield Advice(command, "then try again")
+
+
+def _lacks_nodes(status: ShardStatus) -> bool:
+    """Whether the shard is served, but the cluster has too few nodes for the copies that its policy wants."""
+    return bool(status.ready and status.missing_nodes)
+
+
+def _has_only_incomplete_copies(status: ShardStatus) -> bool:
+    """Whether the shard has owners, and each of them has failed or is still copying."""
+    return bool(status.owners) and all(owner.status in _INCOMPLETE for owner in status.owners)
+
+
+def _advise_on_unreachable_intact_copies(status: ShardStatus) -> list[Advice]:
+    """If nobody serves the shard and no intact copy is on a node that is up, offer to use a failed copy instead."""
+    intact = [owner for owner in status.owners if owner.record.has_intact_copy]
+    if _serving_nodes(status) or not intact:
+        return []
+    # Forcing a copy is refused while an intact one is on a live node, even if its storage hangs.
+    if any(owner.is_up for owner in intact):
+        return []
+    nodes = " and ".join(f"n{owner.node_id}" for owner in intact)
+    return _force_best_copy(status, f"only if the data of {nodes} is gone for good")
+
+
+def _continue_plans(states: Mapping[int, PlanState | str]) -> Iterator[Advice]:
+    for plan_id, state in states.items():
+        if state == PlanState.ABORTING:
+            yield Advice(f"etcdmeta plan abort {plan_id}", "completes the abort")
+        elif state == PlanState.PAUSED:
+            yield Advice(f"etcdmeta plan apply {plan_id}", "it is paused")
+        else:
+            yield Advice(f"etcdmeta plan apply {plan_id}", "waits for the plan")
+
+
+def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int]) -> list[Advice]:
+    """For a shard that no plan moves: remove a surplus owner, or else repair, or else copy to the failed owners."""
+    shard, sources = status.shard_id, _serving_nodes(status)
+    if status.health is Health.SURPLUS:
+        # An owner with a storage problem goes first. Otherwise the one added last is the least likely to be in use.
+        unwanted = next(filter(snapshot.storage_problem, sources), sources[-1])
+        return [Advice(f"etcdmeta shard remove-owner {shard} {unwanted}")]
+    if _is_repairable(status, targets):
+        down = _down_nodes(status)
+        return [Advice(f"etcdmeta shard repair {shard}", f"only if n{down[0]} is gone for good" if down else "")]
+    if not sources:
+        return []
+    failed = [owner.node_id for owner in status.owners if owner.has_failed and owner.node_id in targets]
+    return [Advice(f"etcdmeta shard copy {shard} --from {sources[0]} --to {node}") for node in failed]
+
+
+def _wait_for_copies(status: ShardStatus) -> list[Advice]:
+    """Offer to wait if the shard is being copied, and none of the copies is blocked."""
+    copies, sources = list(filter(_gets_copy, status.owners)), _serving_nodes(status)
+    if not copies or any(_is_blocked(owner, sources) for owner in copies):
+        return []
+    goal = "ok" if status.ready + len(copies) == status.wanted else "active"
+    return [Advice(f"etcdmeta shard wait {status.shard_id} --for {goal}")]
+
+
+def _explain_why_nothing_helps(snapshot: Snapshot, status: ShardStatus, targets: set[int], now: int) -> list[Advice]:
+    """For an unhealthy shard to which no other advice applies."""
     if not status.owners:
         return [Advice(remark="No live node takes shards: start or add one, and look here again.")]
     if not status.ready:
-        return [Advice(f"etcdmeta shard timeline {shard}", "shows which nodes had the data")]
+        return [Advice(f"etcdmeta shard timeline {status.shard_id}", "shows which nodes had the data")]
     if any(owner.condition == "unknown" for owner in status.owners):
         return [Advice(remark="Use the newer version of etcdmeta that has stored the unknown status.")]
-    # There are enough nodes, but those that could take a copy are down, or have a storage problem.
+    return _advise_on_unusable_targets(snapshot, targets, now)
+
+
+def _advise_on_unusable_targets(snapshot: Snapshot, targets: set[int], now: int) -> list[Advice]:
+    """There are enough nodes, but those that could take a copy are down, or have a storage problem."""
     unusable = [node.id for node in snapshot.nodes() if node.takes_shards and node.id not in targets]
     return [
         *advise_on_down_nodes(snapshot, [node for node in unusable if not snapshot.is_live(node)], now),
@@ -253,7 +398,9 @@ def _is_behind(owner: OwnerDetails) -> bool:
 
 
 def _advise_on_draining_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int]) -> Iterator[Advice]:
-    """For a shard that no plan moves."""
+    """For a shard that no plan moves. If no owner serves it, a drain could not move it either."""
+    if not status.ready:
+        return
     owners = {owner.node_id for owner in status.owners}
     for node in snapshot.nodes():
         if node.id in owners and node.state == NodeState.DRAINING:
