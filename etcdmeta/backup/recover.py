@@ -7,7 +7,7 @@ memory of the newest. `recover_cluster` saves what etcd has, deletes it, and res
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -95,72 +95,43 @@ def plan_recovery(
     """
     KnownHistory().ids_with_margin(id_margin)  # raises for an invalid margin
     target = RestoreTarget.read(strategy, keyspace, time.monotonic() + (READ_TIMEOUT if timeout is None else timeout))
-    sources = [*sources, *_read_saved_before(target, keyspace, sources)]
-    stored = SavedState.of_records(target.records, is_complete=True) if keys.GENERATION in target.by_key else None
-    if stored is not None:
-        sources.append(RecoverySource(ETCD, stored, stored.generation))
-    states = list(dict.fromkeys(source.state for source in sources if source.state))
+
+    # Compare all sources, and find the one state to restore, or the reason to refuse.
+    stored = _read_stored_state(target)
+    sources = _add_own_sources(sources, target, stored, keyspace)
+    states = _list_states(sources)
     newest = _find_newest(states, stored)
     sources += _list_unasked_nodes(sources, newest)
     candidates = newest if choose is None else [_find_state(sources, choose)]
-    refusal = _find_refusal(candidates, stored, keyspace)
-    verdicts = {state: _judge(state, newest, candidates[0]) for state in states}
-    judged = [(source, verdicts[source.state] if source.state else SourceVerdict.NO_ANSWER) for source in sources]
-    if refusal is not None:
-        return RecoveryPlan(judged, refusal)
-
+    if (refusal := _find_refusal(candidates, stored, keyspace)) is not None:
+        return RecoveryPlan(_judge_sources(sources, newest, candidates), refusal)
     (state,) = candidates
-    chosen = next(source for source in sources if source.state is state and choose in {None, source.name})
-    if stored is None and target.is_in_use:
-        # These are the remains of a cluster. A backup of them needs a cluster record.
-        remains = {kv.key: kv for kv in target.records} | {keys.CLUSTER: state.records[keys.CLUSTER]}
-        stored = SavedState.of_records(sorted(remains.values()), is_complete=True)
-        states += [stored] if stored else []
-    states = [other for other in states if other.cluster.cluster_id == state.cluster.cluster_id]
-    unsent = max((source.generation or 0 for source in sources if source.state is None), default=0)
-    known = target.known | KnownHistory(generation=unsent)
-    for other in states:
-        check_schema(other.cluster)
-        known |= other.known
+    chosen = _find_source(sources, state, choose)
 
-    backups = sorted((other for other in states if other.is_complete), key=lambda other: -other.generation)
-    ancestors = [other for other in backups if state.contains(other)]
-    lost = stored.cluster.announced_restore.lost_generation if stored and stored.cluster.announced_restore else 0
-    reached = max(unsent, lost, target.marker.recovered_generation if target.marker else 0)
-    caches = [other for other in states if not other.is_complete]  # only these show that nothing has changed since
-    current = [
-        backup
-        for backup in backups
-        if backup.generation >= reached
-        and all(map(backup.contains, states))
-        and any(cache.contains(backup) for cache in caches)
-    ]
+    # Find out what the recovery replaces in etcd, and how far the cluster had come.
+    replaced = stored or _read_remains(target, state)
+    related = _select_same_cluster([*states, replaced], state)
+    known = _merge_known_history(target, sources, related)
+    reached = _find_reached_generation(target, sources, replaced)
+
+    # A cache has no password hashes and no log of operations. Take them from the backups.
+    backups = _list_backups(related)
+    ancestors = [backup for backup in backups if state.contains(backup)]
+    current = _select_current_backups(backups, related, reached)
     all_hashes = _find_password_hashes(state, [*current, *ancestors, *backups])
     hashes = all_hashes if old_passwords else _find_password_hashes(state, current)
-    need_password = [user.name for user in state.snapshot.users() if user.name not in hashes]
-    records = [kv for kv in state.records.values() if kv.key.startswith(keys.STATE_PREFIX)] + list(hashes.values())
-    warnings = list(dict.fromkeys(source.warning for source in sources if source.warning))
-    if ancestors:
-        records += [kv for kv in ancestors[0].records.values() if kv.key.startswith((b"import/", b"ledger/"))]
-    else:
-        warnings.append("there is no backup of this history among the sources, so the log of operations starts empty")
-    if reached > state.generation:
-        warnings.append(
-            f"the cluster had reached generation {reached}; the changes after generation {state.generation} are lost, "
-            "unless an agent or a file that has them is added"
-        )
-    # Without the current time, the same sources give the same backup, and an interrupted recovery can continue.
-    content = encode_cluster(keyspace.cluster, 0, sorted(records), now=state.changed_at or 0)
+    need_password = _list_users_without(hashes, state)
+
     return RecoveryPlan(
-        [(source, SourceVerdict.CHOSEN if source is chosen else verdict) for source, verdict in judged],
+        _judge_sources(sources, newest, candidates, chosen),
         chosen=chosen,
-        backup=parse_backup(content),
-        replaced=stored,
+        backup=_build_backup(keyspace, state, hashes, ancestors),
+        replaced=replaced,
         known=known,
         id_margin=id_margin,
         need_password=need_password,
         have_old_password=[name for name in need_password if name in all_hashes],
-        warnings=warnings,
+        warnings=_list_warnings(sources, state, ancestors, reached),
     )
 
 
@@ -246,6 +217,23 @@ def _check_unchanged(target: RestoreTarget, replaced: SavedState | None) -> None
 # --- Which state to restore
 
 
+def _read_stored_state(target: RestoreTarget) -> SavedState | None:
+    """The state that etcd has now. None if it lacks the generation or the cluster record."""
+    if keys.GENERATION not in target.by_key:
+        return None
+    return SavedState.of_records(target.records, is_complete=True)
+
+
+def _add_own_sources(
+    given: Sequence[RecoverySource], target: RestoreTarget, stored: SavedState | None, keyspace: Keyspace
+) -> list[RecoverySource]:
+    """The given sources, followed by those that nobody has to name: an interrupted recovery's backup, and etcd."""
+    sources = [*given, *_read_saved_before(target, keyspace, given)]
+    if stored is not None:
+        sources.append(RecoverySource(ETCD, stored, stored.generation))
+    return sources
+
+
 def _read_saved_before(
     target: RestoreTarget, keyspace: Keyspace, sources: Sequence[RecoverySource]
 ) -> list[RecoverySource]:
@@ -257,6 +245,11 @@ def _read_saved_before(
         return [read_source(Path(path), keyspace.cluster)]
     except InvalidInput as error:
         return [RecoverySource(path, problem=f"saved by an interrupted recovery; {error.message}")]
+
+
+def _list_states(sources: Sequence[RecoverySource]) -> list[SavedState]:
+    """The states of the sources, each one once. Agents that have the same commit share one state."""
+    return list(dict.fromkeys(source.state for source in sources if source.state))
 
 
 def _find_newest(states: Sequence[SavedState], stored: SavedState | None) -> list[SavedState]:
@@ -293,6 +286,30 @@ def _find_state(sources: Sequence[RecoverySource], name: str) -> SavedState:
             remedy="choose one of them",
         )
     return states[name]
+
+
+def _find_source(sources: Sequence[RecoverySource], state: SavedState, name: str | None) -> RecoverySource:
+    """The first source that has this state and, if one is given, this name."""
+    return next(source for source in sources if source.state is state and name in {None, source.name})
+
+
+def _judge_sources(
+    sources: Sequence[RecoverySource],
+    newest: Sequence[SavedState],
+    candidates: Sequence[SavedState],
+    chosen: RecoverySource | None = None,
+) -> list[tuple[RecoverySource, SourceVerdict]]:
+    """Each source with its verdict. The first candidate decides which cluster is meant."""
+    verdicts = {state: _judge(state, newest, candidates[0]) for state in _list_states(sources)}
+
+    def find_verdict(source: RecoverySource) -> SourceVerdict:
+        if source is chosen:
+            return SourceVerdict.CHOSEN
+        if source.state is None:
+            return SourceVerdict.NO_ANSWER
+        return verdicts[source.state]
+
+    return [(source, find_verdict(source)) for source in sources]
 
 
 def _judge(state: SavedState, newest: Sequence[SavedState], reference: SavedState) -> SourceVerdict:
@@ -345,6 +362,81 @@ def _find_refusal(candidates: Sequence[SavedState], stored: SavedState | None, k
     return None
 
 
+# --- How far the cluster had come
+
+
+def _read_remains(target: RestoreTarget, state: SavedState) -> SavedState | None:
+    """What is left in etcd of a cluster that has lost its generation or its cluster record. None if nothing is left.
+
+    A backup of the remains needs a cluster record, so they get that of ``state``.
+    """
+    if not target.is_in_use:
+        return None
+    remains = {kv.key: kv for kv in target.records} | {keys.CLUSTER: state.records[keys.CLUSTER]}
+    return SavedState.of_records(sorted(remains.values()), is_complete=True)
+
+
+def _select_same_cluster(states: Sequence[SavedState | None], state: SavedState) -> list[SavedState]:
+    """Those of ``states`` that have the cluster id of ``state``, each one once."""
+    return [other for other in dict.fromkeys(states) if other and other.cluster.cluster_id == state.cluster.cluster_id]
+
+
+def _find_unsent_generation(sources: Sequence[RecoverySource]) -> int:
+    """The highest generation of an agent that has reported its generation, but has not sent its state. 0 if none."""
+    return max((source.generation or 0 for source in sources if source.state is None), default=0)
+
+
+def _merge_known_history(
+    target: RestoreTarget, sources: Sequence[RecoverySource], states: Sequence[SavedState]
+) -> KnownHistory:
+    """The epochs, generations and ids that the recovered cluster must not use again.
+
+    Raises `SchemaTooNew` if this version cannot read one of the states completely.
+    """
+    known = target.known | KnownHistory(generation=_find_unsent_generation(sources))
+    for state in states:
+        check_schema(state.cluster)
+        known |= state.known
+    return known
+
+
+def _find_reached_generation(
+    target: RestoreTarget, sources: Sequence[RecoverySource], replaced: SavedState | None
+) -> int:
+    """The highest generation that is known to have existed, even if no source has its state. 0 if there is none."""
+    generations = [_find_unsent_generation(sources)]
+    if replaced and replaced.cluster.announced_restore:
+        generations.append(replaced.cluster.announced_restore.lost_generation)
+    if target.marker:  # of an interrupted recovery
+        generations.append(target.marker.recovered_generation)
+    return max(generations)
+
+
+# --- What the restored backup contains
+
+
+def _list_backups(states: Sequence[SavedState]) -> list[SavedState]:
+    """The states that have password hashes and a log of operations, newest first. That of etcd is one of them."""
+    return sorted((state for state in states if state.is_complete), key=lambda state: -state.generation)
+
+
+def _select_current_backups(
+    backups: Sequence[SavedState], states: Sequence[SavedState], reached: int
+) -> list[SavedState]:
+    """The backups after which nothing has changed, so that their password hashes are still the right ones."""
+    caches = [state for state in states if not state.is_complete]
+
+    def is_current(backup: SavedState) -> bool:
+        if backup.generation < reached:
+            return False
+        if not all(map(backup.contains, states)):
+            return False
+        # The newest backup can still be old. Only a cache, which has followed etcd, shows that nothing came after it.
+        return any(cache.contains(backup) for cache in caches)
+
+    return list(filter(is_current, backups))
+
+
 def _find_password_hashes(state: SavedState, backups: Sequence[SavedState]) -> dict[str, KeyValue]:
     """For each user's name, the secret from the first backup that has the same user."""
     hashes = {}
@@ -356,3 +448,33 @@ def _find_password_hashes(state: SavedState, backups: Sequence[SavedState]) -> d
                 hashes[user.name] = secret
                 break
     return hashes
+
+
+def _list_users_without(hashes: Mapping[str, KeyValue], state: SavedState) -> list[str]:
+    return [user.name for user in state.snapshot.users() if user.name not in hashes]
+
+
+def _build_backup(
+    keyspace: Keyspace, state: SavedState, hashes: Mapping[str, KeyValue], ancestors: Sequence[SavedState]
+) -> Backup:
+    """A backup of ``state`` with these password hashes, and with the ledger and imports of its newest ancestor."""
+    records = [kv for kv in state.records.values() if kv.key.startswith(keys.STATE_PREFIX)]
+    records += hashes.values()
+    if ancestors:
+        records += [kv for kv in ancestors[0].records.values() if kv.key.startswith((b"import/", b"ledger/"))]
+    # Without the current time, the same sources give the same backup, and an interrupted recovery can continue.
+    return parse_backup(encode_cluster(keyspace.cluster, 0, sorted(records), now=state.changed_at or 0))
+
+
+def _list_warnings(
+    sources: Sequence[RecoverySource], state: SavedState, ancestors: Sequence[SavedState], reached: int
+) -> list[str]:
+    warnings = list(dict.fromkeys(source.warning for source in sources if source.warning))
+    if not ancestors:
+        warnings.append("there is no backup of this history among the sources, so the log of operations starts empty")
+    if reached > state.generation:
+        warnings.append(
+            f"the cluster had reached generation {reached}; the changes after generation {state.generation} are lost, "
+            "unless an agent or a file that has them is added"
+        )
+    return warnings

@@ -14,6 +14,7 @@ from etcdmeta.backup.restore import restore_backup
 from etcdmeta.backup.sources import RecoverySource, ask_agents, read_source
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.database import CreateDatabase
+from etcdmeta.commands.restore import AnnounceRestore
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.errors import (
     InvalidInput,
@@ -186,6 +187,28 @@ def test_an_interrupted_recovery_is_repeated(lost, tmp_path, crash_point, monkey
         if crashing.count <= at:
             break
     assert at > 4
+
+
+def test_a_recovery_continues_without_the_backup_that_its_first_attempt_saved(lost, tmp_path):
+    """The first attempt may have run on another machine."""
+    backup, _, newest, _ = lost
+    recover(LocalStrategy(etcd := LocalCluster()), [backup], tmp_path)
+    block_writes(etcd)
+    with pytest.raises(ProcessKilled):
+        recover(CrashingStrategy(etcd, 1, CrashPoint.BEFORE), [newest], tmp_path, choose=newest.name)
+    (saved,) = tmp_path.glob("*.backup")
+    saved.unlink()
+    plan = plan_recovery(LocalStrategy(etcd), KEYSPACE, [newest])
+    assert verdicts(plan) == ["chosen", "no answer"]
+    assert "saved by an interrupted recovery" in plan.sources[1][0].problem
+
+
+def test_an_announced_restore_is_not_recovered_from_sources_that_add_nothing(meta_store, tmp_path):
+    meta_store.create_database("metrics")
+    cache, epoch = cache_of(meta_store, tmp_path / "cache"), meta_store.snapshot().cluster.epoch
+    meta_store.execute(AnnounceRestore(epoch=epoch, lost_epochs=(), generation=9, highest={}))
+    plan = plan_recovery(meta_store.strategy, meta_store.keyspace, [cache])
+    assert "accept-restore" in plan.refusal.remedy
 
 
 def test_nothing_is_replaced_without_a_backup_of_it(lost, tmp_path):
