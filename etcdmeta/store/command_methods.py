@@ -36,6 +36,7 @@ from etcdmeta.model.times import AnyTime, to_time
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.records.codec import encode_moves
 from etcdmeta.store.arguments import AnyDuration, parse_enum, to_duration, to_optional_duration
+from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.passwords import hash_password
 
@@ -66,7 +67,11 @@ class CommandMethods(ABC):
     def snapshot(self) -> Snapshot: ...
 
     @abstractmethod
-    def _wait_for_snapshot(self, timeout: float | None) -> Snapshot:
+    def _deadline(self, timeout: float | None) -> float:
+        """When a call that begins now must end. A method that waits twice gives the second wait what is left."""
+
+    @abstractmethod
+    def _wait_for_snapshot(self, deadline: float) -> Snapshot:
         """Like `snapshot`, but waits while the store is starting."""
 
     @abstractmethod
@@ -339,9 +344,10 @@ class CommandMethods(ABC):
 
         Raises `NodeNotFound`, `NodeExists`.
         """
-        node_id = self._wait_for_snapshot(timeout).node(node).id
+        deadline = self._deadline(timeout)
+        node_id = self._wait_for_snapshot(deadline).node(node).id
         outcome = self.execute(
-            commands.UpdateNode(node_id=node_id, host=host, labels=labels, state=state), timeout=timeout
+            commands.UpdateNode(node_id=node_id, host=host, labels=labels, state=state), timeout=seconds_until(deadline)
         )
         return _with_notices(self.snapshot().node(node_id), outcome)
 
@@ -354,9 +360,11 @@ class CommandMethods(ABC):
         timeout: float | None = None,
     ) -> Node:
         """Set some labels of a node and remove those in ``without``. Raises `NodeNotFound`, `InvalidInput`."""
-        node_id = self._wait_for_snapshot(timeout).node(node).id
+        deadline = self._deadline(timeout)
+        node_id = self._wait_for_snapshot(deadline).node(node).id
         outcome = self.execute(
-            commands.LabelNode(node_id=node_id, labels=dict(labels or {}), without=tuple(without)), timeout=timeout
+            commands.LabelNode(node_id=node_id, labels=dict(labels or {}), without=tuple(without)),
+            timeout=seconds_until(deadline),
         )
         return _with_notices(self.snapshot().node(node_id), outcome)
 
@@ -365,8 +373,9 @@ class CommandMethods(ABC):
 
         Every node has 1 by default. No shard moves until a plan moves it. Raises `NodeNotFound`, `InvalidInput`.
         """
-        node_id = self._wait_for_snapshot(timeout).node(node).id
-        outcome = self.execute(commands.SetNodeWeight(node_id=node_id, weight=weight), timeout=timeout)
+        deadline = self._deadline(timeout)
+        node_id = self._wait_for_snapshot(deadline).node(node).id
+        outcome = self.execute(commands.SetNodeWeight(node_id=node_id, weight=weight), timeout=seconds_until(deadline))
         return _with_notices(self.snapshot().node(node_id), outcome)
 
     def drain_node(self, node: int | str, reason: str = "", *, timeout: float | None = None) -> Node:
@@ -374,14 +383,16 @@ class CommandMethods(ABC):
 
         Raises `NodeNotFound`, and `TransitionRefused` if the node is being removed.
         """
-        node_id = self._wait_for_snapshot(timeout).node(node).id
-        outcome = self.execute(commands.DrainNode(node_id=node_id, reason=reason), timeout=timeout)
+        deadline = self._deadline(timeout)
+        node_id = self._wait_for_snapshot(deadline).node(node).id
+        outcome = self.execute(commands.DrainNode(node_id=node_id, reason=reason), timeout=seconds_until(deadline))
         return _with_notices(self.snapshot().node(node_id), outcome)
 
     def undrain_node(self, node: int | str, reason: str = "", *, timeout: float | None = None) -> Node:
         """Place new shards on a node again. Raises `NodeNotFound`, and `PlanConflict` if an active plan empties it."""
-        node_id = self._wait_for_snapshot(timeout).node(node).id
-        outcome = self.execute(commands.UndrainNode(node_id=node_id, reason=reason), timeout=timeout)
+        deadline = self._deadline(timeout)
+        node_id = self._wait_for_snapshot(deadline).node(node).id
+        outcome = self.execute(commands.UndrainNode(node_id=node_id, reason=reason), timeout=seconds_until(deadline))
         return _with_notices(self.snapshot().node(node_id), outcome)
 
     def remove_node(
@@ -399,11 +410,12 @@ class CommandMethods(ABC):
         transaction for each. ``allow_last``: also from shards that no other node can serve. Their data is lost,
         and they get new, empty owners, as in InfluxDB. Raises `NodeNotFound`, `NodeOwnsShards`, `ServiceWouldEnd`.
         """
-        snapshot = self._wait_for_snapshot(timeout)
+        deadline = self._deadline(timeout)
+        snapshot = self._wait_for_snapshot(deadline)
         node_id = snapshot.node(node).id
         if not force:
             check_owns_no_shards(snapshot, node_id)
-        self.execute(commands.BeginNodeRemoval(node_id=node_id), timeout=timeout)
+        self.execute(commands.BeginNodeRemoval(node_id=node_id), timeout=seconds_until(deadline))
         # Until now other clients could still place shards on the node. So look again at what it owns.
         owned = [shard.id for _, shard, _ in self.snapshot().shards_of(node_id)] if force else []
         for shard_id in owned:
@@ -514,14 +526,16 @@ class CommandMethods(ABC):
 
     def release_cluster(self, *, timeout: float | None = None) -> Outcome:
         """End the hold after a restore: plans, repair and retention continue. Files that nodes keep stay."""
-        epoch = self._wait_for_snapshot(timeout).position.epoch
-        return self.execute(commands.ReleaseCluster(epoch=epoch), timeout=timeout)
+        deadline = self._deadline(timeout)
+        epoch = self._wait_for_snapshot(deadline).position.epoch
+        return self.execute(commands.ReleaseCluster(epoch=epoch), timeout=seconds_until(deadline))
 
     def release_files(self, node_id: int, shard_ids: Sequence[int], *, timeout: float | None = None) -> Outcome:
         """Let a node delete files that it keeps, see `etcdmeta.model.kept_files.kept_files`. Raises `NotFound`."""
-        epoch = self._wait_for_snapshot(timeout).position.epoch
+        deadline = self._deadline(timeout)
+        epoch = self._wait_for_snapshot(deadline).position.epoch
         command = commands.ReleaseFiles(node_id=node_id, epoch=epoch, shard_ids=tuple(shard_ids))
-        return self.execute(command, timeout=timeout)
+        return self.execute(command, timeout=seconds_until(deadline))
 
     # --- Plans: stored sets of shard moves.
 
@@ -581,11 +595,11 @@ class CommandMethods(ABC):
 
         An existing user is returned if password and ``admin`` are the same. Otherwise raises `UserExists`.
         """
-        outcome = self.execute(
-            commands.CreateUser(name=name, password_hash=hash_password(password), admin=admin), timeout=timeout
-        )
+        command = commands.CreateUser(name=name, password_hash=hash_password(password), admin=admin)
+        deadline = self._deadline(timeout)
+        outcome = self.execute(command, timeout=timeout)
         if not outcome.changed:
-            check_same_password(self.verify_password, name, password, timeout)
+            check_same_password(self.verify_password, name, password, seconds_until(deadline))
         return _with_notices(self.snapshot().user(name), outcome)
 
     def set_password(self, name: str, password: str, *, timeout: float | None = None) -> Outcome:

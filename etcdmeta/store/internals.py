@@ -124,8 +124,9 @@ class StoreInternals:
                 rule="a generation is at least 0, and below 2^62",
                 remedy="leave it out to continue above the highest known one",
             )
-        self._cache.wait_for_first_snapshot(self.deadline(timeout))
-        reserved, revisions = self._read_counters(timeout)
+        deadline = self.deadline(timeout)
+        self._cache.wait_for_first_snapshot(deadline)
+        reserved, revisions = self._read_counters(deadline)
         snapshot, lost, _ = self._cache.restore_evidence()
         known = lost | KnownHistory.of(snapshot) | KnownHistory(generation=generation, highest_ids=reserved)
         if (before := self._cache.snapshot_before_restore()) is not None:
@@ -157,7 +158,7 @@ class StoreInternals:
             return AnnounceRestore(**fields)
         if snapshot.restores or not is_restore_incomplete(cluster, lost):
             return None
-        reserved, revisions = self._read_counters(None)
+        reserved, revisions = self._read_counters(self.deadline(None))
         return CompleteRestore(**fields, reserved=reserved, counters=revisions)
 
     def lost_snapshot(self) -> Snapshot | None:
@@ -168,7 +169,7 @@ class StoreInternals:
         """While etcd is empty, or restored and not accepted: the last snapshot that this store had before."""
         return self._cache.last_good_snapshot()
 
-    def _read_counters(self, timeout: float | None) -> tuple[dict[str, int], dict[str, int]]:
+    def _read_counters(self, deadline: float) -> tuple[dict[str, int], dict[str, int]]:
         """The values of the id counters, and their mod revisions."""
-        counters = read_counters(self._strategy, self._keyspace, self.deadline(timeout)).items()
+        counters = read_counters(self._strategy, self._keyspace, deadline).items()
         return {kind: value for kind, (value, _) in counters}, {kind: revision for kind, (_, revision) in counters}

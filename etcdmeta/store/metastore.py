@@ -56,7 +56,7 @@ from etcdmeta.store.history import (
 from etcdmeta.store.internals import StoreInternals
 from etcdmeta.store.leases import DEFAULT_LEASE_SECONDS, ClaimAges, NamedLease, acquire_lease, release_lease
 from etcdmeta.store.ledger import HistoryEntry, PruneResult, TouchedKey
-from etcdmeta.store.listeners import ChangeStream
+from etcdmeta.store.listeners import ChangeStream, seconds_until
 from etcdmeta.store.local_cache import PASSING_PROBLEMS, Freshness, LocalCache
 from etcdmeta.store.operations import (
     ACTING_FOR,
@@ -264,8 +264,11 @@ class MetaStore(CommandMethods):
                 self._cache.check_open()
                 raise WaitTimedOut("the expected change did not happen in time", remedy="use a longer timeout")
 
-    def _wait_for_snapshot(self, timeout: float | None) -> Snapshot:
-        self._cache.wait_for_first_snapshot(self.internal.deadline(timeout))
+    def _deadline(self, timeout: float | None) -> float:
+        return self.internal.deadline(timeout)
+
+    def _wait_for_snapshot(self, deadline: float) -> Snapshot:
+        self._cache.wait_for_first_snapshot(deadline)
         return self.snapshot()
 
     def _wait_usable(self, timeout: float | None = None) -> None:
@@ -413,11 +416,14 @@ class MetaStore(CommandMethods):
         from etcdmeta.store.query import StatementExecutor  # noqa: PLC0415
 
         statements = parse_query(text, database, parameters)
-        self._cache.wait_for_first_snapshot(self.internal.deadline(timeout))
+        deadline = self.internal.deadline(timeout)
+        self._cache.wait_for_first_snapshot(deadline)
         executor, results = StatementExecutor(self), []
         for number, statement in enumerate(statements, 1):
+            # Waiting for the first snapshot is part of the time of the first statement.
+            time_left = seconds_until(deadline) if number == 1 else timeout
             try:
-                results.append(executor.execute(statement, timeout))
+                results.append(executor.execute(statement, time_left))
             except EtcdMetaError as error:
                 error.add_note(f"in statement {number}: {statement.text}")
                 raise
@@ -506,10 +512,11 @@ class MetaStore(CommandMethods):
         Raises `HistoryCompacted`, which names the oldest generation that etcd still has; `InvalidInput` for a
         generation in the future; `NotFound` for one that a restore of etcd has lost; `Unavailable`.
         """
-        current = self._cache.wait_for_first_snapshot(self.internal.deadline(timeout))
+        deadline = self.internal.deadline(timeout)
+        current = self._cache.wait_for_first_snapshot(deadline)
         if generation > current.generation:
-            current = self.read_consistent(timeout)
-        return read_snapshot(self._strategy, self._keyspace, current, generation, self.internal.deadline(timeout))
+            current = self._cache.read_consistent(deadline)
+        return read_snapshot(self._strategy, self._keyspace, current, generation, deadline)
 
     def generation_time(self, snapshot: Snapshot, *, timeout: float | None = None) -> int | None:
         """When the snapshot's generation was issued, in nanoseconds since 1970, by the clock of its author.
@@ -556,8 +563,9 @@ class MetaStore(CommandMethods):
         higher than any that they know, and than ``generation``. The cluster is held until an operator releases it, and
         a read-only flag that an operator had set stays.
         """
+        deadline = self.internal.deadline(timeout)
         command = self.internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
-        outcome = self.execute(command, timeout=timeout)
+        outcome = self.execute(command, timeout=seconds_until(deadline))
         # The outcome counts from the old generation base, which this command has just changed.
         return replace(outcome, generation=self._cache.snapshot().generation)
 

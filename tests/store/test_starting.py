@@ -1,12 +1,14 @@
 """Calls on a store that was opened with ``wait=False``, and has no snapshot yet."""
 
 import asyncio
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from etcdmeta import AsyncMetaStore, MetaStore, errors, new_operation_id
 from etcdmeta.commands.database import CreateDatabase
+from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.local_cache import LocalCache
 from tests.store.worlds import TIMEOUT
 
@@ -98,3 +100,81 @@ def test_a_refusal_is_not_waited_out(etcd_cluster_factory):
         pytest.raises(errors.AccessRefused),
     ):
         store.read_consistent(timeout=3600)
+
+
+# --- Waiting for the first snapshot uses up the time of the call
+
+TWO_STEP_CALLS = {
+    "update_node": lambda store, timeout: store.update_node(1, host="db-9:8088", timeout=timeout),
+    "label_node": lambda store, timeout: store.label_node(1, {"zone": "a"}, timeout=timeout),
+    "set_node_weight": lambda store, timeout: store.set_node_weight(1, 2, timeout=timeout),
+    "drain_node": lambda store, timeout: store.drain_node(1, timeout=timeout),
+    "undrain_node": lambda store, timeout: store.undrain_node(1, timeout=timeout),
+    "remove_node": lambda store, timeout: store.remove_node(1, timeout=timeout),
+    "release_cluster": lambda store, timeout: store.release_cluster(timeout=timeout),
+    "release_files": lambda store, timeout: store.release_files(1, [1], timeout=timeout),
+    "accept_restore": lambda store, timeout: store.accept_restore(timeout=timeout),
+    "create_database": lambda store, timeout: store.create_database("a", timeout=timeout),
+    "query": lambda store, timeout: store.query("CREATE DATABASE a", timeout=timeout),
+    "snapshot_at": lambda store, timeout: store.snapshot_at(1, timeout=timeout),
+}
+BRIEF = 0.2
+"""A timeout in seconds. It would be enough for each of these calls if it began again after the first snapshot."""
+OUT_OF_TIME = (errors.Unavailable, errors.WaitTimedOut)
+
+
+def let_pass(deadline):
+    while left := seconds_until(deadline):
+        threading.Event().wait(left)
+
+
+@pytest.fixture
+def late(etcd_store, starting, proxy, monkeypatch):
+    """A store whose first snapshot arrives just when the call that waits for it has no time left."""
+    etcd_store.add_node("db-1:8088")
+    etcd_store.add_node("db-2:8088")
+    wait = LocalCache.wait_for_first_snapshot
+
+    def wait_until_the_deadline(cache, deadline):
+        if not cache.has_snapshot:
+            proxy.heal()
+            starting.wait_live(TIMEOUT)
+            let_pass(deadline)
+        return wait(cache, deadline)
+
+    monkeypatch.setattr(LocalCache, "wait_for_first_snapshot", wait_until_the_deadline)
+    return starting
+
+
+@pytest.mark.parametrize("name", TWO_STEP_CALLS)
+def test_the_timeout_does_not_begin_again_after_the_first_snapshot(etcd_store, late, name):
+    before = etcd_store.snapshot().generation
+    with pytest.raises(OUT_OF_TIME):
+        TWO_STEP_CALLS[name](late, BRIEF)
+    assert etcd_store.read_consistent().generation == before
+
+
+def test_the_timeout_of_an_asynchronous_call_does_not_begin_again(late):
+    async def main():
+        store = AsyncMetaStore(late)
+        try:
+            await TWO_STEP_CALLS["label_node"](store, BRIEF)
+        finally:
+            await store.close()
+
+    with pytest.raises(OUT_OF_TIME):
+        asyncio.run(main())
+
+
+def test_the_timeout_does_not_begin_again_for_the_password_of_an_existing_user(etcd_store, monkeypatch):
+    etcd_store.create_user("ann", "secret")
+    execute = MetaStore.execute
+
+    def answer_at_the_deadline(store, command, *, timeout):
+        outcome = execute(store, command, timeout=TIMEOUT)
+        let_pass(store.internal.deadline(timeout))
+        return outcome
+
+    monkeypatch.setattr(MetaStore, "execute", answer_at_the_deadline)
+    with pytest.raises(OUT_OF_TIME):
+        etcd_store.create_user("ann", "secret", timeout=BRIEF)
