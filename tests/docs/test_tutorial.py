@@ -20,7 +20,7 @@ SCREEN_COMMAND = re.compile(r"etcdmeta (node list|shard status|shard explain|sha
 
 VARIABLE_PARTS = (
     (r"^time=.*", ""),  # The page leaves out the nodes' log.
-    (r"etcd [\d.]+ is running; data and logs are in.*", "etcd is running"),
+    (r"(?s)etcd [\d.]+ is running; .*?stop\s+it", "etcd is running"),
     (r"generation \d+", "generation N"),
     (r'"temperature", \d+, "-3", \d+', '"temperature", VERSION, "-3", CHECKSUM'),
     (r"passed +\d+\.\d s", "passed"),
@@ -109,6 +109,15 @@ def test_part_1_runs_a_cluster(follow):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
+def test_a_reader_can_start_over(follow):
+    install = read_steps("### Install", "### Start etcd")
+    start = read_steps("### Start etcd", "### Create a database")
+    start_over = read_steps("## Start over", "## Where to go next")
+    follow([*install, *start, *start_over, *start, *start_over])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
 def test_part_2_builds_a_node(follow):
     install = read_steps("### Install", "### Start etcd")
-    follow([*install, *read_steps("## Part 2: build a node", "## Where to go next")])
+    follow([*install, *read_steps("## Part 2: build a node", "## Start over")])
