@@ -209,8 +209,8 @@ class UpgradeSchema(Command):
 class RaiseLedgerFloor(Command):
     """Announces that ledger entries older than revision ``floor`` may be missing.
 
-    Pruning the ledger does this before it deletes entries. So no reader takes a pruned entry for an operation that
-    never happened.
+    Pruning the ledger does this before it deletes entries. So no reader takes a pruned entry for a sign that etcd was
+    restored.
 
     Writes: ``cluster``.
     Result: ``ledger_floor``.
