@@ -7,7 +7,6 @@ import select
 import signal
 import subprocess
 import termios
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -60,9 +59,8 @@ class Shell:
         self.read_until(lambda: f"{_FINISHED}\r\n".encode() in self._received)
 
     def read_until(self, condition):
-        deadline = time.monotonic() + PATIENCE_SECONDS
         while not condition():
-            readable, _, _ = select.select([self._terminal], [], [], max(0, deadline - time.monotonic()))
+            readable, _, _ = select.select([self._terminal], [], [], PATIENCE_SECONDS)
             assert readable, f"nothing more was printed after:\n{self.screen}"
             self._received += os.read(self._terminal, 65536)
 

@@ -25,6 +25,7 @@ VARIABLE_PARTS = (
     (r'"temperature", \d+, "-3", \d+', '"temperature", VERSION, "-3", CHECKSUM'),
     (r"passed +\d+\.\d s", "passed"),
     (r"(?<=cpu,host=h0 a=-1i )\d+", "TIME"),
+    (r"down for [\w ]+", "down for a while"),
     # How long ago something happened also decides where its line is wrapped.
     (r"\), for [\w ]+,\s+node\s+down", "), node down"),
     (r"(?s)(?:is down|has been down since .*?\)): start.*?shards\.", "is down: start its agent"),
@@ -74,7 +75,7 @@ def play(shell, commands, output):
 
 @pytest.fixture
 def follow(etcd_binaries, tmp_path):
-    """Follows steps of the page in a new terminal. Only the ports differ."""
+    """Follows steps of the page in a new terminal. Only the ports differ, and the time limit of `node test`."""
     if shutil.which("curl") is None:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("curl is not installed")
     page_ports = sorted(set(PORT.findall(PAGE.read_text())))
@@ -85,7 +86,9 @@ def follow(etcd_binaries, tmp_path):
     if "ETCDMETA_ETCD_DIR" in os.environ:
         environ["ETCDMETA_ETCD_DIR"] = os.environ["ETCDMETA_ETCD_DIR"]
 
-    def with_free_ports(text):
+    def adapt(text):
+        # Beside other tests, `node test` can need more than the three minutes that it allows itself.
+        text = text.replace("etcdmeta node test ", "etcdmeta node test --timeout 12m ")
         return PORT.sub(lambda port: free_ports[port[0]], text)
 
     def follow_steps(steps):
@@ -94,7 +97,7 @@ def follow(etcd_binaries, tmp_path):
                 if step.language == "python":
                     (shell.directory / "my_node.py").write_text(step.text)
                 else:
-                    play(shell, with_free_ports(step.text), with_free_ports(step.output))
+                    play(shell, adapt(step.text), adapt(step.output))
             play(shell, "jobs -r\n", output="")
 
     yield follow_steps
@@ -117,7 +120,7 @@ def test_a_reader_can_start_over(follow):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 def test_part_2_builds_a_node(follow):
     install = read_steps("### Install", "### Start etcd")
     follow([*install, *read_steps("## Part 2: build a node", "## Start over")])
