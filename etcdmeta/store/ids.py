@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from etcdmeta.consensus.base import Ambiguous, Strategy
-from etcdmeta.errors import ConflictPersists, RecordUnreadable
+from etcdmeta.errors import ConflictPersists, EtcdMetaError, RecordUnreadable, Unavailable
 from etcdmeta.model.epochs import ID_KINDS
 from etcdmeta.records import keys
 from etcdmeta.records.codec import parse_message
@@ -60,17 +60,14 @@ class IdReserver:
 
         Raises `ConflictPersists`, `Unavailable` and the other errors of the strategy.
         """
+        started = time.monotonic()
         while True:
             missing = {kind: count - len(self._counter(kind).reserved) for kind, count in needed.items()}
             missing = {kind: count for kind, count in missing.items() if count > 0}
             if not missing:
                 break
             if time.monotonic() >= deadline:
-                raise ConflictPersists(
-                    "no ids could be reserved in time",
-                    value=dict(needed),
-                    remedy="try again, or with a longer timeout; nothing was changed",
-                )
+                raise _out_of_time(needed, had_conflict=self._last_conflict >= started)
             if self._reserve_block(missing, deadline, last_commit):
                 last_commit = None  # the counters were just read
         taken = {}
@@ -123,6 +120,21 @@ class IdReserver:
 
     def _counter(self, kind: str) -> _Counter:
         return self._counters.setdefault(kind, _Counter())
+
+
+def _out_of_time(needed: Mapping[str, int], *, had_conflict: bool) -> EtcdMetaError:
+    if had_conflict:
+        return ConflictPersists(
+            "no ids could be reserved in time: other writers kept reserving ids first",
+            value=dict(needed),
+            remedy="try again, or with a longer timeout; nothing was changed",
+        )
+    return Unavailable(
+        "no ids could be reserved, because etcd did not answer in time",
+        value=dict(needed),
+        rule="it is certain that nothing was changed",
+        remedy="look at `etcdmeta health`, and try again with a longer timeout",
+    )
 
 
 def read_next_ids(
