@@ -112,7 +112,7 @@ def plan_recovery(
     replaced = stored or _read_remains(target, state)
     related = _select_same_cluster([*states, replaced], state)
     known = _merge_known_history(target, sources, related)
-    reached = _find_reached_generation(target, sources, replaced)
+    reached = _find_reached_generation(target, sources, replaced if replaced in related else None)
 
     # A cache has no password hashes and no log of operations. Take them from the backups.
     backups = _list_backups(related)
@@ -317,7 +317,8 @@ def _judge(state: SavedState, newest: Sequence[SavedState], reference: SavedStat
         return SourceVerdict.OTHER_CLUSTER
     later = [other for other in newest if other.contains(state)]
     if any(map(state.contains, later)):
-        return SourceVerdict.NEWEST if len(newest) == 1 else SourceVerdict.FORKED
+        has_forked = len(_select_same_cluster(newest, reference)) > 1
+        return SourceVerdict.FORKED if has_forked else SourceVerdict.NEWEST
     is_given_up = not later and any(_gave_up(other, state) for other in newest)
     return SourceVerdict.GIVEN_UP if is_given_up else SourceVerdict.OLDER
 
@@ -403,7 +404,10 @@ def _merge_known_history(
 def _find_reached_generation(
     target: RestoreTarget, sources: Sequence[RecoverySource], replaced: SavedState | None
 ) -> int:
-    """The highest generation that is known to have existed, even if no source has its state. 0 if there is none."""
+    """The highest generation that is known to have existed, even if no source has its state. 0 if there is none.
+
+    ``replaced``: what etcd has now, if that is the same cluster. Another cluster counts its own generations.
+    """
     generations = [_find_unsent_generation(sources)]
     if replaced and replaced.cluster.announced_restore:
         generations.append(replaced.cluster.announced_restore.lost_generation)

@@ -254,6 +254,15 @@ def test_another_cluster_under_the_same_name_is_replaced_only_by_choice(lost, tm
     assert recover(LocalStrategy(etcd), [newest], tmp_path, choose=newest.name).saved
 
 
+def test_what_another_cluster_has_lost_says_nothing_about_the_chosen_one(lost, etcd_store):
+    _, _, newest, last_backup = lost
+    epoch = etcd_store.snapshot().cluster.epoch
+    etcd_store.execute(AnnounceRestore(epoch=epoch, lost_epochs=(), generation=newest.generation + 100, highest={}))
+    plan = plan_recovery(etcd_store.strategy, etcd_store.keyspace, [newest, last_backup], choose=newest.name)
+    assert verdicts(plan) == ["chosen", "newest", "other cluster"]
+    assert (plan.warnings, plan.need_password) == ([], [])
+
+
 def test_writes_to_a_restored_etcd_are_a_fork(etcd_cluster_factory, tmp_path):
     """etcd loses two commits. Then it gets none, fewer, as many or more."""
     etcd = etcd_cluster_factory(1)
