@@ -159,6 +159,13 @@ def test_help_turns_a_link_into_the_command_that_shows_the_page() -> None:
     assert "How it works (etcdmeta help how-it-works)" in shown
 
 
+def test_help_shows_the_text_of_a_link_within_the_page_without_its_anchor() -> None:
+    shown = " ".join(CommandLine({"PAGER": "cat"}).run("etcdmeta help guarantees").split())
+    assert "A method that commits several steps has the whole timeout" in shown
+    assert "The fault campaign (tests/README.md in the repository)" in shown
+    assert re.findall(r"\S*#[a-z]\S*", shown) == []
+
+
 def test_help_does_not_break_options() -> None:
     assert re.findall(r".*(?:[a-z]-|\[default:)$", reference.write_reference(), re.MULTILINE) == []
 

@@ -25,6 +25,8 @@ MAX_WIDTH = 100
 _CODE_FENCE = re.compile(r"^```.*\n", re.MULTILINE)
 _TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
 _PAGE_LINK = re.compile(r"\[([^]]+)\]\(([\w-]+)\.md[^)]*\)")
+_SECTION_LINK = re.compile(r"\[([^]]+)\]\(#[^)]*\)")
+_REPOSITORY_LINK = re.compile(r"\[([^]]+)\]\(\.\./\.\./([^)#]+)[^)]*\)")
 _CELL_PADDING = 3
 
 
@@ -92,12 +94,18 @@ def _render(text: str, session: CliSession) -> list[str]:
         if number % 2:
             lines += ["", *(session.output.render_options().paint(line, GREEN) for line in part.splitlines())]
         elif part.strip():
-            prose = _PAGE_LINK.sub(rf"\1 (`{PROGRAM} help \2`)", part)
-            prose = _TABLE.sub(lambda table: _fit_table(table[0], console.width), prose)
+            prose = _TABLE.sub(lambda table: _fit_table(table[0], console.width), _spell_out_links(part))
             with console.capture() as captured:
                 console.print(Markdown(prose, hyperlinks=False))
             lines += ["", *(line.rstrip() for line in captured.get().strip("\n").splitlines())]
     return lines[1:]
+
+
+def _spell_out_links(prose: str) -> str:
+    """A terminal cannot follow a link, so say where another page is found. A link within the page keeps its text."""
+    prose = _PAGE_LINK.sub(rf"\1 (`{PROGRAM} help \2`)", prose)
+    prose = _REPOSITORY_LINK.sub(r"\1 (`\2` in the repository)", prose)
+    return _SECTION_LINK.sub(r"\1", prose)
 
 
 def _fit_table(table: str, width: int) -> str:
