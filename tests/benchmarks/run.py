@@ -15,6 +15,7 @@ from tests.benchmarks import (
     catching_up,
     cold_start,
     commands,
+    deadlines,
     delivery,
     importing,
     influxdb,
@@ -36,6 +37,7 @@ from tests.benchmarks.report import as_json, as_markdown
 
 BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "commands": commands.run,
+    "deadlines": deadlines.run,
     "delivery": delivery.run,
     "cold_start": cold_start.run,
     "snapshot": snapshot.run,
