@@ -162,8 +162,14 @@ def test_help_turns_a_link_into_the_command_that_shows_the_page() -> None:
 def test_help_shows_the_text_of_a_link_within_the_page_without_its_anchor() -> None:
     shown = " ".join(CommandLine({"PAGER": "cat"}).run("etcdmeta help guarantees").split())
     assert "A method that commits several steps has the whole timeout" in shown
-    assert "The fault campaign (tests/README.md in the repository)" in shown
+    assert '"The fault campaign" (tests/README.md in the repository)' in shown
     assert re.findall(r"\S*#[a-z]\S*", shown) == []
+
+
+def test_help_puts_the_title_of_a_section_into_quotes() -> None:
+    shown = " ".join(CommandLine({"PAGER": "cat"}).run("etcdmeta help guarantees").split())
+    assert '"While etcd is unreachable" (etcdmeta help embedding) lists which error' in shown
+    assert "heals it (etcdmeta help storage)" in shown
 
 
 def test_help_does_not_break_options() -> None:

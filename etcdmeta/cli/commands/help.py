@@ -24,9 +24,8 @@ MAX_WIDTH = 100
 
 _CODE_FENCE = re.compile(r"^```.*\n", re.MULTILINE)
 _TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
-_PAGE_LINK = re.compile(r"\[([^]]+)\]\(([\w-]+)\.md[^)]*\)")
-_SECTION_LINK = re.compile(r"\[([^]]+)\]\(#[^)]*\)")
-_REPOSITORY_LINK = re.compile(r"\[([^]]+)\]\(\.\./\.\./([^)#]+)[^)]*\)")
+_LINK = re.compile(r"\[(?P<text>[^]]+)\]\((?P<file>[\w./-]+\.md)?(?:#(?P<anchor>[^)]+))?\)")
+_REPOSITORY_ROOT = "../../"
 _CELL_PADDING = 3
 
 
@@ -94,18 +93,30 @@ def _render(text: str, session: CliSession) -> list[str]:
         if number % 2:
             lines += ["", *(session.output.render_options().paint(line, GREEN) for line in part.splitlines())]
         elif part.strip():
-            prose = _TABLE.sub(lambda table: _fit_table(table[0], console.width), _spell_out_links(part))
+            prose = _LINK.sub(_spell_out_link, part)
+            prose = _TABLE.sub(lambda table: _fit_table(table[0], console.width), prose)
             with console.capture() as captured:
                 console.print(Markdown(prose, hyperlinks=False))
             lines += ["", *(line.rstrip() for line in captured.get().strip("\n").splitlines())]
     return lines[1:]
 
 
-def _spell_out_links(prose: str) -> str:
+def _spell_out_link(link: re.Match[str]) -> str:
     """A terminal cannot follow a link, so say where another page is found. A link within the page keeps its text."""
-    prose = _PAGE_LINK.sub(rf"\1 (`{PROGRAM} help \2`)", prose)
-    prose = _REPOSITORY_LINK.sub(r"\1 (`\2` in the repository)", prose)
-    return _SECTION_LINK.sub(r"\1", prose)
+    text, file = link["text"], link["file"]
+    if _is_title_of(link["anchor"], text):  # Without quotes, it would read as a part of the sentence.
+        text = f'"{text}"'
+    if file is None:
+        return text
+    if file.startswith(_REPOSITORY_ROOT):
+        return f"{text} (`{file.removeprefix(_REPOSITORY_ROOT)}` in the repository)"
+    return f"{text} (`{PROGRAM} help {file.removesuffix('.md')}`)"
+
+
+def _is_title_of(anchor: str | None, text: str) -> bool:
+    """Whether the text is the title of the section with this anchor. A title begins with a capital letter."""
+    as_anchor = re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-")
+    return text[0].isupper() and as_anchor == anchor
 
 
 def _fit_table(table: str, width: int) -> str:
