@@ -130,7 +130,7 @@ def _out_of_time(needed: Mapping[str, int], *, had_conflict: bool) -> EtcdMetaEr
             remedy="try again, or with a longer timeout; nothing was changed",
         )
     return Unavailable(
-        "no ids could be reserved, because etcd did not answer in time",
+        "no ids could be reserved in time",
         value=dict(needed),
         rule="it is certain that nothing was changed",
         remedy="look at `etcdmeta health`, and try again with a longer timeout",

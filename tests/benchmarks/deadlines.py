@@ -50,8 +50,8 @@ def run(scale):
 def measure_round(store, proxy, start_fault):
     """Three callers send a command each, and each command begins with another kind of request to etcd.
 
-    These are the transaction itself, a read of the ledger, and a reservation of ids. A store works on one request at a
-    time. The command that it takes first therefore meets the fault, and the others wait behind it.
+    These are the transaction itself, a read of the ledger, and a reservation of ids. A store sends these requests one
+    after the other. The command that it takes first therefore meets the fault, and the others wait behind it.
     """
     calls = [
         (CreateContinuousQuery(database="db", name="plain", query="SELECT 1"), None),
