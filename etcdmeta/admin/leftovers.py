@@ -20,7 +20,13 @@ from etcdmeta.commands.policy import DropPolicy
 from etcdmeta.commands.shard import CancelCopy, RemoveOwner
 from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.leftover_files import Origin, can_hand_over, find_leftovers, find_listed_leftovers, find_released
+from etcdmeta.model.leftover_files_rules import (
+    Origin,
+    can_hand_over,
+    find_leftovers,
+    find_listed_leftovers,
+    find_released,
+)
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import describe_kept_files

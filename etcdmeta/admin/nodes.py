@@ -15,7 +15,6 @@ from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import DrainNode, UndrainNode
 from etcdmeta.commands.plan import AbortPlan
 from etcdmeta.errors import InvalidInput, NodeOwnsShards, NodeUnavailable
-from etcdmeta.model.advice import MAKE_ROOM, part_to_start
 from etcdmeta.model.entities import ZONE_LABEL, Node
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
@@ -24,6 +23,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission, plan_replacement
 from etcdmeta.placement.layout import NO_TARGET, PlanDraft
+from etcdmeta.report.advice import MAKE_ROOM, part_to_start
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.leftover_notices import describe_files_of_removed_node
 from etcdmeta.report.plan_review import (

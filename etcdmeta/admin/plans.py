@@ -12,7 +12,6 @@ from collections.abc import Collection, Mapping, Sequence
 from etcdmeta.admin.operator import ASK_SECONDS, OnProgress, Operator, uses_agents
 from etcdmeta.admin.plan_reporter import RUNNING_STATES, PlanReporter
 from etcdmeta.errors import EtcdMetaError, NodeOwnsShards, PlanConflict, Unavailable, WaitTimedOut
-from etcdmeta.model.advice import MAKE_ROOM
 from etcdmeta.model.entities import ZONE_LABEL, Node
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
@@ -20,6 +19,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission
 from etcdmeta.placement.layout import NO_TARGET
+from etcdmeta.report.advice import MAKE_ROOM
 from etcdmeta.report.leftover_notices import describe_plan_files
 from etcdmeta.report.plan_review import find_plan_obstacles, review_plan
 from etcdmeta.report.plan_view import resume_command

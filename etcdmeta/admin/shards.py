@@ -14,7 +14,6 @@ from etcdmeta.admin.verification import verify_shards
 from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import InvalidInput, NodeUnavailable
-from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.damage import must_step_back
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.entities import Shard, ShardOwner
@@ -25,6 +24,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import choose_first_owners
+from etcdmeta.report.advice import part_to_start
 from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data
 from etcdmeta.report.shard_status import check_no_plan_adds_owner
 from etcdmeta.report.text import describe_copy, format_time_to_second, list_some

@@ -9,15 +9,15 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 
 from etcdmeta.admin.operator import Operator
 from etcdmeta.commands.verification import RequestVerification
+from etcdmeta.copies.shard_copies import ShardCopies, find_obstacle, read_shards
 from etcdmeta.errors import InvalidInput, Refused, WaitTimedOut
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.verification import MAX_REQUESTED_SHARDS, Finding, Verification, VerificationAnswer
-from etcdmeta.model.verified import find_current_record
+from etcdmeta.model.verification_record import MAX_REQUESTED_SHARDS, Finding, Verification, VerificationAnswer
+from etcdmeta.model.verification_results import find_current_record
 from etcdmeta.report.text import list_some
 from etcdmeta.report.verification import Difference, VerificationProgress, VerificationResult
-from etcdmeta.services.shard_copies import ShardCopies, find_obstacle, read_shards
 from etcdmeta.store import MetaStore
 from etcdmeta.store.reading import require_cluster
 

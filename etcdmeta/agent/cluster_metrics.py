@@ -12,8 +12,8 @@ from etcdmeta.agent.metric_families import counter, gauge
 from etcdmeta.model.disks import level_of
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.expiry import count_overdue_groups
+from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.model.health import Health
-from etcdmeta.model.kept_files import kept_files
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.obstacles import Obstacle, ObstacleKind, find_blocked_plans

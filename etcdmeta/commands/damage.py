@@ -17,7 +17,7 @@ from etcdmeta.commands.replication import mark_owner
 from etcdmeta.commands.shard import ShardEdit, check_attempt
 from etcdmeta.errors import InvalidInput, TransitionRefused
 from etcdmeta.model.damage import must_step_back
-from etcdmeta.model.verification import Verification
+from etcdmeta.model.verification_record import Verification
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 

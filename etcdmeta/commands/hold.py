@@ -18,8 +18,8 @@ from etcdmeta.commands.base import (
 )
 from etcdmeta.errors import ClusterHeld, InvalidInput, NotFound, Refused
 from etcdmeta.model.entities import ClusterRecord
-from etcdmeta.model.file_report import FileReport, MergeState
-from etcdmeta.model.kept_files import kept_files, still_kept, still_released
+from etcdmeta.model.files_after_restore_record import FileReport, MergeState
+from etcdmeta.model.files_after_restore_rules import kept_files, still_kept, still_released
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys

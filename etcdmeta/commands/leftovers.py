@@ -15,8 +15,8 @@ from etcdmeta.commands.base import (
 )
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.errors import InvalidInput, Refused
-from etcdmeta.model.leftover_files import DEFAULT_GRACE, Origin, find_leftovers, find_listed_leftovers
-from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
+from etcdmeta.model.leftover_files_rules import DEFAULT_GRACE, Origin, find_leftovers, find_listed_leftovers
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys

@@ -17,7 +17,7 @@ from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.errors import InvalidInput, Refused
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.verification import (
+from etcdmeta.model.verification_record import (
     MAX_ANSWERED_DIFFERENCES,
     MAX_ANSWERED_PROBLEMS,
     MAX_RECORDED_FINDINGS,

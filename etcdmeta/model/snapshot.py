@@ -57,8 +57,8 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
-from etcdmeta.model.file_report import FileReport
-from etcdmeta.model.leftovers import Leftovers
+from etcdmeta.model.files_after_restore_record import FileReport
+from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.names import format_policy, is_same_address, quote_name
 from etcdmeta.model.owner_counts import OwnerCounts, PolicyKey
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
@@ -77,7 +77,7 @@ from etcdmeta.model.tables import (
     Tables,
 )
 from etcdmeta.model.times import AnyTime, to_time
-from etcdmeta.model.verification import Verification
+from etcdmeta.model.verification_record import Verification
 from etcdmeta.quoting import quote_arguments
 
 P = TypeVar("P", bound=TimedPoint)
@@ -611,7 +611,7 @@ class Snapshot:
         return self.cluster is not None and self.cluster.held
 
     def file_report(self, node_id: int) -> FileReport | None:
-        """What the node has reported about its files since the last restore. See `etcdmeta.model.kept_files`."""
+        """What the node has reported about its files since the last restore. See `files_after_restore_rules`."""
         row = self.tables.file_reports.get(node_id)
         report = None if row is None else self.decode(FileReport, row, node_id)
         return report if report and self.cluster and report.epoch == self.cluster.epoch else None

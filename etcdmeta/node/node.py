@@ -16,29 +16,29 @@ from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
 from etcdmeta.agent.disk_monitor import WatchedDisk
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DROP_INTERVAL_SECONDS, Copying
+from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
-from etcdmeta.node.access import PortAccess, check_own_certificate
-from etcdmeta.node.busy_answers import BusyAnswers
 from etcdmeta.node.calls import LoopCalls, make_stopping_error
-from etcdmeta.node.full_disk import FullDiskWatch
 from etcdmeta.node.owner import GuardedShards, Pages
-from etcdmeta.node.peers import Peers
 from etcdmeta.node.reading import RowReader, TimeRange
 from etcdmeta.node.rows import AnyPoint, Row
-from etcdmeta.node.server import NodeServer
-from etcdmeta.node.shards import LocalShards
-from etcdmeta.node.storage import ShardStorage
+from etcdmeta.node.storage.base import ShardStorage
+from etcdmeta.node.storage.full_disk import FullDiskWatch
+from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.transfer import RowTransfer
+from etcdmeta.node.wire.access import PortAccess, check_own_certificate
+from etcdmeta.node.wire.busy_answers import BusyAnswers
+from etcdmeta.node.wire.peers import Peers
+from etcdmeta.node.wire.server import NodeServer
 from etcdmeta.node.writing import PointPart, PointWriter, make_rows
 from etcdmeta.page import page_routes
 from etcdmeta.replication import AsyncRouter, Destination, Gate
 from etcdmeta.replication.backlog import Backlog
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
-from etcdmeta.services.copying import DEFAULT_GRACE_SECONDS, DROP_INTERVAL_SECONDS, Copying
-from etcdmeta.services.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.store.async_store import AsyncMetaStore
 
 log = logging.getLogger("etcdmeta.node")

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from etcdmeta.errors import NodeBusy, WaitTimedOut
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.rows import Row
-from etcdmeta.node.shards import LocalShards
-from etcdmeta.node.turns import Purpose
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication import Admission, Gate, Ticket
 

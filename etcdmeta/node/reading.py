@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 from etcdmeta.errors import Unavailable, WaitTimedOut
 from etcdmeta.node.owner import Pages
-from etcdmeta.node.peers import Peers
 from etcdmeta.node.rows import Row
 from etcdmeta.node.shard_reader import ShardReader
 from etcdmeta.node.slow_owners import SlowOwners
+from etcdmeta.node.wire.peers import Peers
 from etcdmeta.node.writing import PointPart
 from etcdmeta.replication import AsyncRouter, Destination, ShardRead
 

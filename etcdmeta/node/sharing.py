@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from typing import NamedTuple
 
+from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.node.digests import RANGE_ROWS, Comparison, RowDigest
-from etcdmeta.node.peers import CannotCompare, Peers
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey
-from etcdmeta.node.shards import LocalShards
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.wire.peers import CannotCompare, Peers
 from etcdmeta.replication import Destination
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
-from etcdmeta.services.sharing import ShareJob, ShareResult
 
 SETTLE_SECONDS = DEFAULT_WRITE_TIMEOUT_SECONDS + 1.0
 """A write may wait at a busy owner until its timeout. So only after this time, a row is known not to be on its way."""

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 from aiohttp import SocketTimeoutError
 
+from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.errors import EtcdMetaError
-from etcdmeta.services.copy_failure import SourceFailed
 
 _STOPPED_SENDING = (SocketTimeoutError, EOFError)
 

@@ -9,19 +9,19 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from etcdmeta.copies.copying import CopyJob, ShardTransfer
+from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
-from etcdmeta.model.kept_files import find_owner
+from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.owner import Pages
-from etcdmeta.node.peers import CannotCompare, Peers
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, key_before
-from etcdmeta.node.shards import LocalShards
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.source_errors import blaming_source
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.wire.peers import CannotCompare, Peers
 from etcdmeta.replication import Destination
-from etcdmeta.services.copying import CopyJob, ShardTransfer
-from etcdmeta.services.sharing import ShareJob, ShareResult
 from etcdmeta.store import MetaStore
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import EtcdMetaError, WaitTimedOut
 from etcdmeta.model.entities import Node
-from etcdmeta.node.wire import decode_error_text
+from etcdmeta.node.wire.encoding import decode_error_text
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.results import RuleBroken
 from etcdmeta.records import keys

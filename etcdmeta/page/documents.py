@@ -14,13 +14,13 @@ from typing import Any
 
 from etcdmeta.agent.sources import PEERS_ENDPOINT
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.model.advice import Advice
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.health import Health, HealthSummary
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.outages import NO_MAJORITY
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import (
     MAX_CACHE_AGE_SECONDS,
     ClusterHealth,

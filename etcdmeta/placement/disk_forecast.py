@@ -15,7 +15,7 @@ from typing import Final, Protocol
 from etcdmeta.model.disks import DiskLevel, level_of, levelling_limit
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import DiskUsage
-from etcdmeta.model.leftover_files import DEFAULT_GRACE, can_hand_over, find_leftovers, find_listed_leftovers
+from etcdmeta.model.leftover_files_rules import DEFAULT_GRACE, can_hand_over, find_leftovers, find_listed_leftovers
 from etcdmeta.model.plans import MovePlan, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus, StoredOwnerStatus

@@ -38,15 +38,15 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
-from etcdmeta.model.file_report import FileReport
-from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.model.files_after_restore_record import FileReport
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanLimits
 from etcdmeta.model.shard_index import GroupPatterns
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
-from etcdmeta.model.verification import Finding, Verification, VerificationAnswer, VerifiedSpan
+from etcdmeta.model.verification_record import Finding, Verification, VerificationAnswer, VerifiedSpan
 from etcdmeta.records import keys
 from etcdmeta.records.group_patterns import count_owners, read_group_patterns
 from etcdmeta.records.keys import RecordKind, format_key

@@ -26,8 +26,8 @@ from etcdmeta.errors import (
     WaitTimedOut,
 )
 from etcdmeta.node import DatabaseNode
-from etcdmeta.node.server import get_time_range
-from etcdmeta.node.wire import encode_error
+from etcdmeta.node.wire.encoding import encode_error
+from etcdmeta.node.wire.server import get_time_range
 from etcdmeta.reference.batches import BatchWriter
 from etcdmeta.reference.bodies import BodyReceiver
 from etcdmeta.reference.line_protocol import format_rows, parse

@@ -1,14 +1,13 @@
 """What an operator should do about disks that fill, and about storage that hangs or is full.
 
 If a disk is above the high watermark, `find_reliefs_of` plans its relief, to know whether that helps. So screens that
-are drawn at each change only point to `node show`. The rules of `etcdmeta.model.advice` apply here, too.
+are drawn at each change only point to `node show`. The rules of `etcdmeta.report.advice` apply here, too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
-from etcdmeta.model.advice import Advice, advise_on_storage, advise_on_storage_problems, mend_storage
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.names import pluralize
@@ -16,6 +15,7 @@ from etcdmeta.model.plans import PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import Relief, find_reliefs
+from etcdmeta.report.advice import Advice, advise_on_storage, advise_on_storage_problems, mend_storage
 from etcdmeta.report.disks import find_disks_above, name_filling_disks
 from etcdmeta.report.leftover_files import make_leftover_items
 from etcdmeta.report.leftover_notices import format_delete_on_nodes, name_nodes

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import Unavailable
-from etcdmeta.model.advice import Advice
+from etcdmeta.report.advice import Advice
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore

@@ -8,15 +8,15 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
-from etcdmeta.model.advice import (
+from etcdmeta.model.health import Health
+from etcdmeta.model.outages import MAJORITY_RULE
+from etcdmeta.report.advice import (
     AFTER_RESTORE,
     Advice,
     advise_on_down_nodes,
     advise_on_flapping,
     without_repeats,
 )
-from etcdmeta.model.health import Health
-from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.etcd_alarms import advise_on_alarms

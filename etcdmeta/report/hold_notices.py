@@ -6,11 +6,11 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from etcdmeta.model.advice import Advice
-from etcdmeta.model.kept_files import kept_files, merge_status, nodes_ignoring_hold, unmerged_files
+from etcdmeta.model.files_after_restore_rules import kept_files, merge_status, nodes_ignoring_hold, unmerged_files
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.leftover_notices import find_hand_over_warnings, find_stuck_files, name_shards
 from etcdmeta.report.text import list_some
 

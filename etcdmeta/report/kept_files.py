@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from etcdmeta.model.kept_files import kept_files, unmerged_files, was_restored
+from etcdmeta.model.files_after_restore_rules import kept_files, unmerged_files, was_restored
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.leftover_files import LeftoverItem, make_leftover_items

@@ -13,7 +13,7 @@ from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.health import format_seconds
-from etcdmeta.model.leftover_files import DEFAULT_GRACE, Origin, can_hand_over, find_leftovers
+from etcdmeta.model.leftover_files_rules import DEFAULT_GRACE, Origin, can_hand_over, find_leftovers
 from etcdmeta.model.moves import MoveState, find_live_shard, move_state
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import MovePlan, PlanState

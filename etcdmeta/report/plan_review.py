@@ -6,7 +6,6 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-from etcdmeta.model.advice import part_to_start
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
@@ -19,6 +18,7 @@ from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import LeftOutShard, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
+from etcdmeta.report.advice import part_to_start
 from etcdmeta.report.disks import find_disks_above, name_disks
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.plan_balance import count_hot_changes

@@ -6,13 +6,13 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from etcdmeta.model.advice import Advice
 from etcdmeta.model.moves import MoveState, move_state
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanState
 from etcdmeta.model.retargeting import find_doubtful_moves
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.obstacles import ObstacleKind, find_obstacles
+from etcdmeta.report.advice import Advice
 
 _EXPLAINED_BY_SHARD = (ObstacleKind.NO_SOURCE, ObstacleKind.SOURCE_DAMAGED, ObstacleKind.SHARDS_LEFT)
 """Their way out is `shard explain`, which must not point at itself."""

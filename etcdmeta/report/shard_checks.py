@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from etcdmeta.model.advice import Advice
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.verified import find_current_record, findings_of, last_verified
+from etcdmeta.model.verification_results import find_current_record, findings_of, last_verified
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.leftover_notices import find_stuck_files
 from etcdmeta.report.text import format_time_to_second, list_some

@@ -15,7 +15,6 @@ from etcdmeta.commands.plan import AdvanceMove
 from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import EtcdMetaError
-from etcdmeta.model.advice import advise_on_shard, is_served_only_damaged
 from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import DataLoss, ShardOwner
@@ -34,7 +33,8 @@ from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
-from etcdmeta.model.verified import last_verified
+from etcdmeta.model.verification_results import last_verified
+from etcdmeta.report.advice import advise_on_shard, is_served_only_damaged
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.plan_troubles import find_plan_troubles

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import InvalidInput, LimitReached, PlanConflict, PolicyNotFound, Unavailable
-from etcdmeta.model.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, advise_on_shards, without_repeats
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
     CATCHING_UP,
@@ -35,6 +34,7 @@ from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.placement import UnderusedNode, find_underused_nodes
+from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, advise_on_shards, without_repeats
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
 from etcdmeta.report.disks import find_filling_disks, name_filling_disks
 from etcdmeta.report.etcd_alarms import describe_alarm, read_alarms

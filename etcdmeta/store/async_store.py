@@ -78,7 +78,7 @@ class AsyncMetaStore:
     def __init__(self, store: MetaStore) -> None:
         """Use a store that is open already, such as that of an agent in this process."""
         self.sync = store
-        """The same store with blocking methods, for example for `etcdmeta.services.copying.Copying`."""
+        """The same store with blocking methods, for example for `etcdmeta.copies.copying.Copying`."""
         self._threads = ThreadPoolExecutor(MAX_BATCH_REQUESTS, thread_name_prefix="etcdmeta-async")
         self._read_threads = ThreadPoolExecutor(MAX_BATCH_REQUESTS, thread_name_prefix="etcdmeta-async-read")
         """Apart from the others, so that a crowd of readers does not hold up commands."""

@@ -531,7 +531,7 @@ class CommandMethods(ABC):
         return self.execute(commands.ReleaseCluster(epoch=epoch), timeout=seconds_until(deadline))
 
     def release_files(self, node_id: int, shard_ids: Sequence[int], *, timeout: float | None = None) -> Outcome:
-        """Let a node delete files that it keeps, see `etcdmeta.model.kept_files.kept_files`. Raises `NotFound`."""
+        """Let a node delete files that it keeps, see `files_after_restore_rules`. Raises `NotFound`."""
         deadline = self._deadline(timeout)
         epoch = self._wait_for_snapshot(deadline).position.epoch
         command = commands.ReleaseFiles(node_id=node_id, epoch=epoch, shard_ids=tuple(shard_ids))

@@ -26,7 +26,7 @@ from etcdmeta.influxql.results import Series, StatementResult
 from etcdmeta.influxql.show import show_metadata
 from etcdmeta.influxql.statements import DataAccess, DropShard, NewContinuousQuery, NewPassword, Show, Statement
 from etcdmeta.model.entities import User
-from etcdmeta.model.leftover_files import can_hand_over
+from etcdmeta.model.leftover_files_rules import can_hand_over
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.store.command_methods import check_same_password

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 
-from etcdmeta.services.copying import CopyJob, ShardTransfer
+from etcdmeta.copies.copying import CopyJob, ShardTransfer
 
 CHUNK_BYTES = 64 * 1024
 

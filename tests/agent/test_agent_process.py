@@ -21,12 +21,12 @@ from etcdmeta.agent import Agent, AgentConfig, heartbeat, membership
 from etcdmeta.agent.agent import ATTEMPT_TIMEOUT_SECONDS
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.consensus.agent import AgentStrategy
+from etcdmeta.copies.copying import AgentFence
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import Fenced, NodeAlreadyRunning, NodeRemoved, WrongCluster
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.rpc.pb import agent_pb2 as pb
-from etcdmeta.services.copying import AgentFence
 from etcdmeta.store import Fence
 from tests.agent.client import wait_until
 from tests.agent.processes import SECONDS, AgentProcess

@@ -12,7 +12,7 @@ from etcdmeta.agent.disk_monitor import HANG_SECONDS, SETTLE_SECONDS, DiskMonito
 from etcdmeta.agent.disk_space import FolderWalk, read_space
 from etcdmeta.commands.leftovers import ReportLeftovers
 from etcdmeta.errors import ConfigurationInvalid
-from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node import DatabaseNode
 from tests.agent.disks import BLOCK, SIZE, Disk

@@ -20,7 +20,7 @@ from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.damage import CountStart
 from etcdmeta.consensus.local import LocalStrategy
 from etcdmeta.errors import DatabaseNotFound, EtcdMetaError
-from etcdmeta.node.busy_answers import BusyAnswers
+from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.services.base import ServiceNote
 from etcdmeta.services.runner import ServiceStatus
 from etcdmeta.store import MetaStore

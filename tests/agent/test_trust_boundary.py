@@ -19,6 +19,8 @@ from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.datadir import SECRET_BYTES
 from etcdmeta.agent.service.node_keys import MAX_LEASE_SECONDS, MAX_LEASES
 from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.copies.copy_progress import ProgressReporter
+from etcdmeta.copies.copy_requests import find_requested_copy
 from etcdmeta.errors import (
     Fenced,
     InvalidAddress,
@@ -37,8 +39,6 @@ from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.rpc.errors import AMBIGUOUS_REASON
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.pb import agent_pb2_grpc
-from etcdmeta.services.copy_progress import ProgressReporter
-from etcdmeta.services.copy_requests import find_requested_copy
 from etcdmeta.store import MetaStore, SystemClock, new_operation_id
 from tests.agent.certs import Authority, client_credentials, write
 from tests.agent.client import SECONDS, expect_error, info_of, wait_until

@@ -18,10 +18,10 @@ from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
+from etcdmeta.copies.copying import Copying, CopyJob, ShardTransfer
 from etcdmeta.embedded import Cluster
 from etcdmeta.model import health
 from etcdmeta.page import page_routes
-from etcdmeta.services.copying import Copying, CopyJob, ShardTransfer
 from etcdmeta.store import SystemClock
 from etcdmeta.testing.plugin import ClusterFactory
 from tests.alerts import promtool

@@ -10,10 +10,10 @@ from etcdmeta.admin.shards import merge_after_damage, prepare_damage_acceptance
 from etcdmeta.commands.damage import CountStart, ReportDamage
 from etcdmeta.commands.leftovers import ReportHandOver
 from etcdmeta.commands.replication import MarkMissedWrites
+from etcdmeta.copies.catching_up import LOG_PAUSE_SECONDS, CatchingUp
+from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.errors import InvalidInput, ShardNotFound, WaitTimedOut
 from etcdmeta.model.catch_up import NoCatchUp
-from etcdmeta.services.catching_up import LOG_PAUSE_SECONDS, CatchingUp
-from etcdmeta.services.copy_requests import RequestedCopies
 from tests.node.nodes import HOUR, TIMEOUT, Site, make_points, times
 
 
@@ -76,7 +76,7 @@ def test_a_removed_owner_is_told_to_keep_its_files(store, etcd_cli):
 
 
 def test_a_node_logs_each_reason_not_to_catch_up_once_for_all_shards(store, caplog):
-    caplog.set_level(logging.INFO, "etcdmeta.services.catching_up")
+    caplog.set_level(logging.INFO, "etcdmeta.copies.catching_up")
     now, damaged = [0.0], {1, 2, 3}
     service = CatchingUp(store, 2, RequestedCopies(store, 2), None, 1, lambda: now[0], lambda: damaged)
     store.internal.tap(service.failed.on_publication)

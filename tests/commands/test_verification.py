@@ -5,7 +5,7 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.commands.damage import CountStart
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
-from etcdmeta.model import verification as limits
+from etcdmeta.model import verification_record as limits
 
 
 @pytest.fixture

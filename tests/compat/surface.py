@@ -33,6 +33,7 @@ ALSO_OFFERED = (
     "etcdmeta.cli.main.main",
     "etcdmeta.cli.page",
     "etcdmeta.commands.planning",
+    "etcdmeta.copies.copying",
     "etcdmeta.services.copying",
     "etcdmeta.store.importing",
     "etcdmeta.testing.certificates.make_certificates",

@@ -22,9 +22,9 @@ from etcdmeta.api.offered import find_members
 from etcdmeta.backup.file import encode_backup
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.commands.database import CreateDatabase
+from etcdmeta.copies.copying import CopyJob
 from etcdmeta.model.durations import HOUR
 from etcdmeta.records.pb.backup_pb2 import BackupHeader
-from etcdmeta.services.copying import CopyJob
 from tests.influxdb.fixture_files import FIXTURES
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -9,9 +9,9 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.reference.storage import Storage
-from etcdmeta.services.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from tests.damage import faults
 from tests.damage.cluster import TIMEOUT, VALUE_BYTES, time_of, wait_until
 

@@ -7,8 +7,8 @@ import re
 
 import pytest
 
+from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.model.durations import SECOND
-from etcdmeta.services.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.store.commit_requests import MAX_BATCH_REQUESTS
 from etcdmeta.store.commit_thread import LEDGER_RETENTION_NS
 from etcdmeta.store.outcome_resolver import RESOLUTION_GRACE_SECONDS

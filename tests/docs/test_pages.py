@@ -22,12 +22,12 @@ from etcdmeta.cli.runtime import exit_codes
 from etcdmeta.cli.runtime.app import PROGRAM, make_root_command
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.settings import CliSettings
+from etcdmeta.copies import copying
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.report.printed_commands import has_command
 from etcdmeta.rpc import commands as rpc_commands
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
-from etcdmeta.services import copying
 from etcdmeta.testing import plugin
 from tests.alerts.promtool import ALERTS
 from tests.cli.small_cluster import simulated_copies, small_cluster

@@ -18,9 +18,9 @@ from google.protobuf.message_factory import GetMessageClass
 
 from etcdmeta import errors, point_hash
 from etcdmeta.agent import Agent
+from etcdmeta.copies.merging import merge_copies
 from etcdmeta.demo.nodes import reference_nodes
-from etcdmeta.model.kept_files import kept_files
-from etcdmeta.services.merging import merge_copies
+from etcdmeta.model.files_after_restore_rules import kept_files
 from tests.agent.client import expect_error, wait_until
 from tests.foreign import node as foreign
 

@@ -3,12 +3,12 @@
 import asyncio
 from contextlib import contextmanager
 
+from etcdmeta.copies.copying import Copying, ShardTransfer
 from etcdmeta.model.entities import ClusterRecord
-from etcdmeta.model.kept_files import kept_files
+from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import DeleteRange
-from etcdmeta.services.copying import Copying, ShardTransfer
 from tests.store.worlds import HOUR, TIMEOUT, wait_until
 
 

@@ -9,7 +9,7 @@ from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.errors import NotFound, Refused, UnknownCommand
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.epochs import ID_MARGIN
-from etcdmeta.model.kept_files import kept_files
+from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put

@@ -7,13 +7,13 @@ import pytest
 
 from etcdmeta.agent.limits import Limits
 from etcdmeta.commands.hold import ReportFiles
+from etcdmeta.copies.merging import merge_reports
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.file_report import FileReport, MergeState
-from etcdmeta.model.kept_files import MergeStep, next_report
+from etcdmeta.model.files_after_restore_record import FileReport, MergeState
+from etcdmeta.model.files_after_restore_rules import MergeStep, next_report
 from etcdmeta.records import codec, keys
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.rpc.commands import command_from_wire, command_to_wire
-from etcdmeta.services.merging import merge_reports
 
 SHARDS = 100_000
 IDS = tuple(range(2**40, 2**40 + 900, 3))

@@ -6,11 +6,11 @@ import pytest
 
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.consensus.agent import AgentStrategy
+from etcdmeta.copies.merging import merge_copies
 from etcdmeta.errors import StaleRoute, WaitTimedOut
-from etcdmeta.model.kept_files import is_merging
+from etcdmeta.model.files_after_restore_rules import is_merging
 from etcdmeta.replication.gate import Gate
 from etcdmeta.replication.tickets import MERGE_TOKEN, make_destination
-from etcdmeta.services.merging import merge_copies
 from etcdmeta.testing.stores import serve_agent
 from tests.services.support import delete_liveness, report_live
 from tests.store.worlds import TIMEOUT, wait_until

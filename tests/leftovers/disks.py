@@ -5,10 +5,10 @@ from contextlib import ExitStack
 
 from etcdmeta.commands.damage import CountStart
 from etcdmeta.commands.leftovers import ReportLeftovers
-from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.copies.copying import Copying, ShardTransfer
+from etcdmeta.copies.sharing import ShareResult
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.replication.gate import Gate
-from etcdmeta.services.copying import Copying, ShardTransfer
-from etcdmeta.services.sharing import ShareResult
 from tests.store.worlds import DAY, HOUR, TIMEOUT, wait_until
 
 

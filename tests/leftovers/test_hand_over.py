@@ -9,9 +9,9 @@ import pytest
 from etcdmeta.admin.leftovers import prepare_file_deletion
 from etcdmeta.admin.shards import prepare_first_owners
 from etcdmeta.commands.leftovers import DeleteLeftovers, ReportLeftovers
+from etcdmeta.copies.leftover_list import REPORTS_IN_A_ROW
+from etcdmeta.copies.sharing import ShareResult
 from etcdmeta.errors import TooStale, UnknownCommand
-from etcdmeta.services.leftover_list import REPORTS_IN_A_ROW
-from etcdmeta.services.sharing import ShareResult
 from tests.leftovers.disks import fail, hang
 from tests.node import nodes
 from tests.store.worlds import HOUR, TIMEOUT, wait_until
@@ -222,7 +222,7 @@ def test_files_from_before_a_restore_need_a_release_and_no_hand_over(site, monke
 
 @pytest.mark.long
 def test_many_moves_cause_few_reports_and_a_drop_is_still_listed(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.services.leftover_news._PAUSE_PER_COST", 0)
+    monkeypatch.setattr("etcdmeta.copies.leftover_news._PAUSE_PER_COST", 0)
     site.store.drain_node(2)
     site.store.drain_node(3)
     more = [site.store.create_shard_group("d", "autogen", hour * HOUR).shards[0].id for hour in range(3, 30)]

@@ -7,8 +7,8 @@ import pytest
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.errors import InvalidInput, Refused, UnknownCommand
 from etcdmeta.influxql.parser import parse_query
-from etcdmeta.model.leftover_files import OTHER_PROBLEM, Fate, make_batches
-from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
+from etcdmeta.model.leftover_files_rules import OTHER_PROBLEM, Fate, make_batches
 from etcdmeta.records.codec import encode_record
 from etcdmeta.store.query import StatementExecutor
 from tests.leftovers.disks import Site

@@ -10,7 +10,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
 from etcdmeta.store import MetaStore
-from tests.services.copying.storage import delete_liveness, report_live
+from tests.copies.storage import delete_liveness, report_live
 from tests.store.worlds import HOUR, NOW
 
 BY_DEFAULT = "stay on n1 for the grace period, a day by default; to delete them now: `etcdmeta cluster delete-files`"

@@ -7,12 +7,12 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from etcdmeta.cache.builder import apply_revision
-from etcdmeta.model.advice import advise_on_shards
 from etcdmeta.model.entities import Liveness, Node, StorageProblem, StorageProblemKind
 from etcdmeta.model.health import ShardStatusBuilder, summarise_health, worst_first
 from etcdmeta.model.shard_statuses import evaluate_node_shards, evaluate_statuses
 from etcdmeta.records import codec, keys
 from etcdmeta.records.transaction import DELETE_EVENT, PUT_EVENT, Event, KeyValue
+from etcdmeta.report.advice import advise_on_shards
 from etcdmeta.report.shard_overview import find_problems
 from etcdmeta.report.troubles import count_shard_troubles
 from tests.report.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner

@@ -4,8 +4,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from etcdmeta.model.durations import DAY, SECOND
-from etcdmeta.model.verification import Verification
-from etcdmeta.model.verified import find_reported_time, summarise_times
+from etcdmeta.model.verification_record import Verification
+from etcdmeta.model.verification_results import find_reported_time, summarise_times
 from tests.sizes import examples
 
 

@@ -137,9 +137,9 @@ class Site:
         self.nodes = []
         self._names = itertools.count()
         self._resources = resources = ExitStack()
-        resources.enter_context(patch("etcdmeta.node.shards.PAGE_ROWS", PAGE_ROWS))
+        resources.enter_context(patch("etcdmeta.node.storage.shards.PAGE_ROWS", PAGE_ROWS))
         resources.enter_context(patch.dict(AsyncRouter.__init__.__kwdefaults__, send_timeout=TIMEOUT))
-        resources.enter_context(patch("etcdmeta.node.hangs.HANG_SECONDS", 4 * TIMEOUT))
+        resources.enter_context(patch("etcdmeta.node.storage.hangs.HANG_SECONDS", 4 * TIMEOUT))
         self.store = resources.enter_context(MetaStore.open(endpoints, cluster=cluster, timeout=TIMEOUT))
         self.store.init_cluster()
         self.background = resources.enter_context(ThreadPoolExecutor(8, "test"))

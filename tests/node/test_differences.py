@@ -14,9 +14,9 @@ from etcdmeta import admin, errors
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import Row, RowDigest, sharing
-from etcdmeta.node.checked_storage import CheckedStorage
 from etcdmeta.node.rows import FIRST_KEY, compute_checksum
-from etcdmeta.node.salvage import salvage
+from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.salvage import salvage
 from tests.node.nodes import NOW, TIMEOUT, MemoryStorage, Site, make_points, times
 
 pytestmark = pytest.mark.xdist_group("node-differences")
@@ -236,7 +236,7 @@ def test_only_an_old_source_that_hangs_up_is_copied_in_full(site, monkeypatch, i
         request.transport.abort()
         raise errors.Unavailable("it has hung up")
 
-    monkeypatch.setattr("etcdmeta.node.server._read_body", hang_up)
+    monkeypatch.setattr("etcdmeta.node.wire.server._read_body", hang_up)
     if is_old:
         monkeypatch.setattr(Snapshot, "verification", lambda *_: None)
     site.store.begin_copy(shard.id, source.node_id, target.node_id)

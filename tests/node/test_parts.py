@@ -12,11 +12,12 @@ from hypothesis import strategies as st
 
 from etcdmeta import errors, point_hash
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import DataPoint, KeyedPoint, Row, wire, writing
+from etcdmeta.node import DataPoint, KeyedPoint, Row, row_json, writing
 from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.reading import merge_streams
 from etcdmeta.node.rows import compute_checksum
-from etcdmeta.node.shards import LocalShards
+from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.wire import encoding
 from etcdmeta.replication import Gate
 from etcdmeta.replication.tickets import make_destination
 from tests.node.nodes import NOW, TIMEOUT, MemoryStorage
@@ -36,15 +37,15 @@ def test_checksum_never_changes():
 
 def test_page_looks_as_in_all_releases():
     page = '[[-5,"cpu,host=ü","load",7,"\\"a\\"\\n"]]'.encode()
-    assert wire.frame(wire.encode_rows([ROW._replace(checksum=1)])) == b"\0\0\0\0\0\0\0\x27" + page
-    assert wire.END_OF_PAGES == b"\0" * 8
+    assert encoding.frame(row_json.encode_rows([ROW._replace(checksum=1)])) == b"\0\0\0\0\0\0\0\x27" + page
+    assert encoding.END_OF_PAGES == b"\0" * 8
 
 
 @settings(max_examples=examples(100))
 @given(st.lists(st.builds(Row, INT64, st.text(min_size=1), st.text(), INT64, st.text(), st.none()), max_size=3))
 def test_rows_survive_the_wire(rows):
-    assert wire.decode_rows(wire.encode_rows(rows)) == rows
-    assert wire.decode_rows(json.dumps([row[:5] for row in rows]).encode()) == rows  # as release 0.2.0 encodes them
+    assert row_json.decode_rows(row_json.encode_rows(rows)) == rows
+    assert row_json.decode_rows(json.dumps([row[:5] for row in rows]).encode()) == rows  # as release 0.2.0 encodes them
 
 
 @pytest.mark.parametrize(
@@ -67,7 +68,7 @@ def test_rows_survive_the_wire(rows):
 )
 def test_invalid_rows_are_refused(body):
     with pytest.raises(errors.PointsRefused):
-        wire.decode_rows(body)
+        row_json.decode_rows(body)
 
 
 def test_stream_that_is_cut_off_anywhere_has_no_end():
@@ -76,8 +77,8 @@ def test_stream_that_is_cut_off_anywhere_has_no_end():
         stream.feed_data(data)
         stream.feed_eof()
         rows = []
-        while page := await wire.receive_page(stream):
-            rows += wire.decode_rows(page)
+        while page := await encoding.receive_page(stream):
+            rows += row_json.decode_rows(page)
         return rows
 
     async def check(whole):
@@ -86,7 +87,7 @@ def test_stream_that_is_cut_off_anywhere_has_no_end():
             with pytest.raises(EOFError):
                 await receive(whole[:length])
 
-    asyncio.run(check(wire.frame(wire.encode_rows([ROW])) * 2 + wire.END_OF_PAGES))
+    asyncio.run(check(encoding.frame(row_json.encode_rows([ROW])) * 2 + encoding.END_OF_PAGES))
 
 
 def not_acknowledged(*causes):
@@ -106,16 +107,16 @@ def not_acknowledged(*causes):
     ],
 )
 def test_status_says_whether_to_repeat(error, status):
-    response = wire.encode_error(error)
+    response = encoding.encode_error(error)
     assert (response.status, response.headers["X-Reason"]) == (status, error.reason)
-    assert wire.decode_error_text(response.body) == str(error)
+    assert encoding.decode_error_text(response.body) == str(error)
 
 
 @pytest.mark.parametrize(
     ("body", "text"), [(b"Bad \xff", "Bad \ufffd"), (b"[]", "[]"), pytest.param(b"x" * 999, "x" * 200, id="long")]
 )
 def test_error_of_another_program(body, text):
-    assert wire.decode_error_text(body) == text
+    assert encoding.decode_error_text(body) == text
 
 
 # --- Batches
@@ -177,7 +178,7 @@ def test_batches_have_each_row_once_and_a_bounded_size(value_lengths):
         for field, value in point.fields.items()
     ]
     # A batch that is nearly full can still get a part of a point, and that part its last row.
-    assert all(len(wire.encode_rows(batch[:-1])) <= 2 * 500 for batch in batches)
+    assert all(len(row_json.encode_rows(batch[:-1])) <= 2 * 500 for batch in batches)
 
 
 # --- Joined streams

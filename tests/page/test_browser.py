@@ -11,10 +11,10 @@ import pytest
 from etcdmeta import admin
 from etcdmeta.agent import Agent
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
+from etcdmeta.copies.copying import Copying, CopyJob
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.times import format_time
-from etcdmeta.services.copying import Copying, CopyJob
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.proxy import Proxy
 from etcdmeta.testing.transfers import DirectoryTransfer
@@ -166,7 +166,7 @@ def test_a_copy_progresses(
                 await job.report(percent, 100)
                 await asyncio.sleep(0.1)
 
-    monkeypatch.setattr("etcdmeta.services.copy_progress.REPORT_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("etcdmeta.copies.copy_progress.REPORT_INTERVAL_SECONDS", 0.1)
     percent, agent = 29, serve(services=("plans",))
     page.open(agent)
     copying = Copying(etcd_store, 2, Transfer(tmp_path, lambda _: tmp_path))

@@ -5,7 +5,7 @@ from collections import Counter
 from etcdmeta.commands.node import AddNode
 from etcdmeta.model.durations import DAY
 from etcdmeta.model.entities import DiskUsage, Liveness, ShardOwner
-from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.records import keys
 from tests.commands.conftest import MONDAY, SimulatedCluster
 

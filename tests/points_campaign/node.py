@@ -15,15 +15,18 @@ from pathlib import Path
 from unittest.mock import patch
 
 from etcdmeta import errors
+from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.model.routing import Route
-from etcdmeta.node import checked_storage, salvage, shards, storage, wire
+from etcdmeta.node import row_json
 from etcdmeta.node.sharing import RowSharing
+from etcdmeta.node.storage import base as storage
+from etcdmeta.node.storage import checked as checked_storage
+from etcdmeta.node.storage import salvage, shards
 from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.reference import damage, main
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Destination, gate
 from etcdmeta.replication.write import Write
-from etcdmeta.services.catching_up import CatchingUp
 from tests.points_campaign.disks import Disk, StorageOnDisk
 
 _ROOT = str(Path(__file__).parents[2])
@@ -111,7 +114,7 @@ def never_return():
 
 
 def trust_every_row():
-    for module in (checked_storage, damage, salvage, storage, wire):
+    for module in (checked_storage, damage, salvage, storage, row_json):
         wrap(module, "is_intact", lambda *_: True)
 
 

@@ -28,12 +28,12 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
-from etcdmeta.model.file_report import FileReport, MergeState
-from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.model.files_after_restore_record import FileReport, MergeState
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege, SubscriptionMode
-from etcdmeta.model.verification import Finding, Verification, VerificationAnswer, VerifiedSpan
+from etcdmeta.model.verification_record import Finding, Verification, VerificationAnswer, VerifiedSpan
 
 ids = st.integers(0, 2**64 - 1)
 times = st.integers(-(2**63), 2**63 - 1)

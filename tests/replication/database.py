@@ -8,9 +8,9 @@ from contextlib import ExitStack
 from typing import NamedTuple
 
 from etcdmeta import AsyncMetaStore, MetaStore
+from etcdmeta.copies.copying import Copying, ShardTransfer
 from etcdmeta.replication import AsyncRouter, Gate, Router
 from etcdmeta.services.applier import PlanApplier
-from etcdmeta.services.copying import Copying, ShardTransfer
 
 TIMEOUT = 60.0
 NOW = 1_795_392_000 * 10**9

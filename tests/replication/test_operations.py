@@ -7,8 +7,8 @@ import pytest
 from etcdmeta import admin, errors
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
+from etcdmeta.copies.copying import Copying
 from etcdmeta.placement import plan_decommission, plan_rebalance
-from etcdmeta.services.copying import Copying
 from tests.replication.database import NOW, TIMEOUT, WEEK, Node
 from tests.store.worlds import wait_until
 

@@ -3,7 +3,7 @@
 import pytest
 
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.records import keys
 from etcdmeta.report.cluster_health import ClusterHealth, count_nodes, judge_health

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from etcdmeta.model.advice import CHECK_ETCD, Advice, advise_on_shard, advise_on_shards
 from etcdmeta.model.moves import PlannedMove
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.records import keys
+from etcdmeta.report.advice import CHECK_ETCD, Advice, advise_on_shard, advise_on_shards
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
 from tests.report.plan_snapshots import node_record, plan_record, put_plan
 from tests.report.snapshots import DAY, NOW, SNAPSHOT_INFO, ClusterBuilder, owner

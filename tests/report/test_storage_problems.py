@@ -2,12 +2,12 @@
 
 import pytest
 
-from etcdmeta.model.advice import advise_on_storage
 from etcdmeta.model.entities import StorageProblem, StorageProblemKind
-from etcdmeta.model.leftovers import LeftoverBatch, Leftovers
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.plans import Move
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_repair, plan_replication
 from etcdmeta.records import keys
+from etcdmeta.report.advice import advise_on_storage
 from etcdmeta.report.cluster_health import count_troubled_shards
 from etcdmeta.report.shard_json import make_status_listing
 from etcdmeta.report.stop_check import check_stop, describe_absence

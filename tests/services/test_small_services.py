@@ -6,11 +6,11 @@ import pytest
 
 from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.commands.shard import BeginCopy
+from etcdmeta.copies.copy_progress import ProgressReporter
+from etcdmeta.copies.copy_requests import find_requested_copy
 from etcdmeta.model.durations import DAY
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Delete, Put
-from etcdmeta.services.copy_progress import ProgressReporter
-from etcdmeta.services.copy_requests import find_requested_copy
 from etcdmeta.services.downtime import DowntimeService
 from etcdmeta.services.ledger import LedgerService
 from etcdmeta.services.precreation import PrecreationService

@@ -15,7 +15,7 @@ import threading
 from pathlib import Path
 
 from etcdmeta.agent import Agent, AgentConfig
-from etcdmeta.services.copying import Copying, CopyJob
+from etcdmeta.copies.copying import Copying, CopyJob
 from etcdmeta.testing.transfers import CHUNK_BYTES, DirectoryTransfer
 
 TTL_SECONDS = 60.0

@@ -14,10 +14,10 @@ from etcdmeta.commands.damage import CountStart
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.node import full_disk
-from etcdmeta.node.checked_storage import CheckedStorage
-from etcdmeta.node.full_disk import LOOKS_WITH_ROOM, FullDiskWatch
 from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.storage import full_disk
+from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskWatch
 from etcdmeta.replication import Gate
 from etcdmeta.replication.gate_file import Floor, GateFile
 from tests.damage.cluster import Cluster, wait_until

@@ -14,8 +14,10 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import Row, hangs, storage_calls
-from etcdmeta.node.shards import LocalShards
+from etcdmeta.node import Row
+from etcdmeta.node.storage import calls as storage_calls
+from etcdmeta.node.storage import hangs
+from etcdmeta.node.storage.shards import LocalShards
 from tests.node.nodes import TIMEOUT, MemoryStorage, Site, make_points, times
 from tests.store.worlds import wait_until
 
@@ -36,8 +38,8 @@ def _quick_ticks(monkeypatch):
 @pytest.fixture(scope="module")
 def site(etcd_cluster, tmp_path_factory):
     with (
-        patch("etcdmeta.node.shards.MIN_LOOK_SECONDS", 0.1),
-        patch("etcdmeta.services.catching_up.LOG_PAUSE_SECONDS", 0),
+        patch("etcdmeta.node.storage.shards.MIN_LOOK_SECONDS", 0.1),
+        patch("etcdmeta.copies.catching_up.LOG_PAUSE_SECONDS", 0),
         closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site,
     ):
         site.start_nodes(2, verify_every=None)
@@ -69,7 +71,7 @@ def hanging(site, node, method, shard=None):
 
 @pytest.mark.parametrize("method", ["merge", "scan"])
 def test_writes_through_the_node_go_on_and_it_catches_up_only_afterwards(site, caplog, method):
-    caplog.set_level(logging.INFO, "etcdmeta.services.catching_up")
+    caplog.set_level(logging.INFO, "etcdmeta.copies.catching_up")
     shard, other_shard = site.create_shard(replicas=2, points=1), site.create_shard(replicas=2)
     node, peer = shard.owners
     with hanging(site, node, method, shard):

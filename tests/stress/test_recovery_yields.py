@@ -13,23 +13,25 @@ import pytest
 from etcdmeta import admin, errors
 from etcdmeta.commands.replication import Mark
 from etcdmeta.commands.verification import RequestVerification
+from etcdmeta.copies import healing, pace, stalls
+from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.copies.copy_progress import ProgressReporter
+from etcdmeta.copies.copy_requests import RequestedCopies
+from etcdmeta.copies.copying import Copying
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import Row, slices, storage_calls
+from etcdmeta.node import Row
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.rows import FIRST_KEY
-from etcdmeta.node.shards import LocalShards
+from etcdmeta.node.storage import calls as storage_calls
+from etcdmeta.node.storage import slices
+from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import make_destination
-from etcdmeta.services import healing, pace, stalls
-from etcdmeta.services.catching_up import CatchingUp
-from etcdmeta.services.copy_progress import ProgressReporter
-from etcdmeta.services.copy_requests import RequestedCopies
-from etcdmeta.services.copying import Copying
+from tests.copies.sharing_nodes import Cluster
 from tests.node.nodes import PAGE_ROWS, TIMEOUT, MemoryStorage, Site, make_points, times
-from tests.services.sharing_nodes import Cluster
 from tests.store.worlds import wait_until
 
 pytestmark = pytest.mark.xdist_group("recovery-yields")
@@ -44,8 +46,8 @@ def make_rows(count, first=0, version=1):
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.shards.PAGE_ROWS", PAGE_ROWS)
-    monkeypatch.setattr("etcdmeta.node.hangs.HANG_SECONDS", 4 * TIMEOUT)
+    monkeypatch.setattr("etcdmeta.node.storage.shards.PAGE_ROWS", PAGE_ROWS)
+    monkeypatch.setattr("etcdmeta.node.storage.hangs.HANG_SECONDS", 4 * TIMEOUT)
     storage = MemoryStorage(tmp_path)
 
     async def run_with_shards(scenario):
@@ -106,7 +108,7 @@ def test_a_scan_ends_although_writes_append_faster(run, method):
 
 def test_writes_pass_within_a_slow_comparison(run, monkeypatch):
     monkeypatch.setattr(slices, "SLICE_SECONDS", 0)
-    monkeypatch.setattr("etcdmeta.node.shards.MAX_COMPARISON_SECONDS", TIMEOUT)
+    monkeypatch.setattr("etcdmeta.node.storage.shards.MAX_COMPARISON_SECONDS", TIMEOUT)
 
     async def scenario(shards, _storage):
         await shards.merge(1, make_rows(59))
@@ -116,7 +118,9 @@ def test_writes_pass_within_a_slow_comparison(run, monkeypatch):
         differing, _ = await asyncio.gather(comparing, shards.merge(1, make_rows(1, first=50, version=2)))
         assert differing == [25, 30]
 
-        monkeypatch.setattr("etcdmeta.node.shards.MAX_COMPARISON_SECONDS", 0)  # the asker must not wait for too long
+        monkeypatch.setattr(
+            "etcdmeta.node.storage.shards.MAX_COMPARISON_SECONDS", 0
+        )  # the asker must not wait for too long
         assert await shards.find_differences(1, Comparison(FIRST_KEY, digests), checks_rows=False) == [*range(4, 30)]
 
     run(scenario)
@@ -237,7 +241,7 @@ def test_a_report_pauses_while_writes_wait_at_the_gate(cluster, monkeypatch, job
 
 
 def test_no_catch_up_begins_while_a_write_is_stuck_in_the_gate(cluster, caplog):
-    caplog.set_level(logging.INFO, "etcdmeta.services.catching_up")
+    caplog.set_level(logging.INFO, "etcdmeta.copies.catching_up")
     shard = cluster.create_shard()
     one, two = cluster.start(verify_every=None)
     with admit_write(cluster, one, shard):

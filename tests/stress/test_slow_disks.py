@@ -14,14 +14,15 @@ import pytest
 from aiohttp import web
 
 from etcdmeta import errors
-from etcdmeta.node import wire
+from etcdmeta.node import row_json
 from etcdmeta.node.rows import Row
+from etcdmeta.node.wire import encoding
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.reference.front import make_routes
 from etcdmeta.replication import AsyncRouter
 from tests.node.nodes import NOW, TIMEOUT, Site, make_points
 
-CAN_WAIT = {wire.CAN_WAIT_HEADER: "1"}
+CAN_WAIT = {encoding.CAN_WAIT_HEADER: "1"}
 
 
 @pytest.fixture
@@ -47,8 +48,8 @@ def slow_down(node, seconds, merges):
 def send_rows(node, shard, number, headers):
     """Begins a write on the wire, and returns the connection."""
     connection = HTTPConnection(node.config.host, timeout=TIMEOUT)
-    body = wire.encode_rows([Row(NOW + number, "cpu,host=a", "load", 1, "1")])
-    connection.request("POST", f"{wire.WRITE_PATH}?ticket={shard.ticket(node)}", body, headers)
+    body = row_json.encode_rows([Row(NOW + number, "cpu,host=a", "load", 1, "1")])
+    connection.request("POST", f"{encoding.WRITE_PATH}?ticket={shard.ticket(node)}", body, headers)
     return connection
 
 
@@ -186,7 +187,7 @@ def test_accepted_write_without_a_result_is_not_stored(site, body, monkeypatch):
     async def answer(*_):
         return web.Response(status=202, text=body)
 
-    monkeypatch.setattr("etcdmeta.node.server.NodeServer._write", answer)
+    monkeypatch.setattr("etcdmeta.node.wire.server.NodeServer._write", answer)
     site.start_nodes(2)
     shard = site.create_shard(replicas=1)
     with pytest.raises(errors.NotAcknowledged):

@@ -48,7 +48,7 @@ def test_a_hanging_node_is_named_and_drained_without_its_help(site, run, monkeyp
         site.background.submit(list, hanging.read(shard.database))
         assert reached.wait(TIMEOUT)
         with monkeypatch.context() as impatient:
-            impatient.setattr("etcdmeta.node.hangs.HANG_SECONDS", 0)
+            impatient.setattr("etcdmeta.node.storage.hangs.HANG_SECONDS", 0)
             site.store.wait_for(lambda now: now.storage_hangs(hanging.node_id))
         site.store.wait_for(lambda now: list(now.all_storage_problems()) == [hanging.node_id])
 
@@ -75,7 +75,7 @@ def test_a_running_copy_leaves_a_source_that_hangs(site):
 
 
 def test_a_full_node_is_named_and_emptied(site, run, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.full_disk.LOOK_EVERY_SECONDS", 0.02)
+    monkeypatch.setattr("etcdmeta.node.storage.full_disk.LOOK_EVERY_SECONDS", 0.02)
     (full,) = site.start_nodes(1)
     shard = site.create_shard(1, points=25)
     (spare,) = site.start_nodes(1)

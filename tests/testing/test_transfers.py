@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from etcdmeta.services.copying import CopyJob, CopySource
+from etcdmeta.copies.copying import CopyJob, CopySource
 from etcdmeta.testing.transfers import DirectoryTransfer
 
 

@@ -11,6 +11,8 @@ from etcdmeta.commands.join import JoinNode
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.shard import FailOwner, FinishCopy
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
+from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
@@ -18,8 +20,6 @@ from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Delete, Put, Transaction
 from etcdmeta.services.applier import PlanApplier
 from etcdmeta.services.base import PassContext
-from etcdmeta.services.catching_up import CatchingUp
-from etcdmeta.services.copy_requests import RequestedCopies
 from etcdmeta.store import Fence, MetaStore
 from tests.year.disks import Disk, Disks
 

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from etcdmeta.commands.leftovers import ReportLeftovers
 from etcdmeta.model.disks import LOW_WATERMARK
 from etcdmeta.model.entities import DiskUsage
-from etcdmeta.model.leftover_files import DEFAULT_GRACE, Fate, Origin, find_leftovers, make_batches
-from etcdmeta.model.leftovers import Leftovers
+from etcdmeta.model.leftover_files_record import Leftovers
+from etcdmeta.model.leftover_files_rules import DEFAULT_GRACE, Fate, Origin, find_leftovers, make_batches
 
 CLEARLY_HAS_ROOM = LOW_WATERMARK - 0.1
 """A planner may pass over a node that is closer to the watermark, because it only estimates the sizes of shards."""

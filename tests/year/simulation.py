@@ -180,7 +180,7 @@ def simulate(days, databases, seed, report=print):
     rng, month = random.Random(seed), min(30, max(1, days // 6))
     events, sizes, deviations = schedule(days, rng), [], []
     with (
-        patch("etcdmeta.services.catching_up.random", random.Random(seed)),
+        patch("etcdmeta.copies.catching_up.random", random.Random(seed)),
         patch.object(ledger, "MIN_KEPT_ENTRIES", 10),  # otherwise this minimum would hide the limit of the age
         patch.object(committer, "LEDGER_RETENTION_NS", month * DAY * SECOND),
         closing(make_cluster(days, databases)) as cluster,

@@ -2,7 +2,7 @@
 
 from etcdmeta.commands.leftovers import DeleteLeftovers
 from etcdmeta.model.disks import HIGH_WATERMARK, LOW_WATERMARK
-from etcdmeta.model.leftover_files import find_listed_leftovers
+from etcdmeta.model.leftover_files_rules import find_listed_leftovers
 from etcdmeta.placement import find_reliefs, plan_rebalance
 
 MAX_ROUNDS = 3

@@ -22,6 +22,7 @@ from etcdmeta.agent.service.watchcache import header_to_wire, record_to_wire
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.consensus.base import DelegatingStrategy
+from etcdmeta.copies.copy_requests import find_requested_copy
 from etcdmeta.errors import Fenced, InvalidInput, NodeIdentityRefused, NodeNotFound, PermissionDenied, TooManyRequests
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.names import check_node_address
@@ -30,7 +31,6 @@ from etcdmeta.records.codec import RECORD_TYPES, check_value, decode_record
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.transaction import Compare, CompareTarget, Put, Read, Transaction
 from etcdmeta.rpc.pb import agent_pb2 as pb
-from etcdmeta.services.copy_requests import find_requested_copy
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import seconds_until
 

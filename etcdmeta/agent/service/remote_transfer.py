@@ -8,11 +8,11 @@ from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future
 from typing import NamedTuple
 
+from etcdmeta.copies.copying import CopyJob, ShardTransfer
+from etcdmeta.copies.sharing import OnProgress, ShareJob, ShareResult
 from etcdmeta.errors import Refused
 from etcdmeta.replication.tickets import Destination, Ticket, require_trusted
 from etcdmeta.rpc.pb import node_pb2 as pb
-from etcdmeta.services.copying import CopyJob, ShardTransfer
-from etcdmeta.services.sharing import OnProgress, ShareJob, ShareResult
 from etcdmeta.store import MetaStore
 
 _MAX_ERROR_LENGTH = 500

@@ -17,6 +17,8 @@ from etcdmeta.agent.service.remote_transfer import OpenTask, RemoteTransfer
 from etcdmeta.agent.service.watchcache import WatchCache
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS, Copying
+from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.errors import (
     InvalidInput,
     NodeAlreadyRunning,
@@ -28,8 +30,6 @@ from etcdmeta.errors import (
 from etcdmeta.replication.gate_file import Floor
 from etcdmeta.replication.gate_start import ShardFiles, check_identity, create_floor
 from etcdmeta.rpc.pb import node_pb2 as pb
-from etcdmeta.services.copying import DEFAULT_GRACE_SECONDS, DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS, Copying
-from etcdmeta.services.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.store import MetaStore
 
 MAX_COPIES_AT_ONCE = 64

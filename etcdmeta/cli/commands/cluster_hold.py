@@ -18,14 +18,14 @@ from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.hold import ReleaseFiles
-from etcdmeta.model.advice import Advice
-from etcdmeta.model.kept_files import merge_status, was_restored
+from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
+from etcdmeta.model.files_after_restore_rules import merge_status, was_restored
 from etcdmeta.model.names import pluralize
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.kept_files import make_files_listing
 from etcdmeta.report.leftover_files import LEFTOVER_COLUMNS, PROBLEM_COLUMN, advise_on_leftovers, make_leftover_rows
 from etcdmeta.report.leftover_notices import describe_released_files
-from etcdmeta.services.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
 
 
 @subcommand(

@@ -24,7 +24,6 @@ from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.cli.runtime.watching import Watch
 from etcdmeta.commands.node import AddNode, LabelNode, SetNodeWeight, format_weight
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.advice import CHECK_ETCD, advise_on_lost_node
 from etcdmeta.model.health import shown_reason
 from etcdmeta.model.labels import find_label_warnings, parse_label_changes, parse_labels, show_label
 from etcdmeta.model.names import format_policy, pluralize
@@ -32,6 +31,7 @@ from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import format_time
+from etcdmeta.report.advice import CHECK_ETCD, advise_on_lost_node
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.nodes import (
     NodeItem,

@@ -11,11 +11,11 @@ from etcdmeta.cli.runtime.exit_codes import DEGRADED, UNAVAILABLE, UNKNOWN
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import format_warning, print_via_pager
 from etcdmeta.cli.runtime.watching import WatchedScreen
-from etcdmeta.model.advice import CHECK_ETCD
 from etcdmeta.model.health import NodeCondition
 from etcdmeta.model.outages import RESTORED_DATA, describe_old_data
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
+from etcdmeta.report.advice import CHECK_ETCD
 from etcdmeta.report.items import Item
 from etcdmeta.report.listing import Listing, SnapshotInfo
 from etcdmeta.report.nodes import NodeItem, make_node_listing

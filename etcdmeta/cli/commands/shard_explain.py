@@ -12,10 +12,10 @@ from etcdmeta.cli.display.text import escape_unprintable, to_ascii, wrap_text
 from etcdmeta.cli.runtime.app import subcommand
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
-from etcdmeta.model.advice import Advice
 from etcdmeta.model.health import (
     Health,
 )
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
 from etcdmeta.report.shard_explain import ShardExplanationItem, explain_from_store, make_explanation_listing
 from etcdmeta.report.shard_status import ShardFilter

@@ -1,4 +1,4 @@
-"""Formats the advice of `etcdmeta.model.advice` for the end of a screen."""
+"""Formats the advice of `etcdmeta.report.advice` for the end of a screen."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii, wrap_text, wrap_words
-from etcdmeta.model.advice import Advice
+from etcdmeta.report.advice import Advice
 
 
 def next_lines(advice: Iterable[Advice], options: RenderOptions, label: str = "Next: ") -> list[str]:

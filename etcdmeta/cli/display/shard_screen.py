@@ -27,11 +27,11 @@ from etcdmeta.cli.display.table import (
     verdict_lines,
 )
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii
-from etcdmeta.model.advice import Advice
 from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import format_time
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
 from etcdmeta.report.shard_overview import (
     CONDITION_NAMES,

@@ -1,6 +1,6 @@
 """``etcdmeta shard verify``."""
 
-from tests.services.sharing_nodes import Cluster
+from tests.copies.sharing_nodes import Cluster
 
 
 def test_verify_says_what_was_missing_and_what_is_not_verified(etcd_cli, etcd_cluster, etcd_prefix, tmp_path):

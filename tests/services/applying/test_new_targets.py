@@ -6,6 +6,8 @@ from etcdmeta import admin
 from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.shard import BeginCopy, FailOwner
+from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.moves import assess_move
@@ -16,8 +18,6 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
 from etcdmeta.services.applier import PlanApplier
-from etcdmeta.services.catching_up import CatchingUp
-from etcdmeta.services.copy_requests import RequestedCopies
 from etcdmeta.services.repair import RepairService
 from tests.placement.test_missed_writes import active_on, mark
 from tests.services.applying.plans import HOUR, add_nodes, create_shards, make_draft, owner_statuses, start_plan

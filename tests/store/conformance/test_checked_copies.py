@@ -14,8 +14,8 @@ from etcdmeta.commands.verification import (
     RequestVerification,
     pack_finding,
 )
-from etcdmeta.model.leftovers import LeftoverBatch
-from etcdmeta.model.verification import Finding, VerifiedSpan
+from etcdmeta.model.leftover_files_record import LeftoverBatch
+from etcdmeta.model.verification_record import Finding, VerifiedSpan
 from tests.store.worlds import DAY, NOW, World
 
 AT = NOW + 1

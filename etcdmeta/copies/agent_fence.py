@@ -1,0 +1,57 @@
+"""`AgentFence`: the liveness of a node, for a database beside an agent. Import it from `etcdmeta.copies.copying`."""
+
+from __future__ import annotations
+
+import logging
+
+from etcdmeta.errors import EtcdMetaError
+from etcdmeta.records import keys
+from etcdmeta.store import Fence, MetaStore
+from etcdmeta.store.agent_status import read_agent_statuses
+
+log = logging.getLogger("etcdmeta.copies.copying")
+
+_CALL_TIMEOUT_SECONDS = 3.0
+
+
+class AgentFence:
+    """The ``fence`` for `Copying` if the node's agent runs in another process on the same machine.
+
+    Each call asks the agent for the liveness record that it holds. The database must not take it from the metadata: if
+    another instance of the node is running, for example with a copied data directory, the record there may belong to
+    it.
+
+    Returns None while the agent does not answer, is not certain to be live, or belongs to another node or cluster.
+
+    - ``address``: ``host:port`` of the agent. Use an address that always means this machine, such as 127.0.0.1. A host
+      name could lead to a machine that replaced this one.
+    - ``ca``, ``cert``, ``key``: PEM files. With any of them, the connection uses TLS.
+    """
+
+    def __init__(
+        self,
+        store: MetaStore,
+        node_id: int,
+        address: str,
+        *,
+        ca: str | None = None,
+        cert: str | None = None,
+        key: str | None = None,
+    ) -> None:
+        self._store = store
+        self._node_id = node_id
+        self._address = address
+        self._tls = {"ca": ca, "cert": cert, "key": key}
+
+    def __call__(self) -> Fence | None:
+        status = read_agent_statuses([self._address], timeout=_CALL_TIMEOUT_SECONDS, **self._tls)[self._address]
+        if isinstance(status, EtcdMetaError):
+            log.info("the agent at %s did not answer whether node %d is live: %s", self._address, self._node_id, status)
+            return None
+        cluster = self._store.latest().cluster
+        if status.node_id != self._node_id or cluster is None or status.cluster_id != cluster.cluster_id:
+            log.warning("the agent at %s does not belong to node %d of this cluster", self._address, self._node_id)
+            return None
+        if not status.live_revision:
+            return None
+        return Fence(keys.liveness(self._node_id), status.live_revision, f"the liveness of node {self._node_id}")

@@ -1,0 +1,137 @@
+"""`ProgressReporter`: stores the progress of a copy in etcd, for display.
+
+A progress record is written at most every 5 s per copy, and only while the copy is requested. Each write compares the
+create revision of the record. If the comparison fails, the owner's status shows whether the copy was cancelled. If it
+was not, the record is created again, for example if an operator has deleted it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from etcdmeta.consensus.base import Ambiguous
+from etcdmeta.copies.copy_requests import RequestedCopy, find_requested_copy
+from etcdmeta.errors import CopyCancelled, EtcdMetaError
+from etcdmeta.model.entities import CopyProgress
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+from etcdmeta.records.transaction import Compare, Put, Read, Transaction
+from etcdmeta.store import Fence, MetaStore
+from etcdmeta.store.operations import Clock
+
+REPORT_INTERVAL_SECONDS = 5.0
+_MAX_TRIES = 3
+_CALL_TIMEOUT_SECONDS = 3.0
+
+
+class ProgressReporter:
+    """Reports the progress of one copy.
+
+    ``last_report_at`` is when the same copy was last reported, by the clock ``monotonic``. ``fence`` returns what each
+    write must compare, None for nothing. After the copy was cancelled, ``cancelled`` has the error.
+    """
+
+    def __init__(
+        self,
+        store: MetaStore,
+        copy: RequestedCopy,
+        node_id: int,
+        clock: Clock,
+        monotonic: Callable[[], float],
+        *,
+        last_report_at: float | None = None,
+        fence: Callable[[], Fence | None] = lambda: None,
+    ) -> None:
+        self._store = store
+        self._copy = copy
+        self._create_revision = copy.progress_revision
+        self._node_id = node_id
+        self._clock = clock
+        self._monotonic = monotonic
+        self._fence = fence
+        self._last_written: tuple[float, int | None] | None = None
+        self._progressed_at = 0
+        self.last_report_at = last_report_at
+        self.cancelled: CopyCancelled | None = None
+
+    @property
+    def is_due(self) -> bool:
+        """Whether `report` would write now."""
+        return self.last_report_at is None or self._monotonic() >= self.last_report_at + REPORT_INTERVAL_SECONDS
+
+    async def report(self, done: int | None, total: int | None) -> None:
+        """Write the progress if the last report is long enough ago. Raises `CopyCancelled`."""
+        self._check_requested(self._store.latest())
+        if self.is_due:
+            self.last_report_at = self._monotonic()  # before the write, so that concurrent calls do not write, too
+            await asyncio.to_thread(self.write, done, total)
+
+    def write(self, done: int | None, total: int | None) -> None:
+        """Write the progress now. Raises `CopyCancelled`. Other errors are ignored, because the next report follows."""
+        now, rate = self._monotonic(), None
+        if self._last_written is not None and done is not None and self._last_written[1] is not None:
+            rate = max(0, int((done - self._last_written[1]) / max(now - self._last_written[0], 1e-3)))
+        # A transfer that hangs may keep reporting the same number of bytes.
+        if self._last_written is None or done is None or done != self._last_written[1]:
+            self._progressed_at = self._clock.now()
+        self._last_written, self.last_report_at = (now, done), now
+        group = self._copy.group
+        record = CopyProgress(
+            database_id=group.database_id,
+            policy_id=group.policy_id,
+            shard_id=self._copy.shard.id,
+            node_id=self._node_id,
+            attempt=self._copy.attempt,
+            bytes_done=done,
+            bytes_total=total,
+            bytes_per_second=rate,
+            updated=self._progressed_at,
+        )
+        try:
+            self._put(record)
+        except CopyCancelled:
+            raise
+        except (EtcdMetaError, Ambiguous):
+            return
+
+    def _put(self, record: CopyProgress) -> None:
+        """Raises `CopyCancelled`, and the errors of the store."""
+        absolute = self._store.keyspace.absolute
+        key = absolute(keys.progress(record.database_id, record.policy_id, record.shard_id, record.node_id))
+        copy, fence = self._copy, self._fence()
+        for _ in range(_MAX_TRIES):
+            if self._create_revision:
+                compares = [Compare.create_revision(key, self._create_revision)]
+            else:
+                # A new record is only created while the group is unchanged. So none is left if the copy is being
+                # cancelled.
+                group = copy.group
+                group_key = absolute(keys.group(group.database_id, group.policy_id, group.start, group.id))
+                compares = [Compare.absent(key), Compare.mod_revision(group_key, group.mod_revision)]
+            if fence is not None:
+                compares.append(Compare.create_revision(absolute(fence.key), fence.create_revision))
+            txn = Transaction(tuple(compares), (Put(key, encode_record(record)),), (Read(key),))
+            result = self._store.strategy.transact(txn, deadline=time.monotonic() + _CALL_TIMEOUT_SECONDS)
+            if result.succeeded:
+                self._create_revision = self._create_revision or result.header.revision
+                return
+            # If the owner is still at this attempt afterwards, the existing record belongs to it: attempts only
+            # increase.
+            existing = result.reads[0] if result.reads else ()
+            self._create_revision = existing[0].create_revision if existing else 0
+            copy = self._check_requested(self._store.read_consistent(_CALL_TIMEOUT_SECONDS))
+
+    def _check_requested(self, snapshot: Snapshot) -> RequestedCopy:
+        """The copy as it is requested now. Raises `CopyCancelled` if it is not, or if there is a newer attempt."""
+        copy = find_requested_copy(snapshot, self._node_id, self._copy.shard.id)
+        if copy is None or copy.key != self._copy.key:
+            self.cancelled = CopyCancelled(
+                f"attempt {self._copy.attempt} to copy shard {self._copy.shard.id} was cancelled",
+                value=self._copy.shard.id,
+                rule="a copy continues while its owner has the status copying and the same attempt",
+            )
+            raise self.cancelled
+        return copy

@@ -1,0 +1,212 @@
+"""Merges the copies of shards after a restore, so that each serving owner has the points of all nodes.
+
+`merge_copies` asks the nodes and waits for them. In each node, `ShardMerger` pulls from the other nodes with the
+database's transfer. Requests and results are in the nodes' file reports, so either side can be interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+
+from etcdmeta.commands.hold import HoldCluster, ReportMerge, RequestMerge
+from etcdmeta.copies.file_inventory import RETRY_SECONDS, FileInventory, NodeFiles
+from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed, WaitTimedOut
+from etcdmeta.model.files_after_restore_record import FileReport, MergeState
+from etcdmeta.model.files_after_restore_rules import MergeStatus, MergeStep, is_merging, merge_status, merge_steps
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.store import MetaStore
+
+log = logging.getLogger(__name__)
+
+REPORT_SECONDS = 5.0
+"""A node that has steps to do reports at this interval, also if none has ended."""
+PATIENCE_SECONDS = 30.0
+MAX_STEPS_IN_COMMAND = 50_000
+"""With ids of any size, such a command stays below the 4 MiB that an agent accepts."""
+_CHECK_SECONDS = 0.2
+
+
+# --- The operator's side
+
+
+def merge_copies(
+    store: MetaStore,
+    *,
+    report: Callable[[MergeStatus], None] = lambda _status: None,
+    patience: float = PATIENCE_SECONDS,
+    timeout: float | None = None,
+) -> MergeStatus:
+    """Give each serving owner the points of all nodes that have files of its shard from before the restore.
+
+    Returns when no node can do any more; check ``is_complete``. Another call does only what is left. A cluster that
+    was released is held again. ``report`` gets the progress. A node that is silent for ``patience`` seconds counts as
+    one that does not answer.
+
+    Raises `Refused`, and `WaitTimedOut` after ``timeout`` seconds; the nodes continue then.
+    """
+    deadline = math.inf if timeout is None else time.monotonic() + timeout
+    epoch = require_mergeable(store.read_consistent())
+    store.execute(HoldCluster(epoch=epoch))
+    asked: set[int] = set()
+    last_heard: dict[int, tuple[FileReport | None, float]] = {}
+    while True:
+        snapshot = store.read_consistent()
+        if snapshot.position.epoch != epoch or not snapshot.is_held:
+            raise Refused("the cluster was released or restored during the merge", remedy="run the merge again")
+        new = {node.id for node in snapshot.nodes() if node.uses_gate and snapshot.file_report(node.id)} - asked
+        for node_id in sorted(new):
+            store.execute(RequestMerge(node_id=node_id, epoch=epoch))
+        asked |= new
+        if new:
+            continue
+        now = time.monotonic()
+        last_heard = {n: heard for n, heard in last_heard.items() if heard[0] == snapshot.file_report(n)}
+        silent = {node_id for node_id, (_, since) in last_heard.items() if now - since >= patience}
+        status = merge_status(snapshot, silent)
+        last_heard = {n: last_heard.get(n, (snapshot.file_report(n), now)) for n in status.awaited | silent}
+        report(status)
+        if not status.awaited:
+            return status
+        if now >= deadline:
+            raise WaitTimedOut(
+                f"only {status.done} of {status.total} copies are merged so far",
+                remedy="the nodes continue; `etcdmeta cluster merge` waits for them again",
+            )
+        time.sleep(_CHECK_SECONDS)
+
+
+def require_mergeable(snapshot: Snapshot) -> int:
+    """Returns the epoch. Raises `Refused` if a merge could do harm."""
+    if snapshot.cluster is None or snapshot.cluster.epoch_start is None:
+        raise Refused(
+            "there is nothing to merge: the cluster was not restored, or by an older version",
+            rule="older versions use shard ids again, so files with the same id may be of different shards",
+        )
+    if not any(node.uses_gate for node in snapshot.nodes()):
+        raise Refused(
+            "cannot merge: no node uses the gate",
+            rule="without the gate, a copy replaces the files of a shard instead of adding to them",
+            remedy="compare the copies with the tools of the database, then run `etcdmeta cluster release`",
+        )
+    return snapshot.cluster.epoch
+
+
+# --- The node's side
+
+
+class ShardMerger:
+    """Does the steps whose target is this node, ``at_once`` at a time, while the cluster is held.
+
+    ``merge`` does one step, and returns why it failed, or "".
+    """
+
+    def __init__(
+        self, files: NodeFiles, inventory: FileInventory, merge: Callable[[MergeStep], Awaitable[str]], at_once: int
+    ) -> None:
+        self._files = files
+        self._inventory = inventory
+        self._merge = merge
+        self._at_once = at_once
+
+    async def run(self) -> None:
+        """Run until cancelled. Raises `StoreClosed`."""
+        files, idle_at = self._files, None
+        while True:
+            snapshot = files.store.latest()
+            report, pause = snapshot.file_report(files.node_id), _CHECK_SECONDS
+            if report is None or not report.merge or not snapshot.is_held:
+                await files.wait_for_news(snapshot, None)
+                continue
+            # Finding the steps reads all shards, so it is not repeated for each heartbeat of the cluster.
+            state = (snapshot.generation, set(snapshot.tables.liveness))
+            try:
+                if report.merge == MergeState.REQUESTED:
+                    if (await self._inventory.take()).is_reported:
+                        await self._report(report.epoch, {})
+                elif state != idle_at:
+                    if steps := await asyncio.to_thread(self._find_steps, snapshot, report):
+                        await self._do_steps(report.epoch, steps)
+                    else:
+                        idle_at = state
+            except StoreClosed:
+                raise
+            except Exception as error:
+                log.warning("merging will be tried again: %s", error, exc_info=not isinstance(error, EtcdMetaError))
+                pause = RETRY_SECONDS
+            await files.wait_for_news(snapshot, pause)
+
+    def _find_steps(self, snapshot: Snapshot, report: FileReport) -> deque[MergeStep]:
+        ended = report.merged | report.failed
+        steps = (step for step in merge_steps(snapshot) if step.target == report.node_id and step[:2] not in ended)
+        return deque(step for step in steps if is_merging(snapshot, step.source))
+
+    async def _do_steps(self, epoch: int, steps: deque[MergeStep]) -> None:
+        results: dict[MergeStep, str] = {}
+        workers = [asyncio.ensure_future(self._work(epoch, steps, results)) for _ in range(self._at_once)]
+        try:
+            while True:
+                done, running = await asyncio.wait(workers, timeout=REPORT_SECONDS)
+                await self._report(epoch, {step: results.pop(step) for step in list(results)})
+                for worker in done:
+                    worker.result()
+                if not running:
+                    return
+        finally:
+            for worker in workers:
+                worker.cancel()
+            await asyncio.gather(*workers, return_exceptions=True)
+
+    async def _work(self, epoch: int, steps: deque[MergeStep], results: dict[MergeStep, str]) -> None:
+        while steps:
+            step = steps.popleft()
+            while self._is_wanted(epoch, step):
+                with self._files.reserve(step.shard_id) as is_reserved:
+                    if is_reserved:
+                        await self._do_step(epoch, step, results)
+                        break
+                await asyncio.sleep(_CHECK_SECONDS / 10)
+
+    async def _do_step(self, epoch: int, step: MergeStep, results: dict[MergeStep, str]) -> None:
+        task = asyncio.ensure_future(self._merge(step))
+        try:
+            while not task.done() and self._is_wanted(epoch, step):
+                await asyncio.wait([task], timeout=_CHECK_SECONDS)
+            if task.done():
+                results[step] = "the transfer was cancelled" if task.cancelled() else task.result()
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+    def _is_wanted(self, epoch: int, step: MergeStep) -> bool:
+        snapshot = self._files.store.latest()
+        return snapshot.is_held and snapshot.position.epoch == epoch and snapshot.is_live(step.source) is not False
+
+    async def _report(self, epoch: int, results: Mapping[MergeStep, str]) -> None:
+        files = self._files
+
+        def commit() -> None:
+            for command in merge_reports(files.node_id, epoch, results):
+                # A report of 100,000 shards can take longer than the default timeout of a store.
+                files.store.execute(command, fence=files.fence(), timeout=PATIENCE_SECONDS)
+
+        await asyncio.to_thread(commit)
+
+
+def merge_reports(node_id: int, epoch: int, results: Mapping[MergeStep, str]) -> Iterator[ReportMerge]:
+    """The commands that report steps, and at least one. ``results``: why each step has failed, or ""."""
+    steps = list(results)
+    for begin in range(0, len(steps) or 1, MAX_STEPS_IN_COMMAND):
+        part = steps[begin : begin + MAX_STEPS_IN_COMMAND]
+        failed = [step for step in part if results[step]]
+        yield ReportMerge(
+            node_id=node_id,
+            epoch=epoch,
+            merged=tuple((step.shard_id, step.source) for step in part if not results[step]),
+            failed=tuple((step.shard_id, step.source) for step in failed),
+            failure=next((f"shard {step.shard_id} from n{step.source}: {results[step]}" for step in failed), ""),
+        )

@@ -1,0 +1,102 @@
+"""What a database implements for `Copying`. Import these names from `etcdmeta.copies.copying`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from etcdmeta.copies.sharing import ShareJob, ShareResult
+from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.replication.tickets import Ticket
+
+_NO_TICKET = Ticket(0, 0, 0, 0, 0, 0)
+"""For jobs that the tests of a database make. Every gate refuses it."""
+
+
+class CopySource(NamedTuple):
+    """The node to copy from: its id, its address, and the address of its agent, empty if it has none."""
+
+    node_id: int
+    host: str
+    agent: str
+
+
+@dataclass(eq=False)
+class CopyJob:
+    """One attempt to copy a shard to this node. Send ``ticket`` to the source, for `Gate.export`.
+
+    ``attempt`` is 0 in a merge after a restore. Then this node may be serving the shard.
+    """
+
+    shard: Shard
+    group: ShardGroup
+    source: CopySource
+    attempt: int
+    _report: Callable[[int | None, int | None], Awaitable[None]]
+    ticket: Ticket = _NO_TICKET
+
+    def __repr__(self) -> str:
+        return f"<CopyJob shard {self.shard.id} from node {self.source.node_id}, attempt {self.attempt}>"
+
+    async def report(self, done: int | None, total: int | None) -> None:
+        """Report how many bytes are copied, and how many there are in total. None if unknown.
+
+        This can be called as often as you like: the progress is written at most every 5 s. Call it often, because
+        it also pauses while writes are waiting at the gate. Raises `CopyCancelled` if the copy was cancelled.
+        """
+        await self._report(done, total)
+
+
+class ShardTransfer(ABC):
+    """The code of the database that copies and deletes the files of shards.
+
+    All methods run in one asyncio loop, and several copies run concurrently.
+    """
+
+    @abstractmethod
+    async def copy(self, job: CopyJob) -> None:
+        """Copy all data of the shard. Return when they are safely stored, because then the node serves the shard.
+
+        There may be files left by an earlier attempt, which may have been interrupted at any point.
+
+        With a gate, add the data to what the node has. Never clear the shard: routers already write to it.
+
+        Any exception marks this owner as failed. Raise `SourceFailed` if the source is at fault. The text is stored as
+        the reason, so it must not contain secrets.
+
+        If the copy is cancelled, this method is cancelled, too (`asyncio.CancelledError`).
+        """
+
+    @abstractmethod
+    async def drop(self, shard_id: int) -> None:
+        """Delete all data of the shard, if there is any. After an exception, this is tried again later."""
+
+    @abstractmethod
+    async def shards(self) -> Collection[int]:
+        """The ids of all shards that have files on this node, including incomplete copies."""
+
+    async def salvage(self, shard_id: int) -> None:  # noqa: B027 - it is optional
+        """Remove the damaged parts of a shard, and keep all data that is valid. Afterwards it must take writes.
+
+        This is called after `Gate.report_damage`, while the gate keeps all requests away from the shard. A copy then
+        brings what is missing. After an exception it is called again, and after a crash, too. By default it does
+        nothing, which suits only a database whose `copy` replaces the damaged parts.
+        """
+
+    async def share(self, job: ShareJob) -> ShareResult:
+        """Send the owners of a shard the valid rows that this node has and they lack. Writes continue meanwhile.
+
+        This method is optional, and needs a gate. With it, the node takes part in verification, hands over its files
+        before it deletes them, and notices an older image of its disk. The node may no longer own the shard.
+
+        Check all of the node's rows, also if there is no other owner. Raise an exception if an owner does not answer,
+        or refuses. Its text is shown to operators, so it must not contain secrets.
+        """
+        raise NotImplementedError
+
+    @property
+    def can_share(self) -> bool:
+        """Whether `share` is implemented."""
+        return type(self).share is not ShardTransfer.share

@@ -1,0 +1,150 @@
+"""Keeps a node's `VerificationSchedule` up to date with the metadata."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
+
+from etcdmeta.copies.verification_schedule import VerificationSchedule
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.tables import PolicyChildRow
+from etcdmeta.model.verification_results import find_current_record
+from etcdmeta.records.keys import RecordKind
+from etcdmeta.store.listeners import Publication
+from etcdmeta.store.operations import Clock
+
+_GROUPS_PER_TURN = 200
+"""After so many groups, the other tasks of the loop get their turn."""
+_KINDS_WITH_OBSTACLES = frozenset({RecordKind.CLUSTER, RecordKind.DATABASE, RecordKind.POLICY})
+_RELEVANT_KINDS = _KINDS_WITH_OBSTACLES | {
+    RecordKind.GROUP,
+    RecordKind.NODE,
+    RecordKind.LIVENESS,
+    RecordKind.VERIFICATION,
+}
+
+
+class VerificationNews:
+    """Applies each snapshot in turn, so that a short damage is not missed. Only changed groups are read.
+
+    ``snapshot`` is the one that ``schedule`` reflects. Create it in the loop, and give `on_publication` to the store.
+    """
+
+    snapshot: Snapshot
+    schedule: VerificationSchedule
+
+    def __init__(self, node_id: int, period: int | None, clock: Clock) -> None:
+        self._node_id = node_id
+        self._period = period
+        self._clock = clock
+        self._loop = asyncio.get_running_loop()
+        self._arrived = asyncio.Event()
+        self._publications: deque[Publication] = deque()
+
+    def on_publication(self, publication: Publication) -> None:
+        """Called by the store's thread for each new snapshot (`StoreInternals.tap`)."""
+        if _may_skip_changes(publication) or _find_kinds(publication) & _RELEVANT_KINDS:
+            self._publications.append(publication)
+            with suppress(RuntimeError):  # the loop has just been closed
+                self._loop.call_soon_threadsafe(self._arrived.set)
+
+    def wake(self) -> None:
+        """Ends the current or the next `wait`."""
+        self._arrived.set()
+
+    async def load(self, snapshot: Snapshot) -> None:
+        """Begins with a new schedule, as after a start of the node."""
+        schedule, now = VerificationSchedule(self._node_id, self._period), self._clock.now()
+        record = find_current_record(snapshot, self._node_id)
+        for number, row in enumerate(snapshot.tables.groups.values(), start=1):
+            schedule.load_group(row, record, now)
+            if number % _GROUPS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        schedule.note_starts({self._node_id}, now)
+        self.snapshot, self.schedule = snapshot, schedule
+
+    async def wait(self, seconds: float) -> None:
+        """Waits for news, at most for ``seconds``, and applies all that have arrived."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._arrived.wait()
+        self._arrived.clear()
+        await self.apply()
+
+    async def apply(self) -> None:
+        while self._publications:
+            publication = self._publications.popleft()
+            snapshot = publication.snapshot
+            if snapshot.position.epoch != self.snapshot.position.epoch:
+                await self.load(snapshot)
+            elif snapshot.revision > self.snapshot.revision:
+                await self._apply(publication)
+
+    async def _apply(self, publication: Publication) -> None:
+        old, new, now = self.snapshot, publication.snapshot, self._clock.now()
+        for number, (before, after) in enumerate(_find_changed_groups(old, publication), start=1):
+            self.schedule.update_group(before, after, now)
+            if number % _GROUPS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        started = _find_started_nodes(old, publication) - {self._node_id}
+        returned = _find_returned_nodes(old, publication)
+        if started:
+            self.schedule.note_starts(started, now)
+        if started or returned:
+            self.schedule.note_returns(started | returned)
+        if returned or _may_skip_changes(publication) or _find_kinds(publication) & _KINDS_WITH_OBSTACLES:
+            self.schedule.resume()
+        self.snapshot = new
+
+
+def _may_skip_changes(publication: Publication) -> bool:
+    return publication.joined or not publication.changes
+
+
+def _find_kinds(publication: Publication) -> set[RecordKind]:
+    return {change.ref[0] for change in publication.changes}
+
+
+def _find_changed_groups(
+    old: Snapshot, publication: Publication
+) -> Iterable[tuple[PolicyChildRow | None, PolicyChildRow | None]]:
+    """The rows before and after."""
+    before, after = old.tables.groups, publication.snapshot.tables.groups
+    if before is after:
+        return ()
+    if _may_skip_changes(publication):
+        group_ids = set(after.keys_that_differ(before))
+    else:
+        group_ids = {int(change.ref[1][3]) for change in publication.changes if change.ref[0] is RecordKind.GROUP}
+    return ((before.get(group_id), after.get(group_id)) for group_id in group_ids)
+
+
+def _find_started_nodes(old: Snapshot, publication: Publication) -> set[int]:
+    new = publication.snapshot
+    if _may_skip_changes(publication):
+        changed = new.tables.verifications.keys_that_differ(old.tables.verifications)
+    else:
+        changed = _list_changed_nodes(publication, RecordKind.VERIFICATION)
+    return {node_id for node_id in changed if _count_starts(new, node_id) > _count_starts(old, node_id)}
+
+
+def _count_starts(snapshot: Snapshot, node_id: int) -> int:
+    record = snapshot.verification(node_id)
+    return 0 if record is None else record.starts
+
+
+def _find_returned_nodes(old: Snapshot, publication: Publication) -> set[int]:
+    new = publication.snapshot
+    if _may_skip_changes(publication):
+        changed = new.tables.liveness.keys_that_differ(old.tables.liveness)
+    else:
+        changed = _list_changed_nodes(publication, RecordKind.LIVENESS)
+    return {node_id for node_id in changed if new.is_live(node_id) and not old.is_live(node_id)}
+
+
+def _list_changed_nodes(publication: Publication, kind: RecordKind) -> list[int]:
+    """Every node gets the reports of all others, so one report must not cost a comparison of all nodes' records."""
+    refs = (change.ref for change in publication.changes)
+    return [int(ids[0]) for changed_kind, ids in refs if changed_kind is kind]

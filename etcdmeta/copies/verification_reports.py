@@ -1,0 +1,163 @@
+"""What a verifying node commits, and when. Each commit reaches every cache, so a node that finds nothing makes few."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import random
+
+from etcdmeta.commands.base import Command
+from etcdmeta.commands.verification import ReportFinding, ReportVerified
+from etcdmeta.copies.file_inventory import NodeFiles
+from etcdmeta.copies.verification_news import VerificationNews
+from etcdmeta.copies.verification_schedule import Cause
+from etcdmeta.errors import EtcdMetaError, InvalidInput, NotFound, ReadOnly, Refused, StoreClosed
+from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.durations import HOUR, MINUTE
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.verification_record import MAX_RECORDED_FINDINGS, Finding
+from etcdmeta.model.verification_results import find_current_record, summarise_times
+from etcdmeta.store.operations import Clock
+
+log = logging.getLogger(__name__)
+
+_REPORTS_PER_PERIOD = 24
+_MAX_RETRY_DELAY_SECONDS = 10.0
+
+
+class VerificationReports:
+    """Commits differences at once, lasting problems once, and the times of all shards seldom."""
+
+    def __init__(self, files: NodeFiles, news: VerificationNews, period: int | None, clock: Clock) -> None:
+        self._files = files
+        self._news = news
+        self._clock = clock
+        self._interval = max(MINUTE, min(HOUR, (period or 0) // _REPORTS_PER_PERIOD))
+        self._unreported_since: int | None = None
+        """When the first shard was verified whose time is not reported yet."""
+        self._awaits_batch = False
+        self._solved: set[int] = set()
+        self._not_before = 0
+
+    # --- Findings
+
+    async def report_difference(self, finding: Finding, epoch: int) -> None:
+        rows = pluralize(finding.sent_rows, "row")
+        log.warning("shard %d: node %d lacked %s, which it has now", finding.shard_id, finding.node_id, rows)
+        await self.commit(self._make_command(finding, epoch))
+
+    async def report_problem(self, finding: Finding, epoch: int) -> None:
+        """Does nothing if the problem is known, or if so many are that this one would only push out another."""
+        self._solved.discard(finding.shard_id)
+        problems = self._find_recorded_problems()
+        # The text does not count, because it may differ at each attempt.
+        known = {(each.shard_id, each.node_id, each.withheld_rows) for each in problems}
+        if (finding.shard_id, finding.node_id, finding.withheld_rows) in known:
+            return
+        if len(problems) < MAX_RECORDED_FINDINGS and self._clock.now() >= self._not_before:
+            log.warning("cannot verify shard %d: %s", finding.shard_id, finding.problem)
+            await self._try_or_wait(self._make_command(finding, epoch))
+
+    def _make_command(self, finding: Finding, epoch: int) -> ReportFinding:
+        return ReportFinding(
+            node_id=self._files.node_id,
+            epoch=epoch,
+            shard_id=finding.shard_id,
+            at=finding.time,
+            lacking=finding.node_id,
+            sent_rows=finding.sent_rows,
+            withheld_rows=finding.withheld_rows,
+            problem=finding.problem,
+        )
+
+    def _find_recorded_problems(self) -> list[Finding]:
+        record = find_current_record(self._files.store.latest(), self._files.node_id)
+        return [] if record is None else [finding for finding in record.findings if finding.problem]
+
+    def _find_solved(self) -> set[int]:
+        """A problem is also over if the node no longer owns the shard."""
+        with_problems = {finding.shard_id for finding in self._find_recorded_problems()}
+        return {i for i in with_problems if i in self._solved or i not in self._news.schedule.shards}
+
+    # --- Times
+
+    def note_success(self, shard_id: int) -> None:
+        if self._unreported_since is None and self._news.schedule.shards[shard_id].verified_at is not None:
+            self._unreported_since = self._clock.now()
+        if any(finding.shard_id == shard_id for finding in self._find_recorded_problems()):
+            self._solved.add(shard_id)
+
+    def report_after_batch(self) -> None:
+        """Somebody may be waiting for these times, so they are reported when no shard is due for such a cause."""
+        self._awaits_batch = self._unreported_since is not None
+
+    def is_due(self, next_cause: Cause | None) -> bool:
+        """``next_cause``: that of the shard which is due now. None if the node is idle."""
+        now = self._clock.now()
+        if now < self._not_before:
+            return False
+        has_batch_ended = next_cause not in (Cause.FORCED_CHANGE, Cause.START)
+        if has_batch_ended and (self._awaits_batch or self._find_solved()):
+            return True
+        if self._unreported_since is None:
+            return False
+        if next_cause is not None:
+            return now - self._unreported_since >= self._interval
+        record = find_current_record(self._files.store.latest(), self._files.node_id)
+        return record is None or now - record.reported_at >= self._interval
+
+    async def report_times(self) -> None:
+        """Commits nothing if there is nothing new."""
+        now = self._clock.now()  # before the snapshot, so that an owner that begins to serve later is not covered
+        await self._news.apply()
+        snapshot, solved = self._news.snapshot, self._find_solved()
+        if self._unreported_since is None and not solved:
+            return
+        times = sorted((shard_id, own.verified_at) for shard_id, own in self._news.schedule.shards.items())
+        spans = await asyncio.to_thread(summarise_times, times)
+        command = ReportVerified(
+            node_id=self._files.node_id,
+            epoch=snapshot.position.epoch,
+            revision=snapshot.revision,
+            at=now,
+            spans=tuple((span.first_shard, span.last_shard, span.time) for span in spans),
+            solved=tuple(sorted(solved)),
+        )
+        if await self._try_or_wait(command):
+            self._unreported_since, self._awaits_batch = None, False
+            self._solved.clear()
+
+    # --- Committing
+
+    async def _try_or_wait(self, command: Command) -> bool:
+        """After a failure, no such report is tried for a minute."""
+        is_committed = await self.try_to_commit(command)
+        self._not_before = 0 if is_committed else self._clock.now() + MINUTE
+        return is_committed
+
+    async def try_to_commit(self, command: Command) -> bool:
+        """For reports that a later one makes up for."""
+        return await self._execute(command) is None
+
+    async def commit(self, command: Command) -> None:
+        """Repeats the command until it is committed or refused. An older agent refuses all of them."""
+        for failures in itertools.count(1):
+            error = await self._execute(command)
+            if error is None:
+                return
+            if isinstance(error, Refused | NotFound | InvalidInput) and not isinstance(error, ReadOnly):
+                return
+            await asyncio.sleep(backoff_delay(failures, random.random(), first=0.2, maximum=_MAX_RETRY_DELAY_SECONDS))
+            await self._news.apply()
+
+    async def _execute(self, command: Command) -> EtcdMetaError | None:
+        files = self._files
+        try:
+            await asyncio.to_thread(lambda: files.store.execute(command, fence=files.fence()))
+        except StoreClosed:
+            raise
+        except EtcdMetaError as error:
+            log.info("%s has failed: %s", command.NAME, error.message)
+            return error
+        return None

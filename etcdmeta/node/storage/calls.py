@@ -1,0 +1,177 @@
+"""`StorageCalls`: runs the calls of the author's storage in threads, each in its turn, and explains their errors."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
+
+from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
+from etcdmeta.node.storage.full_disk import ProblemReports
+from etcdmeta.node.storage.hangs import Call, HangWatch, WatchedCall
+from etcdmeta.node.storage.threads import StorageThreads
+from etcdmeta.node.storage.turns import Purpose, Turns
+
+log = logging.getLogger("etcdmeta.node")
+
+T = TypeVar("T")
+
+MAX_THREADS = 32
+MIN_YIELD_SECONDS = 0.002
+_MAX_YIELD_SECONDS = 1.0
+_YIELD_PER_WORK = 2.0
+"""A background call lets writes go first for so many times as long as the previous one has taken."""
+_LOG_INTERVAL_SECONDS = 60.0
+"""How often the same kind of failure is logged, whichever shards it concerns."""
+
+
+class StorageCalls:
+    """Belongs to one event loop. ``on_failure`` is called in a thread, for each error that is the node's own."""
+
+    def __init__(self, reports: ProblemReports | None, on_failure: Callable[[], None]) -> None:
+        self._on_failure = on_failure
+        self._threads = StorageThreads(MAX_THREADS)
+        self._turns = Turns(MAX_THREADS)
+        self._hangs = HangWatch(reports, on_stuck=lambda: self._turns.refuse(self._find_refusal))
+        self._running: set[asyncio.Future[Any]] = set()
+        self._is_closed = False
+        self._last_background_seconds = 0.0
+        self._next_log_times: dict[tuple[str, type], float] = {}
+        """By the method of the storage and the type of its error."""
+
+    def close(self) -> None:
+        """All calls fail from now on, also those that are waiting. Threads that are inside the storage continue."""
+        self._is_closed = True
+        self._turns.refuse(self._find_refusal)
+        for result in self._running:
+            result.cancel()
+        self._threads.close()
+
+    def join(self) -> None:
+        """Blocks until no call of the storage is running. Any thread may call this after `close`."""
+        self._threads.join()
+
+    async def run(self, call: Call, work: Callable[[], T]) -> T:
+        """Raises only `ShardUnavailable` and `PointsRefused`.
+
+        A thread cannot be interrupted, so the shard's turn lasts until the work returns, even if this has raised. Any
+        later call for the shard therefore sees its effect, and the caller need not stay in the gate.
+        """
+        self._require_usable(call.shard_id)
+        await self._turns.take(call.shard_id, call.purpose, self._find_yield_seconds(call))
+        if self._is_closed:
+            raise _stopping()
+        watched = self._start(call, work)
+        await _wait_for(watched)
+        if watched.result.cancelled():
+            raise _stopping()
+        if not watched.result.done():
+            raise _hanging(call)
+        result: T = watched.result.result()
+        return result
+
+    def _find_yield_seconds(self, call: Call) -> float:
+        if call.is_continued:
+            return 0.0
+        return max(MIN_YIELD_SECONDS, min(_YIELD_PER_WORK * self._last_background_seconds, _MAX_YIELD_SECONDS))
+
+    def _require_usable(self, shard_id: int | None) -> None:
+        if (refusal := self._find_refusal(shard_id)) is not None:
+            raise refusal
+
+    def _find_refusal(self, shard_id: int | None) -> ShardUnavailable | None:
+        """Why a call would wait for an unlimited time."""
+        stuck = self._hangs.stuck
+        if self._is_closed:
+            return _stopping()
+        if shard_id in stuck:
+            return _hanging(stuck[shard_id])
+        if len(stuck) >= MAX_THREADS:
+            return _hanging(next(iter(stuck.values())))
+        return None
+
+    def _start(self, call: Call, work: Callable[[], T]) -> WatchedCall:
+        try:
+            result = asyncio.wrap_future(self._threads.submit(partial(self._explain_errors, call, work)))
+        except RuntimeError as error:
+            self._turns.end(call.shard_id)
+            remedy = "check its limits for processes and memory"
+            raise ShardUnavailable("the node cannot start a thread for its storage", remedy=remedy) from error
+        self._running.add(result)
+        watched = self._hangs.watch(call, result)
+        result.add_done_callback(partial(self._on_return, call, time.monotonic()))
+        return watched
+
+    def _on_return(self, call: Call, began: float, result: asyncio.Future[Any]) -> None:
+        self._running.discard(result)
+        if not result.cancelled():
+            result.exception()  # otherwise asyncio would log an error that nobody has waited for
+        if call.purpose is Purpose.BACKGROUND:
+            self._last_background_seconds = time.monotonic() - began
+        self._turns.end(call.shard_id)
+
+    def _explain_errors(self, call: Call, work: Callable[[], T]) -> T:
+        try:
+            return work()
+        except PointsRefused:
+            raise
+        except ShardDamaged as error:  # the gate has logged it
+            message = f"shard {call.shard_id} is damaged: {error.message}"
+            remedy = f"`etcdmeta shard explain {call.shard_id}` shows how it heals"
+            raise ShardDamaged(message, value=call.shard_id, remedy=remedy) from error
+        except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
+            self._on_failure()
+            problem = f"the storage failed in {call}: {_describe(error)}"
+            if self._is_log_due(call.method, error):
+                log.exception("%s", problem, exc_info=not isinstance(error, EtcdMetaError))
+            if isinstance(error, ShardUnavailable):
+                raise
+            raise ShardUnavailable(problem, remedy="the log of its node has the details") from error
+
+    def _is_log_due(self, method: str, error: BaseException) -> bool:
+        """A failing disk must not flood the log."""
+        kind, now = (method, type(error)), time.monotonic()
+        if now < self._next_log_times.get(kind, now):
+            return False
+        self._next_log_times[kind] = now + _LOG_INTERVAL_SECONDS
+        return True
+
+
+async def _wait_for(watched: WatchedCall) -> None:
+    """A cancellation takes effect only when the call has returned or hangs."""
+    return_or_hang = (watched.result, watched.hung)
+    # The call may only be slow, and would be so at each try. Routers, readers and jobs decide how long they wait.
+    awaited = return_or_hang if watched.call.ends_at_hang else (watched.result,)
+    try:
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+    except asyncio.CancelledError:
+        while not any(future.done() for future in return_or_hang):
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait(return_or_hang, return_when=asyncio.FIRST_COMPLETED)
+        raise
+
+
+def _stopping() -> ShardUnavailable:
+    return ShardUnavailable("the node is stopping", remedy="use another owner")
+
+
+def _hanging(call: Call) -> ShardUnavailable:
+    return ShardUnavailable(
+        f"the storage hangs in {call}",
+        value=call.shard_id,
+        remedy="use another owner, and check the node's disk; the node recovers when the call returns",
+    )
+
+
+def _describe(error: BaseException) -> str:
+    """Leaves out foreign texts, which may contain secrets. Clients and all readers of the metadata see the result."""
+    if isinstance(error, EtcdMetaError):
+        return str(error)
+    if isinstance(error, OSError) and isinstance(error.errno, int) and error.errno > 0:
+        return os.strerror(error.errno)
+    return type(error).__name__

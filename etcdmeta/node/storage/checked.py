@@ -1,0 +1,261 @@
+"""`CheckedStorage`: notices when the author's storage has lost or changed rows. Step 1 of "Checked copies"."""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from etcdmeta.errors import EtcdMetaError, ShardDamaged
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.digests import Comparison, RowDigest, digest_scans
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
+from etcdmeta.node.storage.base import ShardStorage
+from etcdmeta.node.storage.full_disk import is_full
+from etcdmeta.replication.gate_file import READ_ERRORS
+from etcdmeta.replication.markers import MarkerFolder
+from etcdmeta.store.cache_file import is_out_of_space
+
+_PAUSE_PER_LISTING = 10
+"""After an error, the shards are not listed again for so many times as long as that took."""
+
+
+class CheckedStorage:
+    """Its methods block, and calls for one shard must not overlap. They raise `ShardDamaged`, and the storage's errors.
+
+    A shard is recorded once it has a row, and before that row is acknowledged. Rows are never removed. So a recorded
+    shard without rows is damaged, and it is never created again until it is dropped or salvaged.
+
+    ``on_damage`` gets the id of a damaged shard and the reason, before the error is raised.
+    """
+
+    def __init__(self, storage: ShardStorage, on_damage: Callable[[int, str], None]) -> None:
+        self.storage = storage
+        self.rescued = MarkerFolder(storage.folder / "gate.salvage")
+        """The valid rows of each shard that is being salvaged. Its files are incomplete until that has ended."""
+        self._on_damage = on_damage
+        self._recorded = MarkerFolder(storage.folder / "gate.stored")
+        self._has_rows: dict[int, bool] = {}
+        """For each shard that this process has opened."""
+        self._uncreated: set[int] = set()
+        """Shards that have never had rows, and that a read could not create because the disk was full."""
+        self._failed: set[int] = set()
+        self._next_listing = 0.0
+
+    def has_failed(self, shard_id: int) -> bool:
+        """Whether this process has found damage in the shard's present files."""
+        return shard_id in self._failed
+
+    def unfinished_rescue(self, shard_id: int) -> Path:
+        """The name of the shard's file in `rescued` until it is complete. A crash may leave it behind."""
+        return self.rescued.file(shard_id).with_suffix(".unfinished")
+
+    def count_opened(self) -> int:
+        return len(self._has_rows)
+
+    def list_ids(self) -> set[int]:
+        return {int(shard_id) for shard_id in self.storage.shards()} | self.rescued.list_ids()
+
+    def find_unopened(self) -> set[int]:
+        """The shards that have files, and that this process has not used yet."""
+        return self.list_ids().difference(self._has_rows.copy())
+
+    def find_vanished(self) -> set[int]:
+        """The recorded shards without files, unless that is known. A drop may be running, so `check` each."""
+        return self._recorded.list_ids() - self.list_ids() - self._failed
+
+    def check(self, shard_id: int) -> None:
+        """Looks whether the shard is still there. Also records a shard that an older release has written."""
+        if self._recorded.has(shard_id):
+            self._has_rows.pop(shard_id, None)
+            self.open(shard_id)
+        elif shard_id not in self._has_rows:
+            self._adopt(shard_id)
+
+    def _adopt(self, shard_id: int) -> None:
+        """Creates nothing, because the shard may have been dropped since it was listed."""
+        try:
+            rows = list(self.storage.scan(shard_id, FIRST_KEY, MAX_TIME, 1))
+        except Exception:  # noqa: BLE001 - a crash may have left it half created, and its first use finds any damage
+            rows = []
+        if rows:
+            self._recorded.add(shard_id)
+
+    def open(self, shard_id: int) -> None:
+        """Creates the shard, unless it has had rows."""
+        if shard_id in self._has_rows:
+            return
+        if self.rescued.has(shard_id):
+            raise self._report(shard_id, "the removal of its damaged parts is not finished")
+        is_recorded = self._recorded.has(shard_id)
+        if is_recorded:
+            self._require_rows(shard_id)
+        else:
+            with self._noticing_damage(shard_id, may_be_missing=True):
+                self.storage.create(shard_id)
+        self._has_rows[shard_id] = is_recorded
+        self._uncreated.discard(shard_id)
+
+    def _open_for_reading(self, shard_id: int) -> bool:
+        """False if the shard is empty and has no files. A node with a full disk must be able to give it away."""
+        if shard_id in self._uncreated:
+            return False
+        try:
+            self.open(shard_id)
+        except ShardDamaged:
+            raise
+        except Exception as error:
+            # After another fault, such as a disk that is no longer mounted, missing files prove nothing.
+            lacks_space = is_out_of_space(error) or is_full(self.storage.folder)
+            if not lacks_space or self._recorded.has(shard_id) or shard_id in self.list_ids():
+                raise
+            self._uncreated.add(shard_id)
+            return False
+        return True
+
+    def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
+        """The rows have their checksums."""
+        self.open(shard_id)
+        with self._noticing_damage(shard_id):
+            self.storage.merge(shard_id, rows)
+        if not self._has_rows[shard_id] and any(MIN_TIME <= row.time < MAX_TIME for row in rows):
+            self._record(shard_id)
+
+    def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
+        """Returns only rows that are intact and in order."""
+        if not self._open_for_reading(shard_id):
+            return []
+        rows = self.scan_unchecked(shard_id, after, end, limit)
+        with self._noticing_damage(shard_id):
+            _check_page(shard_id, rows, after, end)
+        if rows and not self._has_rows[shard_id]:
+            with suppress(OSError):  # a read must work on a full disk, and the next one tries again
+                self._record(shard_id)
+        return rows
+
+    def scan_unchecked(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
+        with self._noticing_damage(shard_id, is_reading=True):
+            return [Row(*row) for row in self.storage.scan(shard_id, after, end, limit)]
+
+    def check_not_emptied(self, shard_id: int) -> None:
+        """For a read that has found nothing. Some storages take a file that was emptied for a shard without rows."""
+        if self._has_rows.get(shard_id):
+            self._require_rows(shard_id)
+
+    def _require_rows(self, shard_id: int) -> None:
+        try:
+            has_rows = bool(self.scan_unchecked(shard_id, FIRST_KEY, MAX_TIME, 1))
+        except ShardDamaged:
+            return  # damage at the start of the shard must not keep others from using the rest
+        if not has_rows:
+            self._has_rows.pop(shard_id, None)  # a write must not make it look complete again
+            raise self._report(shard_id, "it had rows, and is empty now")
+
+    def digest(self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool) -> list[RowDigest]:
+        """See `ShardStorage.digests`. ``checks_rows``: the same digests are made from rows that were checked."""
+        self.open(shard_id)
+        if checks_rows:
+            return list(digest_scans(partial(self.scan, shard_id), RowDigest.for_copy, after, counts))
+        digests: list[RowDigest] = []
+        with self._noticing_damage(shard_id, is_reading=True):
+            for digest in self.storage.digests(shard_id, after, counts):
+                if digest.last <= (digests[-1].last if digests else after):
+                    raise _out_of_order(shard_id, digest.last.time)
+                digests.append(digest)
+        return digests
+
+    def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
+        """The indexes of the ranges in which this node may have other rows.
+
+        ``checks_rows``: the digests are those of a verification, of the contents of rows that were checked.
+        """
+        has_files = self._open_for_reading(shard_id)
+        make_digests = partial(self.storage.digests, shard_id)
+        if checks_rows or not has_files:
+            make_digests = partial(digest_scans, partial(self.scan, shard_id), RowDigest.of_contents)
+        theirs, differing, index = comparison.digests, [], 0
+        while index < len(theirs):
+            # After a difference the storage must begin again, because its digests no longer end at the same keys.
+            counts = [digest.rows for digest in theirs[index:]]
+            with (
+                self._noticing_damage(shard_id, is_reading=True),
+                closing(make_digests(comparison.start_of(index), counts)) as ours,
+            ):
+                while index < len(theirs) and next(ours, None) == theirs[index]:
+                    index += 1
+            if index < len(theirs):
+                differing.append(index)
+                index += 1
+        return [*differing, len(theirs)] if comparison.to_end else differing
+
+    def drop(self, shard_id: int) -> None:
+        self.forget(shard_id)
+        self.unfinished_rescue(shard_id).unlink(missing_ok=True)
+        self.storage.drop(shard_id)
+        self.rescued.remove(shard_id)
+
+    def forget(self, shard_id: int) -> None:
+        """Allows the shard to be created again."""
+        self._has_rows.pop(shard_id, None)
+        self._uncreated.discard(shard_id)
+        self._recorded.remove(shard_id)
+        self._failed.discard(shard_id)
+
+    def _record(self, shard_id: int) -> None:
+        self._recorded.add(shard_id)
+        self._has_rows[shard_id] = True
+
+    @contextmanager
+    def _noticing_damage(
+        self, shard_id: int, *, is_reading: bool = False, may_be_missing: bool = False
+    ) -> Iterator[None]:
+        """Reports an error of the block if it means damage, and raises it as `ShardDamaged` then."""
+        try:
+            yield
+        except ShardDamaged as error:
+            self._report(shard_id, error.message)
+            raise
+        except EtcdMetaError:
+            raise
+        except Exception as error:
+            code = error.errno if isinstance(error, OSError) else None
+            if is_reading and code in READ_ERRORS:
+                reason = "its files cannot be read"
+            elif not may_be_missing and code in (None, errno.ENOENT) and self._has_vanished(shard_id):
+                reason = "its files are missing"
+            else:
+                raise
+            raise self._report(shard_id, reason) from error
+
+    def _has_vanished(self, shard_id: int) -> bool:
+        """False if that is unknown. On a full disk each write fails, and must not list all shards."""
+        began = time.monotonic()
+        if began < self._next_listing:
+            return False
+        if shard_id not in self.list_ids():
+            return True
+        self._next_listing = began + _PAUSE_PER_LISTING * (time.monotonic() - began)
+        return False
+
+    def _report(self, shard_id: int, reason: str) -> ShardDamaged:
+        self._failed.add(shard_id)
+        self._on_damage(shard_id, reason)
+        return ShardDamaged(reason, value=shard_id)
+
+
+def _check_page(shard_id: int, rows: Sequence[Row], after: RowKey, end: int) -> None:
+    for row in rows:
+        if not is_intact(row):
+            where = f" at the time {row.time}" if type(row.time) is int else ""
+            raise ShardDamaged(f"a row{where} does not match its checksum", value=shard_id)
+    # The next page begins after the last row of this one, so a wrong order would skip rows.
+    misplaced = find_misplaced(rows, after, end)
+    if misplaced is not None:
+        raise _out_of_order(shard_id, misplaced.time)
+
+
+def _out_of_order(shard_id: int, at: int) -> ShardDamaged:
+    return ShardDamaged(f"scan() returned a row at the time {at} out of order", value=shard_id)

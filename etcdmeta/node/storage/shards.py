@@ -1,0 +1,280 @@
+"""`LocalShards`: what a node does with its storage, in calls that are short enough to let writes pass between them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import time
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+
+from etcdmeta.errors import ShardDamaged, ShardUnavailable
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.digests import Comparison, RowDigest
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, compute_checksum, key_before
+from etcdmeta.node.storage.base import ShardStorage
+from etcdmeta.node.storage.calls import StorageCalls
+from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.full_disk import ProblemReports
+from etcdmeta.node.storage.hangs import Call
+from etcdmeta.node.storage.salvage import Steps, read_valid_page, salvage
+from etcdmeta.node.storage.scan_end import ScanEnd
+from etcdmeta.node.storage.slices import RangeSlices
+from etcdmeta.node.storage.turns import Purpose
+from etcdmeta.store.cache_file import sync_folder
+
+PAGE_ROWS = 2000
+LONG_CALL_SECONDS = 300.0
+"""The extra time for calls that may work on a whole shard at once: a drop, and a step of a salvage."""
+MAX_COMPARISON_SECONDS = 8.0
+"""The asker gets no answer before a comparison has ended, and gives up after 15 s of silence."""
+MIN_LOOK_SECONDS = 10.0
+_SHARDS_PER_SECOND = 1000
+"""With many shards, a listing may take longer, and the search for vanished files pauses for longer."""
+_SLOWEST_BYTES_PER_SECOND = 1_000_000
+"""A merge of large values gets the extra time that they would need at this speed."""
+
+
+class LocalShards:
+    """Belongs to one event loop. Its methods raise only `ShardUnavailable` and `PointsRefused`.
+
+    ``on_damage`` gets the id of each shard that turns out to be damaged, and the reason. ``on_failure`` is called for
+    any other error of the storage. Both run in a thread. ``reports`` learns whether the storage hangs.
+    """
+
+    def __init__(
+        self,
+        storage: ShardStorage,
+        on_damage: Callable[[int, str], None],
+        *,
+        reports: ProblemReports | None = None,
+        on_failure: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._checked = CheckedStorage(storage, on_damage)
+        self._calls = StorageCalls(reports, on_failure)
+        self._newest_times: dict[int, int] = {}
+        """By shard id, the greatest time of a row that this process has stored."""
+        self._stored_at: dict[int, float] = {}
+        self._last_stored_at = -math.inf
+        self._salvages: dict[int, Steps] = {}
+        """Those that run or were interrupted. They have open files, so only a thread of the storage may close them."""
+
+    def close(self) -> None:
+        """All methods fail from now on, also those that are waiting. Calls of the storage that are running continue."""
+        self._calls.close()
+
+    def join(self) -> None:
+        """Blocks until no call of the storage is running. Any thread may call this after `close`."""
+        self._calls.join()
+
+    # --- Storing
+
+    async def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
+        """Gives the rows their checksums. Returns when they are durable."""
+
+        def merge() -> None:
+            checked = [Row(r.time, r.series, r.field, r.version, r.value, compute_checksum(r)) for r in rows]
+            self._store(shard_id, checked)
+
+        if rows:
+            await self._calls.run(_make_merge_call(shard_id, rows, Purpose.WRITE), merge)
+
+    async def merge_copied(self, shard_id: int, rows: Sequence[Row]) -> None:
+        """The rows keep the checksums of their source. One that has none gets none: it may have changed there."""
+        for start in range(0, len(rows), PAGE_ROWS):  # a source in another language may send larger pages
+            page = rows[start : start + PAGE_ROWS]
+            call = _make_merge_call(shard_id, page, Purpose.BACKGROUND)
+            await self._calls.run(call, partial(self._store, shard_id, page))
+
+    def stored_at(self, shard_id: int) -> float:
+        """When this process last stored rows in the shard, by ``time.monotonic()``. Minus infinity if it never did."""
+        return self._stored_at.get(shard_id, -math.inf)
+
+    def _store(self, shard_id: int, rows: Sequence[Row]) -> None:
+        self._checked.merge(shard_id, rows)
+        newest = max(row.time for row in rows)
+        self._newest_times[shard_id] = max(newest, self._find_newest_time(shard_id))
+        self._stored_at[shard_id] = self._last_stored_at = time.monotonic()
+
+    def _find_newest_time(self, shard_id: int) -> int:
+        return self._newest_times.get(shard_id, MIN_TIME)
+
+    # --- Reading
+
+    def pages(
+        self, shard_id: int, start: int, end: int, purpose: Purpose = Purpose.READ
+    ) -> AsyncGenerator[list[Row], None]:
+        """The rows of a time range, in the order of their keys. Writes continue between the pages."""
+        return self._scan(Call("scan", shard_id, purpose), key_before(start), self.make_scan_end(shard_id, end))
+
+    async def pages_between(self, shard_id: int, after: RowKey, last: RowKey | None) -> AsyncGenerator[list[Row], None]:
+        """Like `pages` in the background, for the rows with ``after < key <= last``. None is the end of the shard."""
+        end = self.make_scan_end(shard_id, MAX_TIME if last is None else min(last.time + 1, MAX_TIME))
+        async with aclosing(self._scan(_make_background_scan(shard_id), after, end)) as pages:
+            async for page in pages:
+                if last is None or page[-1].key < last:
+                    yield page
+                    continue
+                if rows := [row for row in page if row.key <= last]:
+                    yield rows
+                return
+
+    async def _scan(self, call: Call, start: RowKey, end: ScanEnd) -> AsyncGenerator[list[Row], None]:
+        def read_page(after: RowKey) -> list[Row]:
+            if after != start:
+                end.narrow()
+            rows = self._checked.scan(end.shard_id, after, end.time, PAGE_ROWS)
+            if not rows and after == start:
+                self._checked.check_not_emptied(end.shard_id)
+            return rows
+
+        after = start
+        while rows := await self._calls.run(call, partial(read_page, after)):
+            after = rows[-1].key
+            yield rows
+
+    async def valid_pages(self, shard_id: int) -> AsyncGenerator[list[Row], None]:
+        """All rows of a shard that can be read and are intact. Damage is reported, and raises no error."""
+        call, end, after = _make_background_scan(shard_id), self.make_scan_end(shard_id), FIRST_KEY
+
+        def read_page(after: RowKey) -> list[Row]:
+            end.narrow()
+            return read_valid_page(self._checked, shard_id, after, PAGE_ROWS)
+
+        while after.time < end.time and (rows := await self._calls.run(call, partial(read_page, after))):
+            after = rows[-1].key
+            yield rows
+        if after == FIRST_KEY:
+            with suppress(ShardDamaged):
+                await self._calls.run(call, partial(self._checked.check_not_emptied, shard_id))
+
+    def make_scan_end(self, shard_id: int, end: int = MAX_TIME) -> ScanEnd:
+        return ScanEnd(self._checked, shard_id, end, partial(self._find_newest_time, shard_id))
+
+    async def narrow(self, end: ScanEnd) -> None:
+        """See `ScanEnd.narrow`."""
+        if end.may_narrow:
+            await self._calls.run(_make_background_scan(end.shard_id), end.narrow)
+
+    # --- Comparing
+
+    async def digest(
+        self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool
+    ) -> list[RowDigest]:
+        """See `CheckedStorage.digest`. Creates the shard if it has never had rows."""
+        digests: list[RowDigest] = []
+        slices = RangeSlices(len(counts))
+        for part in slices:
+            start = digests[-1].last if digests else after
+            digest = partial(self._checked.digest, shard_id, start, counts[part], checks_rows=checks_rows)
+            digests += await self._calls.run(_make_background_scan(shard_id), slices.timed(digest))
+            if sum(each.rows for each in digests) < sum(counts[: part.stop]):  # the end of the shard
+                break
+        return digests
+
+    async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
+        """See `CheckedStorage.find_differences`. Ranges for which no time is left count as different."""
+        deadline = time.monotonic() + MAX_COMPARISON_SECONDS
+        differing: list[int] = []
+        slices = RangeSlices(len(comparison.digests))
+        for part in slices:
+            ranges = Comparison(comparison.start_of(part.start), comparison.digests[part])
+            find = partial(self._checked.find_differences, shard_id, ranges, checks_rows=checks_rows)
+            call = _make_background_scan(shard_id)._replace(is_continued=part.start > 0)
+            differing += [part.start + index for index in await self._calls.run(call, slices.timed(find))]
+            if time.monotonic() >= deadline:
+                differing += range(part.stop, len(comparison.digests))
+                break
+        return [*differing, len(comparison.digests)] if comparison.to_end else differing
+
+    # --- Removing
+
+    async def salvage(self, shard_id: int, *, keeps_unchecked_rows: bool) -> None:
+        """Removes the damaged parts of a shard. The gate must keep all requests away from it."""
+
+        def begin() -> None:
+            self._end_salvage(shard_id)
+            steps = salvage(self._checked, shard_id, PAGE_ROWS, keeps_unchecked_rows=keeps_unchecked_rows)
+            self._salvages[shard_id] = steps
+
+        def continue_salvage() -> bool:
+            has_more = False
+            try:
+                has_more = next(self._salvages[shard_id], True) is None
+            finally:
+                if not has_more:
+                    del self._salvages[shard_id]
+            return has_more
+
+        call = Call("salvage", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS)
+        await self._calls.run(call, begin)
+        while await self._calls.run(call, continue_salvage):
+            pass
+
+    def _end_salvage(self, shard_id: int) -> None:
+        if (steps := self._salvages.pop(shard_id, None)) is not None:
+            with suppress(OSError):  # it only closes and deletes a file that is no longer needed
+                steps.close()
+
+    async def drop(self, shard_id: int) -> None:
+        def drop() -> None:
+            self._end_salvage(shard_id)
+            self._checked.drop(shard_id)
+            self._newest_times.pop(shard_id, None)
+            self._stored_at.pop(shard_id, None)
+
+        await self._calls.run(Call("drop", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS, ends_at_hang=True), drop)
+
+    # --- The files as a whole
+
+    async def list_ids(self) -> list[int]:
+        return sorted(await self._list(self._checked.list_ids))
+
+    async def watch_files(self) -> None:
+        """Looks at each shard once, and then for files that vanish, so that damage shows before a request finds it.
+
+        These calls also show that the storage hangs while nobody uses it. Runs until it is cancelled.
+        """
+        await self._check_all(self._checked.find_unopened)
+        while True:
+            looked_at = time.monotonic()
+            await self._check_all(self._checked.find_vanished)
+            await asyncio.sleep(max(MIN_LOOK_SECONDS, self._estimate_listing_seconds()))
+            if self._last_stored_at < looked_at:
+                with suppress(ShardUnavailable):
+                    await self._calls.run(Call("fsync", None, Purpose.READ), self._touch_folder)
+
+    def _touch_folder(self) -> None:
+        """A listing comes from the memory of the kernel, so it works on a disk that takes no more writes."""
+        with suppress(OSError):  # only a hang matters here
+            os.utime(self._checked.storage.folder)
+            sync_folder(self._checked.storage.folder)
+
+    async def _check_all(self, find: Callable[[], set[int]]) -> None:
+        """Errors are in the log, and damage is reported."""
+        with suppress(ShardUnavailable):
+            for shard_id in sorted(await self._list(find), reverse=True):
+                call = Call("scan", shard_id, Purpose.BACKGROUND, ends_at_hang=True)
+                with suppress(ShardUnavailable):
+                    await self._calls.run(call, partial(self._check, shard_id))
+
+    def _check(self, shard_id: int) -> None:
+        if shard_id not in self._salvages:  # between two steps of a salvage, the files are incomplete
+            self._checked.check(shard_id)
+
+    async def _list(self, find: Callable[[], set[int]]) -> set[int]:
+        return await self._calls.run(Call("shards", None, Purpose.READ, self._estimate_listing_seconds()), find)
+
+    def _estimate_listing_seconds(self) -> float:
+        return self._checked.count_opened() / _SHARDS_PER_SECOND
+
+
+def _make_merge_call(shard_id: int, rows: Sequence[Row], purpose: Purpose) -> Call:
+    size = sum(len(row.series) + len(row.value) for row in rows)
+    return Call("merge", shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND)
+
+
+def _make_background_scan(shard_id: int) -> Call:
+    return Call("scan", shard_id, Purpose.BACKGROUND)

@@ -1,0 +1,146 @@
+"""How requests and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
+
+Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences, or
+`CAN_WAIT_HEADER`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from http import HTTPStatus
+from itertools import pairwise
+from typing import Annotated
+
+from aiohttp import StreamReader, web
+from pydantic import BaseModel, FailFast, Field, TypeAdapter
+
+from etcdmeta import errors
+from etcdmeta.node.digests import Comparison, RowDigest
+from etcdmeta.node.row_json import Int64, encode_json
+from etcdmeta.node.rows import RowKey
+
+WRITE_PATH = "/shard/write"
+READ_PATH = "/shard/read"
+EXPORT_PATH = "/shard/export"
+READ_DIFFERENCES_PATH = "/shard/read-differences"
+EXPORT_DIFFERENCES_PATH = "/shard/export-differences"
+REASON_HEADER = "X-Reason"
+CAN_WAIT_HEADER = "X-Can-Wait"
+"""The sender of a write understands `NodeBusy`, and an answer that begins with reports of progress."""
+PROGRESS_HEADER = "X-Progress"
+_RETRY_AFTER_SECONDS = 1
+MAX_BODY_BYTES = 500_000_000
+
+_LENGTH_BYTES = 8
+END_OF_PAGES = bytes(_LENGTH_BYTES)
+"""An empty page ends a stream, so that a part is never taken for the whole."""
+
+_MAX_DIGESTS = 256
+_MAX_ROWS_PER_DIGEST = 1024
+_RANGES = TypeAdapter(list[int])
+
+
+class _ComparisonBody(BaseModel):
+    after: tuple[Int64, str, str]
+    ranges: Annotated[
+        list[tuple[Int64, str, str, Annotated[int, Field(ge=1, le=_MAX_ROWS_PER_DIGEST)], str]],
+        Field(max_length=_MAX_DIGESTS),
+        FailFast(),
+    ]
+    to_end: bool = False
+
+
+class WriteReport(BaseModel):
+    """One line of the answer to a write that has to wait. The last one has ``is_stored``, or an ``error``."""
+
+    progress: int | None = None
+    is_stored: bool = False
+    reason: str = ""
+    error: str | None = None
+
+    def encode(self) -> bytes:
+        return encode_json(self.model_dump(exclude_defaults=True)) + b"\n"
+
+
+_STATUSES = (
+    (errors.MessageTooLarge, HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
+    (errors.InvalidInput, HTTPStatus.BAD_REQUEST),
+    (errors.NotFound, HTTPStatus.NOT_FOUND),
+)
+
+
+def encode_comparison(comparison: Comparison) -> bytes:
+    ranges = [(*digest.last, digest.rows, digest.sha256) for digest in comparison.digests]
+    return encode_json({"after": comparison.after, "ranges": ranges, "to_end": comparison.to_end})
+
+
+def decode_comparison(body: bytes) -> Comparison:
+    """Raises `InvalidInput`."""
+    invalid = errors.InvalidInput(
+        "invalid comparison",
+        rule=f"it has at most {_MAX_DIGESTS} ranges in the order of their keys, of 1 to {_MAX_ROWS_PER_DIGEST} rows",
+        remedy="see `etcdmeta help wire`",
+    )
+    try:
+        parsed = _ComparisonBody.model_validate_json(body, strict=True)
+    except ValueError:
+        raise invalid from None
+    after = RowKey(*parsed.after)
+    digests = [
+        RowDigest(RowKey(time, series, field), rows, sha256) for time, series, field, rows, sha256 in parsed.ranges
+    ]
+    if not all(left < right for left, right in pairwise([after, *(digest.last for digest in digests)])):
+        raise invalid
+    return Comparison(after, digests, parsed.to_end)
+
+
+def encode_ranges(indexes: Sequence[int]) -> bytes:
+    return encode_json(indexes)
+
+
+def decode_ranges(body: bytes, comparison: Comparison) -> list[int]:
+    """Raises ValueError."""
+    indexes = _RANGES.validate_json(body, strict=True)
+    if not all(0 <= index <= len(comparison.digests) for index in indexes):
+        raise ValueError("there is no such range")
+    return indexes
+
+
+def frame(page: bytes) -> bytes:
+    """A page as it is sent."""
+    return len(page).to_bytes(_LENGTH_BYTES) + page
+
+
+async def receive_page(stream: StreamReader) -> bytes:
+    """The next page without its length; empty at the end. Raises EOFError if the stream is cut off."""
+    length = int.from_bytes(await stream.readexactly(_LENGTH_BYTES))
+    return await stream.readexactly(length)
+
+
+def encode_error(error: errors.EtcdMetaError, status: HTTPStatus | None = None) -> web.Response:
+    """``{"error": "…"}``, as InfluxDB answers. Its clients repeat a write after 5xx, and discard it after 4xx."""
+    cause = error
+    if isinstance(error, errors.NotAcknowledged) and not error.is_retryable:
+        _, cause = error.failures[0]
+    if status is None:
+        status = next((code for kind, code in _STATUSES if isinstance(cause, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
+    headers = {REASON_HEADER: error.reason}
+    if is_busy(error):
+        headers = {REASON_HEADER: errors.NodeBusy.reason, "Retry-After": str(_RETRY_AFTER_SECONDS)}
+    return web.json_response({"error": str(error)}, status=status, headers=headers)
+
+
+def is_busy(error: errors.EtcdMetaError) -> bool:
+    """Whether the answer tells its receiver to pause."""
+    if isinstance(error, errors.NotAcknowledged):
+        return any(isinstance(cause, errors.NodeBusy) for _, cause in error.failures)
+    return isinstance(error, errors.NodeBusy)
+
+
+def decode_error_text(body: bytes) -> str:
+    """The text of `encode_error`, or the beginning of any other answer."""
+    try:
+        return str(json.loads(body)["error"])
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return body[:200].decode(errors="replace")

@@ -1,0 +1,249 @@
+"""`Peers`: sends requests to the owners of shards."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, suppress
+from http import HTTPStatus
+
+from aiohttp import (
+    ClientConnectorCertificateError,
+    ClientConnectorError,
+    ClientError,
+    ClientResponse,
+    ClientSession,
+    ClientTimeout,
+    DummyCookieJar,
+    TCPConnector,
+)
+from aiohttp.http import HttpProcessingError
+
+from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node import row_json
+from etcdmeta.node.digests import Comparison
+from etcdmeta.node.owner import Differences, GuardedShards, Pages
+from etcdmeta.node.rows import Row, find_misplaced, key_before
+from etcdmeta.node.wire import encoding
+from etcdmeta.replication import Destination, remote_error
+
+_SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
+_WHILE_ROUTER_WAITS = ClientTimeout(sock_connect=5)
+_MAX_ERROR_BYTES = 4096
+_UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
+_COMPARING_PATHS = (encoding.READ_DIFFERENCES_PATH, encoding.EXPORT_DIFFERENCES_PATH)
+
+
+OnProgress = Callable[[int], None]
+
+
+class CannotCompare(Exception):
+    """The other node does not know digests. It is of an older release, or in another language."""
+
+
+class Peers:
+    """Reaches other nodes over the wire, and this node directly. Belongs to one event loop.
+
+    Whichever node is asked, the methods raise only what `remote_error` returns. ``certificates``: for mutual TLS.
+    ``can_share``: whether a node has recorded that it takes part in verification.
+    """
+
+    def __init__(
+        self,
+        node_id: int,
+        own: GuardedShards,
+        certificates: ServerCertificates | None,
+        can_share: Callable[[int], bool],
+    ) -> None:
+        self._can_share = can_share
+        self._node_id = node_id
+        self._own = own
+        self._certificates = certificates
+        self._session = ClientSession(connector=TCPConnector(limit=0), timeout=_SILENCE, cookie_jar=DummyCookieJar())
+
+    async def close(self) -> None:
+        await self._session.close()
+
+    async def write(self, to: Destination, rows: Sequence[Row], on_progress: OnProgress | None = None) -> None:
+        """Returns when the rows are durable on that owner.
+
+        ``on_progress`` gets the owner's `WriteQueue.progress` while the write waits or is refused. With it, the write
+        has no timeout: the caller must cancel it.
+        """
+        if to.node_id == self._node_id:
+            with _as_remote_errors():
+                await self._write_own(to, rows, on_progress or _ignore_progress)
+            return
+        body = row_json.encode_rows(rows)
+        async with self._request("POST", to, encoding.WRITE_PATH, body=body, on_progress=on_progress) as response:
+            if response.status == HTTPStatus.ACCEPTED:
+                await _await_result(to, response, on_progress or _ignore_progress)
+
+    async def _write_own(self, to: Destination, rows: Sequence[Row], on_progress: OnProgress) -> None:
+        writes = self._own.writes
+        if (refusal := writes.find_refusal()) is not None:
+            on_progress(writes.progress)
+            raise refusal
+        # The rows count for no bytes here, because the request that has brought them holds them anyway.
+        async with aclosing(writes.store(to.ticket, rows, size=0)) as reports:
+            async for progress in reports:
+                if progress is not None:
+                    on_progress(progress)
+
+    def read(self, owner: Destination, start: int, end: int) -> Pages:
+        if owner.node_id == self._node_id:
+            return self._read_own(owner, start, end)
+        return self._read_remote(owner, start, end)
+
+    def export(self, source: Destination) -> Pages:
+        """All rows of a shard, for a copy. A copy needs no order, so that is not checked."""
+        return self._download(source, encoding.EXPORT_PATH, MIN_TIME, MAX_TIME)
+
+    def read_differences(self, owner: Destination, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
+        """Asks another node where it differs. Entering also raises `CannotCompare`."""
+        return self._compare(owner, encoding.READ_DIFFERENCES_PATH, comparison)
+
+    def export_differences(
+        self, source: Destination, comparison: Comparison
+    ) -> AbstractAsyncContextManager[Differences]:
+        """`read_differences` for a copy."""
+        return self._compare(source, encoding.EXPORT_DIFFERENCES_PATH, comparison)
+
+    @asynccontextmanager
+    async def _compare(self, owner: Destination, path: str, comparison: Comparison) -> AsyncIterator[Differences]:
+        async with self._request("POST", owner, path, body=encoding.encode_comparison(comparison)) as response:
+            try:
+                ranges = encoding.decode_ranges(await encoding.receive_page(response.content), comparison)
+            except ValueError:
+                raise ShardUnavailable(f"{owner.host} sent invalid ranges") from None
+            async with aclosing(_receive_rows(owner, response, row_json.decode_checked_rows)) as pages:
+                yield Differences(ranges, pages)
+
+    async def _read_own(self, owner: Destination, start: int, end: int) -> Pages:
+        with _as_remote_errors():
+            async with aclosing(self._own.read(owner.ticket, start, end)) as pages:
+                async for page in pages:
+                    # A read on the wire has no checksums, and a row must look the same whichever owner has answered.
+                    yield [Row(*row[:-1]) for row in page]
+
+    async def _read_remote(self, owner: Destination, start: int, end: int) -> Pages:
+        after = key_before(start)
+        async with aclosing(self._download(owner, encoding.READ_PATH, start, end)) as pages:
+            async for page in pages:
+                if find_misplaced(page, after, end) is not None:
+                    raise ShardUnavailable(f"{owner.host} sent rows that are out of order, or outside of the range")
+                after = page[-1].key
+                yield page
+
+    async def _download(self, owner: Destination, path: str, start: int, end: int) -> Pages:
+        async with (
+            self._request("GET", owner, path, query=f"&start={start}&end={end}") as response,
+            aclosing(_receive_rows(owner, response, row_json.decode_rows)) as pages,
+        ):
+            async for page in pages:
+                yield page
+
+    @asynccontextmanager
+    async def _request(
+        self,
+        method: str,
+        to: Destination,
+        path: str,
+        *,
+        query: str = "",
+        body: bytes | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> AsyncIterator[ClientResponse]:
+        context = None if self._certificates is None else self._certificates.mutual_tls().client
+        url = f"{'http' if context is None else 'https'}://{to.host}{path}?ticket={to.ticket}{query}"
+        headers = {} if body is None else {"Content-Type": "application/json"}
+        good_statuses = {HTTPStatus.OK, HTTPStatus.NO_CONTENT}
+        if path == encoding.WRITE_PATH:
+            headers[encoding.CAN_WAIT_HEADER] = "1"
+            good_statuses.add(HTTPStatus.ACCEPTED)
+        timeout = _SILENCE if on_progress is None else _WHILE_ROUTER_WAITS
+        is_comparison, has_answer = path in _COMPARING_PATHS, False
+        # Older nodes refuse an unknown path in many ways, or hang up. From a newer one that is a fault, and a copy
+        # without digests would lose the checksums of its rows.
+        may_not_know_path = is_comparison and not self._can_share(to.node_id)
+        try:
+            async with self._session.request(
+                method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False, timeout=timeout
+            ) as response:
+                has_answer = True
+                if on_progress is not None:
+                    _report_progress_header(response, on_progress)
+                if response.status not in good_statuses:
+                    text = encoding.decode_error_text(await response.content.read(_MAX_ERROR_BYTES))
+                    reason = response.headers.get(encoding.REASON_HEADER, "")
+                    is_refusal_of_gate = response.status == HTTPStatus.SERVICE_UNAVAILABLE and bool(reason)
+                    is_unknown_path = is_comparison and response.status in _UNKNOWN_PATH
+                    if is_unknown_path or (may_not_know_path and not is_refusal_of_gate):
+                        raise CannotCompare
+                    raise remote_error(reason, text or f"{to.host} answered {response.status} {reason}")
+                yield response
+        except (ClientError, OSError, EOFError) as error:
+            was_turned_away = not has_answer and not isinstance(error, ClientConnectorError | TimeoutError)
+            if may_not_know_path and was_turned_away:
+                raise CannotCompare from error
+            raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
+
+
+def _ignore_progress(_: int) -> None:
+    pass
+
+
+def _report_progress_header(response: ClientResponse, on_progress: OnProgress) -> None:
+    with suppress(KeyError, ValueError):
+        on_progress(int(response.headers[encoding.PROGRESS_HEADER]))
+
+
+async def _await_result(owner: Destination, response: ClientResponse, on_progress: OnProgress) -> None:
+    """Returns only if the owner says that the rows are stored. Raises EOFError if the answer ends before its result."""
+    while True:
+        try:
+            report = encoding.WriteReport.model_validate_json(await response.content.readline(), strict=True)
+        except (ValueError, HttpProcessingError):  # also the empty line at the end of the answer
+            raise EOFError from None
+        if report.error is not None:
+            raise remote_error(report.reason, report.error or f"{owner.host} answered {report.reason}")
+        if report.is_stored:
+            return
+        if report.progress is not None:
+            on_progress(report.progress)
+
+
+async def _receive_rows(owner: Destination, response: ClientResponse, decode: Callable[[bytes], list[Row]]) -> Pages:
+    while page := await encoding.receive_page(response.content):
+        try:
+            rows = decode(page)
+        except PointsRefused:
+            raise ShardUnavailable(f"{owner.host} sent invalid rows") from None
+        if rows:
+            yield rows
+
+
+@contextmanager
+def _as_remote_errors() -> Iterator[None]:
+    """The router must judge this node like any other. A closed gate, for example, is a reason to mark it."""
+    try:
+        yield
+    except EtcdMetaError as error:
+        raise remote_error(error.reason, str(error)) from error
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ClientConnectorCertificateError):
+        return f"its certificate is not accepted ({getattr(error.certificate_error, 'verify_message', 'invalid')})"
+    if isinstance(error, ssl.SSLError):
+        return "the TLS handshake failed; all nodes need the same authority in --tls-client-ca"
+    if isinstance(error, TimeoutError):
+        return "it is silent"
+    if isinstance(error, EOFError):
+        return "the answer is cut off"
+    if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
+        return os.strerror(error.errno).lower()
+    return type(error).__name__

@@ -1,0 +1,291 @@
+"""`NodeServer`: the node's port, with the endpoints for other nodes and the author's own routes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import ssl
+import struct
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import aclosing, suppress
+from http import HTTPStatus
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from etcdmeta.agent.http.server import ServerLog
+from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeBusy, PermissionDenied, Unavailable
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node import row_json
+from etcdmeta.node.owner import Differences, GuardedShards, Pages
+from etcdmeta.node.rows import Row
+from etcdmeta.node.wire import encoding
+from etcdmeta.node.wire.access import PortAccess
+from etcdmeta.node.wire.busy_answers import BusyAnswers
+from etcdmeta.node.write_queue import LOOK_SECONDS, Reports, WriteQueue
+from etcdmeta.replication import Ticket
+
+log = logging.getLogger("etcdmeta.node")
+
+_MAX_ROUTE_BODY_BYTES = 25_000_000
+"""What ``request.read()`` accepts in the author's routes. InfluxDB has the same limit."""
+_SHUTDOWN_TIMEOUT_SECONDS = 0.5
+_NODE_PATHS = (
+    encoding.WRITE_PATH,
+    encoding.READ_PATH,
+    encoding.EXPORT_PATH,
+    encoding.READ_DIFFERENCES_PATH,
+    encoding.EXPORT_DIFFERENCES_PATH,
+)
+
+
+class NodeServer:
+    """Serves on the event loop on which it is started.
+
+    ``wait_for_shards`` returns the node's shards, or raises `Unavailable` if the node does not serve. With
+    ``certificates`` and ``access``, each client must show a certificate.
+    """
+
+    def __init__(
+        self,
+        wait_for_shards: Callable[[], Awaitable[GuardedShards]],
+        routes: Iterable[web.AbstractRouteDef],
+        certificates: ServerCertificates | None,
+        access: PortAccess | None,
+        busy_answers: BusyAnswers,
+    ) -> None:
+        self._busy_answers = busy_answers
+        self._wait_for_shards = wait_for_shards
+        self._certificates = certificates
+        self._access = access
+        application = web.Application(middlewares=[self._check_request], client_max_size=_MAX_ROUTE_BODY_BYTES)
+        application.router.add_post(encoding.WRITE_PATH, self._write)
+        application.router.add_get(encoding.READ_PATH, self._read, allow_head=False)
+        application.router.add_get(encoding.EXPORT_PATH, self._export, allow_head=False)
+        application.router.add_post(encoding.READ_DIFFERENCES_PATH, self._read_differences)
+        application.router.add_post(encoding.EXPORT_DIFFERENCES_PATH, self._export_differences)
+        application.add_routes(routes)
+        self._runner = web.AppRunner(
+            application,
+            logger=ServerLog(log),
+            access_log=None,
+            auto_decompress=False,  # aiohttp would take a gzip stream that was cut off for the whole
+            shutdown_timeout=_SHUTDOWN_TIMEOUT_SECONDS,
+        )
+
+    async def start(self, host: str, port: int) -> None:
+        """Starts to listen. An empty host means all addresses. Raises `ConfigurationInvalid`."""
+        await self._runner.setup()
+        try:
+            await web.TCPSite(self._runner, host or None, port, ssl_context=self._make_tls_context()).start()
+        except (OSError, UnicodeError) as error:  # the second one for a name such as a..b
+            await self._runner.cleanup()
+            why = _describe_listen_error(error)
+            raise ConfigurationInvalid(
+                f"cannot listen at {host}:{port}: {why}",
+                value=f"{host}:{port}",
+                rule="the node's host is an address of this machine, with a free port",
+                remedy="stop the process that uses the port, or choose another address with --host",
+            ) from error
+
+    async def stop(self) -> None:
+        """Closes the port and all connections."""
+        await self._runner.cleanup()
+
+    def _make_tls_context(self) -> ssl.SSLContext | None:
+        certificates = self._certificates
+        if certificates is None:
+            return None
+
+        def use_current_files(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+            connection.context = certificates.mutual_tls().server
+
+        context = certificates.mutual_tls().server
+        context.sni_callback = use_current_files  # called at each handshake
+        return context
+
+    @web.middleware
+    async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            self._check_access(request)
+        except EtcdMetaError as error:
+            return encoding.encode_error(error, HTTPStatus.FORBIDDEN if isinstance(error, PermissionDenied) else None)
+        try:
+            await self._wait_for_shards()
+            return await handler(request)
+        except EtcdMetaError as error:
+            if _has_begun_answer(request):  # a second answer would become a part of the first one
+                log.warning("the answer to %s is cut off: %s", request.rel_url.raw_path, error.message)
+                _reset_connection(request)
+            if encoding.is_busy(error) and not _is_for_nodes(request):
+                self._busy_answers.count(error)
+            return encoding.encode_error(error)
+        except BaseException:  # also a cancellation, when the node stops
+            if _has_begun_answer(request):
+                _reset_connection(request)
+            raise
+
+    def _check_access(self, request: web.Request) -> None:
+        if self._access is not None:
+            self._access.check(request, is_for_nodes=_is_for_nodes(request))
+
+    async def _write(self, request: web.Request) -> web.StreamResponse:
+        ticket = _get_ticket(request)
+        writes = (await self._wait_for_shards()).writes
+        if encoding.CAN_WAIT_HEADER not in request.headers:
+            await _wait_for_room(request, writes)
+        elif (refusal := writes.find_refusal()) is not None:
+            return _encode_refusal(refusal, writes.progress)
+        body = await _read_body(request)
+        async with aclosing(writes.store(ticket, row_json.decode_rows(body), len(body))) as reports:
+            return await _answer_write(request, reports)
+
+    async def _read(self, request: web.Request) -> web.StreamResponse:
+        shards = await self._wait_for_shards()
+        return await _stream(request, shards.read(_get_ticket(request), *get_time_range(request)))
+
+    async def _export(self, request: web.Request) -> web.StreamResponse:
+        shards = await self._wait_for_shards()
+        return await _stream(request, shards.export(_get_ticket(request), *get_time_range(request)))
+
+    async def _read_differences(self, request: web.Request) -> web.StreamResponse:
+        ticket, comparison = _get_ticket(request), encoding.decode_comparison(await _read_body(request))
+        shards = await self._wait_for_shards()
+        async with shards.read_differences(ticket, comparison) as differences:
+            return await _stream_differences(request, differences)
+
+    async def _export_differences(self, request: web.Request) -> web.StreamResponse:
+        ticket, comparison = _get_ticket(request), encoding.decode_comparison(await _read_body(request))
+        shards = await self._wait_for_shards()
+        async with shards.export_differences(ticket, comparison) as differences:
+            return await _stream_differences(request, differences)
+
+
+def _is_for_nodes(request: web.Request) -> bool:
+    """Decides by the route, because a path can be spelled in several ways."""
+    resource = request.match_info.route.resource
+    return resource is not None and resource.canonical in _NODE_PATHS
+
+
+async def _wait_for_room(request: web.Request, writes: WriteQueue) -> None:
+    """An older router would mark this node for `NodeBusy`. So its request waits, and its body stays unread."""
+    while writes.find_refusal() is not None:
+        _require_sender(request)
+        await asyncio.sleep(LOOK_SECONDS)
+
+
+def _encode_refusal(refusal: NodeBusy, progress: int) -> web.Response:
+    response = encoding.encode_error(refusal)
+    response.headers[encoding.PROGRESS_HEADER] = str(progress)
+    return response
+
+
+async def _answer_write(request: web.Request, reports: Reports) -> web.StreamResponse:
+    """The answer is an ordinary one, unless there is progress to report to a sender that can wait."""
+    async for progress in reports:
+        _require_sender(request)
+        if progress is not None and encoding.CAN_WAIT_HEADER in request.headers:
+            return await _stream_reports(request, progress, reports)
+    return web.Response(status=HTTPStatus.NO_CONTENT)
+
+
+async def _stream_reports(request: web.Request, first: int, reports: Reports) -> web.StreamResponse:
+    response = web.StreamResponse(status=HTTPStatus.ACCEPTED, headers={"Content-Type": "application/x-ndjson"})
+    with suppress(ConnectionError):
+        await response.prepare(request)
+        await response.write(encoding.WriteReport(progress=first).encode())
+        try:
+            async for progress in reports:
+                _require_sender(request)
+                if progress is not None:
+                    await response.write(encoding.WriteReport(progress=progress).encode())
+            result = encoding.WriteReport(is_stored=True)
+        except EtcdMetaError as error:
+            result = encoding.WriteReport(reason=error.reason, error=str(error))
+        await response.write_eof(result.encode())
+    return response
+
+
+def _require_sender(request: web.Request) -> None:
+    """A sender that has left has acknowledged nothing, so its write need not keep others waiting."""
+    if request.transport is None or request.transport.is_closing():
+        raise Unavailable("the sender has disconnected")
+
+
+async def _read_body(request: web.Request) -> bytes:
+    try:
+        return await request.clone(client_max_size=encoding.MAX_BODY_BYTES).read()
+    except ConnectionError:  # a router that gives up does this, and aiohttp would log a traceback
+        raise Unavailable("the sender has disconnected") from None
+
+
+async def _stream_differences(request: web.Request, differences: Differences) -> web.StreamResponse:
+    ranges = encoding.frame(encoding.encode_ranges(differences.ranges))
+    return await _stream(request, differences.pages, row_json.encode_checked_rows, ranges)
+
+
+async def _stream(
+    request: web.Request,
+    pages: Pages,
+    encode: Callable[[Sequence[Row]], bytes] = row_json.encode_rows,
+    beginning: bytes = b"",
+) -> web.StreamResponse:
+    response = web.StreamResponse()
+    async with aclosing(pages):
+        page = await anext(pages, None)  # before the status, so that a refusal can still be reported
+        # After a later error the stream lacks its end, and the receiver turns to another owner. The storage's errors
+        # are in the log already.
+        with suppress(ConnectionError, EtcdMetaError):
+            await response.prepare(request)
+            if beginning:
+                await response.write(beginning)
+            while page is not None:
+                await response.write(encoding.frame(encode(page)))
+                page = await anext(pages, None)
+            await response.write(encoding.END_OF_PAGES)
+    return response
+
+
+def _describe_listen_error(error: OSError | UnicodeError) -> str:
+    if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
+        return os.strerror(error.errno)
+    return "the name cannot be resolved"
+
+
+def _has_begun_answer(request: web.Request) -> bool:
+    return request.writer.output_size > 0
+
+
+def _reset_connection(request: web.Request) -> None:
+    """In HTTP/1.0, which many proxies speak, a connection that closes normally marks the end of a complete answer."""
+    transport = request.transport
+    if transport is None or transport.is_closing():
+        return
+    close_with_reset = struct.pack("ii", 1, 0)
+    transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, close_with_reset)
+    transport.abort()
+
+
+def _get_ticket(request: web.Request) -> Ticket:
+    return Ticket.parse(request.query.get("ticket", ""))
+
+
+def get_time_range(request: web.Request) -> tuple[int, int]:
+    """The parameters ``start`` and ``end``; by default all times. Raises `InvalidInput`."""
+    return _get_time(request, "start", MIN_TIME), _get_time(request, "end", MAX_TIME)
+
+
+def _get_time(request: web.Request, name: str, default: int) -> int:
+    text = request.query.get(name)
+    try:
+        return max(MIN_TIME, min(int(text or default), MAX_TIME))
+    except ValueError:
+        raise InvalidInput(
+            f"invalid value for {name}: {text!r}",
+            value=text,
+            rule="a time is an integer of nanoseconds since 1970",
+            remedy=f"for example {name}=1767225600000000000; leave it out for all times",
+        ) from None

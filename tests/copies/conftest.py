@@ -1,0 +1,3 @@
+from tests.store.conftest import local, world
+
+__all__ = ["local", "world"]
