@@ -19,6 +19,7 @@ from etcdmeta.report.plan_view import (
     MoveCondition,
     evaluate_moves,
 )
+from etcdmeta.throttle import Throttle
 
 RUNNING_STATES = frozenset({PlanState.RUNNING, PlanState.ABORTING})
 """The states in which a plan has something to do."""
@@ -26,8 +27,6 @@ RUNNING_STATES = frozenset({PlanState.RUNNING, PlanState.ABORTING})
 
 SECONDS_BEFORE_REASONS = 5.0
 """If nothing moves for this long, the reasons are printed."""
-_PAUSE_PER_COUNTING_TIME = 10
-"""The pause after each count of the moves, as a multiple of the time that it took. A plan can have 200,000 moves."""
 _MAX_EXAMINED_MOVES = 1000
 _MAX_REASONS = 3
 _MAX_FAILED_MOVES = 5
@@ -45,7 +44,7 @@ class PlanReporter:
         self._warned: set[str] = set()
         self._printed: dict[str, str] = {}
         self._started_at = self._changed_at = time.monotonic()
-        self._next_count_at = 0.0
+        self._counts = Throttle()  # a plan can have 200,000 moves
 
     @property
     def is_settled(self) -> bool:
@@ -57,9 +56,9 @@ class PlanReporter:
         note = plan.note if plan.state in RUNNING_STATES else ""
         aborting = " is aborting" if plan.state == PlanState.ABORTING else ""  # the note then says why
         self._print_if_new("note", note and f"plan {plan.id}{aborting}: {note}")
-        started = time.monotonic()
-        if started < self._next_count_at and plan.state in RUNNING_STATES:
+        if self._counts.is_resting and plan.state in RUNNING_STATES:
             return
+        started = time.monotonic()
         progress, previous = PlanProgress(snapshot, plan), self._last
         self._first, self._last = self._first or progress, progress
         if previous is not None and progress.states != previous.states:
@@ -71,7 +70,7 @@ class PlanReporter:
         idle = started - self._changed_at >= SECONDS_BEFORE_REASONS
         if idle and not progress.counts[MoveState.COPYING] and plan.state in RUNNING_STATES:
             self._print_if_new("obstacles", self._describe_obstacles(snapshot, progress))
-        self._next_count_at = time.monotonic() + _PAUSE_PER_COUNTING_TIME * (time.monotonic() - started)
+        self._counts.rest_after(time.monotonic() - started)
 
     def _warn_of_obstacles(self, snapshot: Snapshot, progress: PlanProgress) -> bool:
         """Return whether there are any."""

@@ -25,6 +25,7 @@ from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.snapshot import Position, Snapshot
+from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -40,8 +41,6 @@ SETTLE_SECONDS = 60.0
 WALK_EVERY_SECONDS = 3600.0
 """Without a change of the used space, the database's part changes only if other files make up for it."""
 _RELEVANT_PART = 0.01
-_REST_PER_BUSY_SECOND = 20
-"""The pause after a walk through the database's files, unless the planner waits for the next one."""
 
 
 def is_disk_report_on() -> bool:
@@ -203,7 +202,7 @@ class _DatabaseSize:
         self._position: Position | None = None  # at the start of the last walk that has ended
         self._bytes: int | None = None
         self._ended_at = -math.inf
-        self._rest_seconds = 0.0
+        self._walks = Throttle(20, clock=monotonic)
         self._problem = ""
 
     def add_to(self, measured: _Measurement, *, is_awaited: bool) -> _Measurement:
@@ -223,10 +222,12 @@ class _DatabaseSize:
             self._walk.close()
 
     def _is_due(self, usage: DiskUsage) -> bool:
-        rested = self._monotonic() - self._ended_at
-        if self._at_start is None or rested >= max(WALK_EVERY_SECONDS, self._rest_seconds):
+        if self._at_start is None:
             return True
-        return rested >= self._rest_seconds and _has_space_changed(self._at_start.usage, usage)
+        if self._walks.is_resting:
+            return False
+        is_old = self._monotonic() - self._ended_at >= WALK_EVERY_SECONDS
+        return is_old or _has_space_changed(self._at_start.usage, usage)
 
     def _continue(self, walk: FolderWalk) -> None:
         try:
@@ -246,7 +247,7 @@ class _DatabaseSize:
         self._walk = None
         self._bytes, self._position = size, self._at_start.position
         self._ended_at = self._monotonic()
-        self._rest_seconds = walk.busy_seconds * _REST_PER_BUSY_SECOND
+        self._walks.rest_after(walk.busy_seconds)
 
 
 def _has_space_changed(old: DiskUsage, new: DiskUsage) -> bool:

@@ -6,6 +6,8 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 
+from etcdmeta.throttle import Throttle
+
 CountWrites = Callable[[], Mapping[int, int]]
 """See `Gate.count_writes`."""
 
@@ -19,19 +21,18 @@ class Pace:
 
     def __init__(self, count_writes: CountWrites) -> None:
         self._count_writes = count_writes
-        self._working_since = time.monotonic()
+        self._throttle = Throttle(PAUSE_PER_WORK, longest=MAX_PAUSE_SECONDS)
 
     async def yield_to_writes(self) -> None:
         """Returns at once if no write waits. Any event loop may call this."""
-        now = time.monotonic()
-        until = now + min(MAX_PAUSE_SECONDS, PAUSE_PER_WORK * (now - self._working_since))
+        until = time.monotonic() + self._throttle.end_work()
         while self._are_writes_waiting() and (left := until - time.monotonic()) > 0:
             await asyncio.sleep(min(left, _CHECK_SECONDS))
         self.resume()
 
     def resume(self) -> None:
         """Call it after any other pause, which must not count as work."""
-        self._working_since = time.monotonic()
+        self._throttle.begin_work()
 
     def _are_writes_waiting(self) -> bool:
         """A gate cannot see which writes wait. But of two in the same shard, one probably waits for the other."""

@@ -32,6 +32,7 @@ from etcdmeta.page.documents import (
 )
 from etcdmeta.report.cluster_health import Finding, judge_endpoints
 from etcdmeta.report.parse import parse_id
+from etcdmeta.throttle import Throttle
 
 MAX_STREAMS = MAX_CONNECTIONS // 2
 """The other connections remain for monitoring and queries."""
@@ -44,8 +45,6 @@ SEND_TIMEOUT_SECONDS = 30.0
 _STATE_EVENTS = ("summary", "nodes", "copies", "map", "plans")  # a viewer that has the last one has all
 _POLL_SECONDS = 0.2
 _MIN_REST_SECONDS = 0.5  # longer than the above, so that streams see a result before the next reading replaces it
-_MAX_REST_SECONDS = 30.0  # a reading also takes long if the machine was frozen
-_MAX_PLANNING_REST_SECONDS = 600.0
 
 _HEADERS = {
     # With Trusted Types, the browser refuses to parse any string as HTML.
@@ -81,21 +80,16 @@ def page_routes(agent: Agent, authenticator: Authenticator) -> list[web.RouteDef
 class _SharedReading:
     """Reads documents in a thread, and gives the same result to all callers until ``version`` returns another value.
 
-    After each reading it rests ``rest_factor`` times as long as the reading took, whatever changes. This limits what
-    viewers cost the machine of a database node.
+    After each reading it rests as ``throttle`` says, whatever changes. This limits what viewers cost the machine of a
+    database node.
     """
 
     def __init__(
-        self,
-        read: Callable[[], dict[str, Document]],
-        version: Callable[[], object],
-        rest_factor: int,
-        max_rest_seconds: float = _MAX_REST_SECONDS,
+        self, read: Callable[[], dict[str, Document]], version: Callable[[], object], throttle: Throttle
     ) -> None:
         self._read = read
         self._version = version
-        self._rest_factor = rest_factor
-        self._max_rest_seconds = max_rest_seconds
+        self._throttle = throttle
         self._task: asyncio.Task[dict[str, Document] | EtcdMetaError] | None = None
         self._read_version: object = None
         self._rest_until = 0.0
@@ -110,16 +104,19 @@ class _SharedReading:
         return self._task
 
     async def _run(self) -> dict[str, Document] | EtcdMetaError:
-        started = time.monotonic()
+        self._throttle.begin_work()
         try:
             documents = await run_in_daemon_thread(self._read)
         except EtcdMetaError as error:
             self._read_version, self._rest_until = None, time.monotonic() + REFRESH_SECONDS
             return error
-        now = time.monotonic()
-        rest = max(_MIN_REST_SECONDS, (now - started) * self._rest_factor)
-        self._rest_until = now + min(rest, self._max_rest_seconds)
+        self._rest_until = time.monotonic() + self._throttle.end_work()
         return documents
+
+
+def _make_throttle(rest_per_work: float, longest: float = 30.0) -> Throttle:
+    """The rest has a limit, because a reading also takes long if the machine was frozen."""
+    return Throttle(rest_per_work, shortest=_MIN_REST_SECONDS, longest=longest)
 
 
 class _Api:
@@ -132,18 +129,19 @@ class _Api:
         self._state = _SharedReading(
             lambda: read_state(agent.store, self._flags(), self._etcd_findings),
             lambda: (self._state_version(), self._etcd_findings),
-            rest_factor=4,
+            _make_throttle(4),
         )
-        self._map = _SharedReading(lambda: read_map(agent.store), self._state_version, rest_factor=4)
+        self._map = _SharedReading(lambda: read_map(agent.store), self._state_version, _make_throttle(4))
         # The history and each explanation read the whole ledger from etcd.
-        self._history = _SharedReading(lambda: read_history(agent.store), self._history_version, rest_factor=19)
-        self._members = _SharedReading(self._read_members, lambda: time.monotonic() // MEMBERS_SECONDS, rest_factor=1)
+        self._history = _SharedReading(lambda: read_history(agent.store), self._history_version, _make_throttle(19))
+        self._members = _SharedReading(
+            self._read_members, lambda: time.monotonic() // MEMBERS_SECONDS, _make_throttle(1)
+        )
         # This plans a rebalance while a disk is above the high watermark.
         self._disks = _SharedReading(
             lambda: read_disks(agent.store, self._flags()),
             self._state_version,
-            rest_factor=19,
-            max_rest_seconds=_MAX_PLANNING_REST_SECONDS,
+            _make_throttle(19, longest=600.0),
         )
         self._explaining = asyncio.Lock()
         self._streams = 0

@@ -44,6 +44,7 @@ from etcdmeta.services.scheduler import PlanScheduler, RetryPolicy, ScheduledSte
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.operations import Clock
+from etcdmeta.throttle import Throttle
 
 log = logging.getLogger(__name__)
 
@@ -56,8 +57,6 @@ In addition, nodes and policies are compared. A transaction that is too large is
 """
 _FENCE_CHECK_INTERVAL_SECONDS = 1.0
 """How often the applier checks that it is still the leader, even if nothing changes. This needs no request to etcd."""
-_TARGET_CHECK_PAUSE = 10
-"""A search for new targets reads the whole plan. The next one waits this many times as long as the last one took."""
 _ERRORS_OF_ONE_STEP = (Refused, NotFound, InvalidInput, ConflictPersists)
 """If a transaction fails with one of these, a single step may be the cause. Then each step is committed separately."""
 _APPLIED_STATES = frozenset({PlanState.RUNNING, PlanState.ABORTING})
@@ -98,6 +97,7 @@ class PlanApplier:
         self._notes: dict[int, str] = {}
         self._down: frozenset[int] = frozenset()
         self._lost: frozenset[int] = frozenset()
+        self._target_checks = Throttle(clock=self._monotonic)  # each one reads the whole plan
         self._next_target_check = 0.0
         self._in_flight = 0
         self.steps = 0
@@ -267,9 +267,9 @@ class PlanApplier:
             scheduler.must_check_targets = False
             return
         scheduler.plan_changed(snapshot, plan, now)
-        began = self._monotonic()
+        self._target_checks.begin_work()
         chosen = choose_new_targets(snapshot, plan.id, self._lost)
-        self._next_target_check = began + _TARGET_CHECK_PAUSE * (self._monotonic() - began)
+        self._next_target_check = self._monotonic() + self._target_checks.end_work()
         clock, moves = self._clock.now(), scheduler.moves
         targets = [pair for pair in chosen.items() if not may_still_succeed(snapshot, moves[pair[0]], clock)]
         scheduler.must_check_targets = bool(targets)

@@ -19,6 +19,7 @@ from etcdmeta.cache.changes import Change
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind, RecordRef
 from etcdmeta.store.cache_file import CachedSnapshot, WrittenFile, save_changes, save_snapshot
+from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.cache")
 
@@ -28,10 +29,7 @@ SMALL_FILE_BYTES = 256 << 10
 """A file up to this size is always written as a whole. Then it is all that a recovery or an older release needs."""
 MAX_CHANGED_RECORDS = 10_000
 """After more changes than that, the next save writes the whole file."""
-_MIN_PAUSE_SECONDS = 0.1
 _MAX_PAUSE_SECONDS = 1.0
-_PAUSE_PER_CPU_SECOND = 20
-"""While groups are created without a break, saving them takes about a twentieth of a core."""
 _RETRY_SECONDS = 5.0
 _URGENT_KINDS = frozenset({RecordKind.GROUP, RecordKind.DATABASE})
 """An import creates its databases last, and its groups are not visible without them."""
@@ -104,6 +102,8 @@ class CacheSaver:
         self._requested.set()
 
     def _run(self) -> None:
+        # While groups are created without a break, saving them takes about a twentieth of a core.
+        saves = Throttle(20, shortest=0.1, longest=_MAX_PAUSE_SECONDS)
         while not self._closed.is_set():
             is_requested = self._requested.wait(max(0.0, self._next_whole_save - time.monotonic()))
             self._requested.clear()
@@ -112,7 +112,7 @@ class CacheSaver:
             began = time.thread_time()
             if is_requested:
                 self._save(whole=False)
-            pause = (time.thread_time() - began) * _PAUSE_PER_CPU_SECOND
+            pause = saves.rest_after(time.thread_time() - began)
             if time.monotonic() >= self._next_whole_save:
                 self._next_whole_save = time.monotonic() + SAVE_INTERVAL_SECONDS
                 self._save(whole=True)
@@ -120,7 +120,7 @@ class CacheSaver:
                 self._requested.set()
                 self._closed.wait(_RETRY_SECONDS)
             else:
-                self._closed.wait(min(_MAX_PAUSE_SECONDS, max(_MIN_PAUSE_SECONDS, pause)))
+                self._closed.wait(pause)
 
     def _save(self, *, whole: bool) -> None:
         """``whole``: also if it would do to write the changes. A failure is logged."""

@@ -11,11 +11,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from etcdmeta.copies.pace import MAX_PAUSE_SECONDS, PAUSE_PER_WORK
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
 from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import Call, HangWatch, WatchedCall
 from etcdmeta.node.storage.threads import StorageThreads
 from etcdmeta.node.storage.turns import Purpose, Turns
+from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -23,9 +25,6 @@ T = TypeVar("T")
 
 MAX_THREADS = 32
 MIN_YIELD_SECONDS = 0.002
-_MAX_YIELD_SECONDS = 1.0
-_YIELD_PER_WORK = 2.0
-"""A background call lets writes go first for so many times as long as the previous one has taken."""
 _LOG_INTERVAL_SECONDS = 60.0
 """How often the same kind of failure is logged, whichever shards it concerns."""
 
@@ -40,7 +39,10 @@ class StorageCalls:
         self._hangs = HangWatch(reports, on_stuck=lambda: self._turns.refuse(self._find_refusal))
         self._running: set[asyncio.Future[Any]] = set()
         self._is_closed = False
-        self._last_background_seconds = 0.0
+        self._background = Throttle(
+            PAUSE_PER_WORK, shortest=MIN_YIELD_SECONDS, longest=max(MIN_YIELD_SECONDS, MAX_PAUSE_SECONDS)
+        )
+        """A background call lets writes go first for as long as the rest after the previous one lasts."""
         self._next_log_times: dict[tuple[str, type], float] = {}
         """By the method of the storage and the type of its error."""
 
@@ -63,7 +65,8 @@ class StorageCalls:
         later call for the shard therefore sees its effect, and the caller need not stay in the gate.
         """
         self._require_usable(call.shard_id)
-        await self._turns.take(call.shard_id, call.purpose, self._find_yield_seconds(call))
+        yield_seconds = 0.0 if call.is_continued else self._background.rest_seconds
+        await self._turns.take(call.shard_id, call.purpose, yield_seconds)
         if self._is_closed:
             raise _stopping()
         watched = self._start(call, work)
@@ -74,11 +77,6 @@ class StorageCalls:
             raise _hanging(call)
         result: T = watched.result.result()
         return result
-
-    def _find_yield_seconds(self, call: Call) -> float:
-        if call.is_continued:
-            return 0.0
-        return max(MIN_YIELD_SECONDS, min(_YIELD_PER_WORK * self._last_background_seconds, _MAX_YIELD_SECONDS))
 
     def _require_usable(self, shard_id: int | None) -> None:
         if (refusal := self._find_refusal(shard_id)) is not None:
@@ -112,7 +110,7 @@ class StorageCalls:
         if not result.cancelled():
             result.exception()  # otherwise asyncio would log an error that nobody has waited for
         if call.purpose is Purpose.BACKGROUND:
-            self._last_background_seconds = time.monotonic() - began
+            self._background.rest_after(time.monotonic() - began)
         self._turns.end(call.shard_id)
 
     def _explain_errors(self, call: Call, work: Callable[[], T]) -> T:

@@ -18,9 +18,7 @@ from etcdmeta.node.storage.full_disk import is_full
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
 from etcdmeta.store.cache_file import is_out_of_space
-
-_PAUSE_PER_LISTING = 10
-"""After an error, the shards are not listed again for so many times as long as that took."""
+from etcdmeta.throttle import Throttle
 
 
 class CheckedStorage:
@@ -43,7 +41,7 @@ class CheckedStorage:
         self._uncreated: set[int] = set()
         """Shards that have never had rows, and that a read could not create because the disk was full."""
         self._failed: set[int] = set()
-        self._next_listing = 0.0
+        self._listings = Throttle()
 
     def has_failed(self, shard_id: int) -> bool:
         """Whether this process has found damage in the shard's present files."""
@@ -232,12 +230,12 @@ class CheckedStorage:
 
     def _has_vanished(self, shard_id: int) -> bool:
         """False if that is unknown. On a full disk each write fails, and must not list all shards."""
-        began = time.monotonic()
-        if began < self._next_listing:
+        if self._listings.is_resting:
             return False
+        began = time.monotonic()
         if shard_id not in self.list_ids():
             return True
-        self._next_listing = began + _PAUSE_PER_LISTING * (time.monotonic() - began)
+        self._listings.rest_after(time.monotonic() - began)
         return False
 
     def _report(self, shard_id: int, reason: str) -> ShardDamaged:
