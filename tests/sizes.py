@@ -1,9 +1,12 @@
-"""The three sizes of a test run, as the option ``--size``. Without that option, pytest runs every test in full.
+"""The three sizes of a test run, as the option ``--size``. Without that option, pytest runs tests of all sizes.
 
-- ``long`` runs the tests that are marked ``long`` or use one of `LONG_FIXTURES`, and Hypothesis with all examples.
-- ``normal`` runs all other tests, and Hypothesis with fewer examples.
+- ``long`` runs the tests that are marked ``long`` or use one of `LONG_FIXTURES`.
+- ``normal`` runs all other tests.
 - ``quick`` is like ``normal``, without the tests that start a process or an agent. Nobody marks them: a test is left
   out if it uses one of `PROCESS_FIXTURES`, or as soon as it tries to start one.
+
+The option ``--soak`` adds the repetitions to any size: the tests that are marked ``soak``, and all examples of
+Hypothesis. `scripts/soak tests` passes it, and CI does not.
 """
 
 import multiprocessing.process
@@ -22,26 +25,24 @@ LONG_FIXTURES = {
 }
 PROCESS_FIXTURES = {"etcd_binaries", "docker"}
 
-PERCENT_OF_EXAMPLES = {"quick": 10, "normal": 20, "long": 100, None: 100}
-"""Hypothesis tries 100 examples by default, so this is also their number for a test that names none."""
-
 _LEFT_OUT = "starts a process or an agent"
 _is_left_out = False
 
 
 def examples(number):
-    """Returns ``max_examples`` for a Hypothesis test that has this number of examples in the long run."""
+    """Returns ``max_examples`` for a Hypothesis test that has this number of examples with ``--soak``."""
     return max(1, number * settings.default.max_examples // 100)
 
 
 def pytest_addoption(parser):
     parser.addoption("--size", choices=("quick", "normal", "long"), help="which tests to run; see tests/sizes.py")
+    parser.addoption("--soak", action="store_true", help="also run the repetitions; see tests/sizes.py")
 
 
 def pytest_configure(config):
     settings.register_profile(
         "etcdmeta",
-        max_examples=PERCENT_OF_EXAMPLES[config.getoption("--size")],
+        max_examples=_percent_of_examples(config),
         derandomize=False,  # otherwise CI=true would override --seed
         # On a busy machine, any example can be slow.
         deadline=None,
@@ -50,22 +51,29 @@ def pytest_configure(config):
     settings.load_profile("etcdmeta")
 
 
-@pytest.hookimpl(trylast=True)  # after Hypothesis has marked its tests
+def _percent_of_examples(config):
+    """Hypothesis tries 100 examples by default, so this is also their number for a test that names none."""
+    if config.getoption("--soak"):
+        return 100
+    return 5 if config.getoption("--size") == "quick" else 20
+
+
 def pytest_collection_modifyitems(config, items):
-    size = config.getoption("--size")
-    if size is not None:
-        config.hook.pytest_deselected(items=[item for item in items if not _belongs_to(size, item)])
-        items[:] = [item for item in items if _belongs_to(size, item)]
+    config.hook.pytest_deselected(items=[item for item in items if not _is_selected(item)])
+    items[:] = filter(_is_selected, items)
 
 
-def _belongs_to(size, item):
+def _is_selected(item):
+    if item.get_closest_marker("soak") and not item.config.getoption("--soak"):
+        return False
+    size = item.config.getoption("--size")
+    if size is None:
+        return True
     if item.get_closest_marker("long") or LONG_FIXTURES.intersection(item.fixturenames):
         return size == "long"
-    if size == "long":
-        return item.get_closest_marker("hypothesis") is not None
     if size == "quick":
         return PROCESS_FIXTURES.isdisjoint(item.fixturenames)
-    return True
+    return size == "normal"
 
 
 # --- The quick run starts no process, and no agent, which would cost as much.

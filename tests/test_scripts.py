@@ -89,12 +89,13 @@ def test_help_runs_no_tests(tmp_path, line):
 def test_soak_draws_new_seeds_until_a_run_fails(tmp_path):
     fails_the_fourth_time = 'echo "$@" >>calls; [ "$(wc -l <calls)" -lt 4 ]'
     result = run_script(tmp_path, "soak", "tests", tests_do=fails_the_fourth_time)
-    calls = [line.split()[-2:] for line in (tmp_path / "calls").read_text().splitlines()]
-    sizes, seeds = zip(*calls, strict=True)
+    calls = [line.split()[-3:] for line in (tmp_path / "calls").read_text().splitlines()]
+    sizes, options, seeds = zip(*calls, strict=True)
     assert sizes == ("--size=normal", "--size=long") * 2
+    assert set(options) == {"--soak"}
     assert len(set(seeds)) == 2
     assert result.returncode == 1
-    assert result.stderr.endswith(f"Repeat it with: scripts/test --long {seeds[-1]}\n")
+    assert result.stderr.endswith(f"Repeat it with: scripts/test --long --soak {seeds[-1]}\n")
 
 
 @pytest.mark.long

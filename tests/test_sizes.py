@@ -35,6 +35,9 @@ def test_pure(rng): record("pure", rng.random())
 @pytest.mark.long
 def test_marked(): record("marked")
 
+@pytest.mark.soak
+def test_repetition(): record("repetition")
+
 def test_campaign(finished_round): record("campaign")
 
 def test_containers(docker): record("containers")
@@ -70,7 +73,7 @@ PROCESSES = {"containers", "process", "shell", "spawn", "handler", "agent"}
 
 def run_pytest(folder, tests, *options):
     (folder / "test_project.py").write_text(tests)
-    plugins = ["-p", "tests.conftest", "-o", f"pythonpath={ROOT}", "-o", "markers=long"]
+    plugins = ["-p", "tests.conftest", "-o", f"pythonpath={ROOT}", "-o", "markers=long\nsoak"]
     command = [sys.executable, "-m", "pytest", "-q", *plugins, *options]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
 
@@ -88,23 +91,24 @@ def run_project(folder, *options):
 
 
 @pytest.mark.parametrize(
-    ("size", "names", "examples"),
+    ("options", "names", "examples"),
     [
-        ("quick", {"pure", "property"}, 5),
-        ("normal", {"pure", "property", *PROCESSES}, 10),
-        ("long", {"marked", "campaign", "property"}, 50),
+        ("--size=quick", {"pure", "property"}, 2),
+        ("--size=normal", {"pure", "property", *PROCESSES}, 10),
+        ("--size=long", {"marked", "campaign"}, 0),
+        ("--size=normal --soak", {"pure", "property", "repetition", *PROCESSES}, 50),
     ],
 )
-def test_each_size_has_its_tests(tmp_path, size, names, examples):
-    values = run_project(tmp_path, f"--size={size}")
+def test_each_size_has_its_tests(tmp_path, options, names, examples):
+    values = run_project(tmp_path, *options.split())
     assert values.keys() == names
-    assert len(values["property"]) == examples
+    assert len(values.get("property", ())) == examples
 
 
-def test_without_a_size_all_tests_run_with_fixed_seeds(tmp_path):
+def test_without_a_size_all_sizes_run_with_fixed_seeds(tmp_path):
     first, second, other = run_project(tmp_path), run_project(tmp_path), run_project(tmp_path, "--seed=2")
     assert first.keys() == {"pure", "property", "marked", "campaign", *PROCESSES}
-    assert len(first["property"]) == 50
+    assert len(first["property"]) == 10
     assert first == second
     assert first["pure"] != other["pure"]
     assert first["property"] != other["property"]

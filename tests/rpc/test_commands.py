@@ -55,7 +55,6 @@ def test_all_commands_are_registered() -> None:
     assert all(name == kind.NAME for name, kind in COMMANDS.items())
 
 
-@pytest.mark.hypothesis
 @BY_NAME
 def test_commands_survive_encoding(kind: type[Command]) -> None:
     @settings(max_examples=examples(40), deadline=None, suppress_health_check=list(HealthCheck))
@@ -256,7 +255,6 @@ def set_value(into: struct_pb2.Value, value: Any) -> None:
                 set_value(into.struct_value.fields[key], part)
 
 
-@pytest.mark.hypothesis
 @BY_NAME
 def test_any_field_values_are_accepted_or_refused(kind: type[Command]) -> None:
     names = st.sampled_from([*kind.model_fields, *kind.model_fields, *kind.model_fields, "self", "plan", ""])
