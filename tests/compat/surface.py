@@ -188,7 +188,7 @@ def describe_http(endpoints, cluster, paths):
 
 
 def _request(address, method, path):
-    """None if it is not served. Otherwise the keys of a JSON answer; of an envelope, those of its summary."""
+    """None if it is not served. Otherwise the keys of a JSON answer, of a list's items, or of an envelope's summary."""
     with closing(http.client.HTTPConnection(address, timeout=60)) as connection:
         connection.request(method, path)
         response = connection.getresponse()
@@ -198,6 +198,8 @@ def _request(address, method, path):
         if response.headers.get_content_type() != "application/json" or response.status == 204:
             return []
         document = json.load(response)
+    if isinstance(document, list):
+        return sorted({f"[].{key}" for item in document for key in item})
     return sorted(f"summary.{key}" for key in document["summary"]) if "items" in document else sorted(document)
 
 
@@ -246,7 +248,7 @@ def _exists(path):
     return not inspect.ismodule(value) or hasattr(value, "__file__")
 
 
-def record(release):
+def record(release, file):
     manual = "\n".join(page.read_text() for page in [SOURCE / "README.md", *sorted(SOURCE.glob("etcdmeta/docs/*.md"))])
     paths = {path.replace("ID", "1") for path in re.findall(r"`(?:GET |POST )?(/[\w/]*)[`?]", manual)}
     with Cluster(1, unsafe_no_fsync=True) as etcd:
@@ -255,8 +257,8 @@ def record(release):
     lines |= {f"python {path}": text for path, text in describe_python(manual, filter(_exists, ALSO_OFFERED))}
     head = f"# What etcdmeta {etcdmeta.__version__} (commit {release}) offers. Written by scripts/record-release.\n"
     text = "".join(f"{name}: {words}\n" if words else f"{name}\n" for name, words in sorted(lines.items()))
-    (SURFACES / f"{release}.txt").write_text(head + text)
+    file.write_text(head + text)
 
 
 if __name__ == "__main__":
-    record(sys.argv[1])
+    record(sys.argv[1], Path(sys.argv[2]))
