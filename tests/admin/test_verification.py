@@ -2,21 +2,20 @@
 
 import itertools
 import threading
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
 from etcdmeta.admin.verification import verify_shards
 from etcdmeta.report.verification import Difference
-from tests.node.nodes import TIMEOUT, Site, make_points
+from tests.rigs.nodes import TIMEOUT, NodeRig, make_points
 
 pytestmark = pytest.mark.long
 
 
 @pytest.fixture
-def site(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.node.nodes.PAGE_ROWS", 250)
-    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+def site(etcd_cluster, etcd_prefix, tmp_path):
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, page_rows=250) as site:
         yield site
 
 

@@ -16,7 +16,8 @@ from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node import DatabaseNode
 from tests.agent.disks import BLOCK, SIZE, Disk
-from tests.node.nodes import MemoryStorage, Site
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.nodes import NodeRig
 
 TIMEOUT = 60.0
 
@@ -272,8 +273,7 @@ def test_a_database_node_reports_by_default(etcd_cluster, etcd_prefix, disk, mon
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", report)
     monkeypatch.setattr("etcdmeta.agent.agent.FIRST_LOOK_TIMEOUT_SECONDS", TIMEOUT)
     with ExitStack() as stack:
-        site = Site(etcd_cluster.endpoints, etcd_prefix, disk.folder.parent)
-        stack.callback(site.close)
+        site = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, disk.folder.parent))
         config = site.make_node(config={"disk": disk.folder if is_named else None, "weight": 2.5}).config
         node = stack.enter_context(DatabaseNode(config, MemoryStorage(disk.folder), default_services=False))
         site.store.wait_for(lambda snapshot: snapshot.is_live(node.node_id), TIMEOUT)

@@ -1,7 +1,6 @@
 """`shard repair` for the last serving copy, the history of findings, and the log of a node that cannot catch up."""
 
 import logging
-from contextlib import closing
 
 import pytest
 
@@ -14,7 +13,7 @@ from etcdmeta.copies.catching_up import LOG_PAUSE_SECONDS, CatchingUp
 from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.errors import InvalidInput, ShardNotFound, WaitTimedOut
 from etcdmeta.model.catch_up import NoCatchUp
-from tests.node.nodes import HOUR, TIMEOUT, Site, make_points, times
+from tests.rigs.nodes import HOUR, TIMEOUT, NodeRig, make_points, times
 
 
 @pytest.fixture
@@ -102,7 +101,7 @@ def test_a_node_logs_each_reason_not_to_catch_up_once_for_all_shards(store, capl
 
 @pytest.mark.long
 def test_a_repair_merges_what_is_left_of_all_copies(etcd_cluster, etcd_prefix, etcd_cli, tmp_path):
-    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         site.start_nodes(2)
         shard = site.create_shard(replicas=2, points=30)
         last, away = shard.owners

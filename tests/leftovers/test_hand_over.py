@@ -1,8 +1,6 @@
 """A node gives the owners of a shard its points before it deletes its files, and lists what it still has."""
 
-import secrets
 import time
-from contextlib import closing
 
 import pytest
 
@@ -13,7 +11,7 @@ from etcdmeta.copies.leftover_list import REPORTS_IN_A_ROW
 from etcdmeta.copies.sharing import ShareResult
 from etcdmeta.errors import TooStale, UnknownCommand
 from tests.leftovers.disks import fail, hang
-from tests.node import nodes
+from tests.rigs import nodes
 from tests.store.worlds import HOUR, TIMEOUT, wait_until
 
 
@@ -240,9 +238,9 @@ def test_many_moves_cause_few_reports_and_a_drop_is_still_listed(site, monkeypat
 
 
 @pytest.mark.long
-def test_the_only_intact_node_returns_after_a_repair(etcd_cluster, tmp_path):
+def test_the_only_intact_node_returns_after_a_repair(etcd_cluster, etcd_prefix, tmp_path):
     """On whole nodes. While it is away, it is replaced by a copy of an owner that has lost points."""
-    with closing(nodes.Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path)) as site:
+    with nodes.NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         site.start_nodes(3, grace=0, verify_every=None)
         shard = site.create_shard(replicas=2, points=25)
         (intact, emptied), (new,) = shard.owners, shard.others

@@ -5,11 +5,9 @@ import enum
 import errno
 import json
 import logging
-import secrets
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from itertools import islice
 from urllib.request import ProxyHandler, build_opener
 
@@ -19,7 +17,7 @@ from aiohttp import web
 from etcdmeta import errors
 from etcdmeta.node import DataPoint, KeyedPoint, Row, writing
 from etcdmeta.node.rows import FIRST_KEY
-from tests.node.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, Site, make_points, times
+from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
 from tests.store.worlds import wait_until
 
 pytestmark = pytest.mark.xdist_group("node-cluster")
@@ -58,7 +56,7 @@ def make_routes(node):
 
 @pytest.fixture(scope="module")
 def shared_site(etcd_cluster, tmp_path_factory):
-    with closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site:
+    with shared_rig(etcd_cluster, tmp_path_factory) as site:
         # Verification in the background would use up the failures that tests put into the storages.
         site.start_nodes(3, routes=make_routes, grace=0, verify_every=None, config={"metrics_listen": "127.0.0.1:0"})
         yield site

@@ -4,7 +4,6 @@ import errno
 import hashlib
 import itertools
 import json
-import secrets
 from contextlib import closing, suppress
 from unittest.mock import Mock, patch
 
@@ -17,7 +16,8 @@ from etcdmeta.node import Row, RowDigest, sharing
 from etcdmeta.node.rows import FIRST_KEY, compute_checksum
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.salvage import salvage
-from tests.node.nodes import NOW, TIMEOUT, MemoryStorage, Site, make_points, times
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.nodes import NOW, TIMEOUT, make_points, shared_rig, times
 
 pytestmark = pytest.mark.xdist_group("node-differences")
 
@@ -141,7 +141,7 @@ def site(etcd_cluster, tmp_path_factory):
         patch("etcdmeta.node.transfer._RANGES_PER_REQUEST", 8),
         patch.object(sharing, "RANGE_ROWS", RANGE_ROWS),
         patch.object(sharing, "SETTLE_SECONDS", 0),
-        closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site,
+        shared_rig(etcd_cluster, tmp_path_factory) as site,
     ):
         site.start_nodes(2, verify_every=None)
         yield site

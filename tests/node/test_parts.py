@@ -20,7 +20,8 @@ from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.wire import encoding
 from etcdmeta.replication import Gate
 from etcdmeta.replication.tickets import make_destination
-from tests.node.nodes import NOW, TIMEOUT, MemoryStorage
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.nodes import NOW, TIMEOUT
 from tests.sizes import examples
 
 ROW = Row(-5, "cpu,host=ü", "load", 7, '"a"\n')

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -16,13 +16,14 @@ from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.node import DatabaseNode
 from tests.late import late_watch
-from tests.node.nodes import NOW, PAGE_ROWS, TIMEOUT, MemoryStorage, Site, make_points, times
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.nodes import NOW, PAGE_ROWS, TIMEOUT, NodeRig, make_points, times
 from tests.store.worlds import running_threads, wait_until
 
 
 @pytest.fixture
 def site(etcd_cluster, etcd_prefix, tmp_path, caplog):
-    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         yield site
     gc.collect()  # asyncio logs a forgotten task or error only then
     records = [*caplog.get_records("call"), *caplog.get_records("teardown")]
@@ -193,7 +194,7 @@ from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.node import DatabaseNode
 from tests.late import late_watch
-from tests.node.nodes import MemoryStorage
+from tests.rigs.memory_storage import MemoryStorage
 
 folder, host, cluster, *endpoints = sys.argv[1:]
 config = AgentConfig(Path(folder), host, "127.0.0.1:0", endpoints=tuple(endpoints), cluster=cluster)
@@ -206,7 +207,7 @@ with DatabaseNode(config, storage, grace=0):
 
 @pytest.mark.long
 def test_hanging_storage_does_not_keep_the_process_alive(site, pytestconfig):
-    arguments = [site.folder, site.reserve_address(), site.cluster, *site.endpoints]
+    arguments = [site.folder, site.reserve_address(), site.name, *site.endpoints]
     command = [sys.executable, "-c", HANGING_PROGRAM, *arguments]
     subprocess.run(command, cwd=pytestconfig.rootpath, timeout=TIMEOUT, check=True)
 

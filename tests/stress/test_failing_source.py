@@ -1,21 +1,18 @@
 """A copy that fails is recorded as the fault of the node that has caused it."""
 
-import secrets
-from contextlib import closing
-
 import pytest
 
 from etcdmeta import MetaStore, errors
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.moves import allowed_sources
 from etcdmeta.model.plans import Move
-from tests.node.nodes import PAGE_ROWS, Site
+from tests.rigs.nodes import PAGE_ROWS, shared_rig
 from tests.stress.full_disks import no_space
 
 
 @pytest.fixture(scope="module")
 def site(etcd_cluster, tmp_path_factory):
-    with closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site:
+    with shared_rig(etcd_cluster, tmp_path_factory) as site:
         site.start_nodes(2)
         yield site
 

@@ -5,7 +5,7 @@ The tests measure no times. Instead they switch off all that would end the waiti
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 
 import pytest
@@ -15,7 +15,7 @@ from etcdmeta.cache.connection import MemberConnection, WatchMonitor
 from etcdmeta.consensus import channels
 from etcdmeta.embedded import Cluster
 from etcdmeta.testing.stores import serve_agent
-from tests.node.nodes import NOW, TIMEOUT, Site, make_points, times
+from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, times
 
 NEVER = 3600
 PING_OPTIONS = ("grpc.keepalive_time_ms", "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms")
@@ -165,7 +165,7 @@ def test_nodes_read_and_write_and_nobody_is_marked(etcd, role, tmp_path, monkeyp
     open_store = MetaStore.open
     with monkeypatch.context() as patch:
         patch.setattr(MetaStore, "open", lambda _, **options: open_store(etcd.endpoints[1:], **options, **etcd.login))
-        site = etcd.resources.enter_context(closing(Site(etcd.endpoints, etcd.name, tmp_path)))
+        site = etcd.resources.enter_context(NodeRig(etcd.endpoints, etcd.name, tmp_path))
     nodes = site.start_nodes(3, config=etcd.login)
     database = site.create_database(replicas=3)
     fences = [node.fence() for node in nodes]

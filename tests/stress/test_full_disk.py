@@ -21,7 +21,8 @@ from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskWatch
 from etcdmeta.replication import Gate
 from etcdmeta.replication.gate_file import Floor, GateFile
 from tests.damage.cluster import Cluster, wait_until
-from tests.node.nodes import NOW, TIMEOUT, MemoryStorage, Site, make_points, times
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, times
 from tests.stress.full_disks import SimulatedDisk, small_disk
 
 FULL = StorageProblemKind.FULL
@@ -151,7 +152,7 @@ def test_full_node_restarts_gives_its_shards_away_and_deletes_them(
     lacks, etcd_cluster, etcd_prefix, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(full_disk, "LOOK_EVERY_SECONDS", 0.02)
-    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         store, (first,) = site.store, site.start_nodes(1)
         moved, empty, dropped = site.create_shard(1, points=25), site.create_shard(1), site.create_shard(1, points=5)
         (target,) = site.start_nodes(1)

@@ -2,14 +2,14 @@
 
 import itertools
 import threading
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
 from etcdmeta import admin
 from etcdmeta.node import DataPoint
 from etcdmeta.placement import plan_rebalance
-from tests.node.nodes import HOUR, NOW, TIMEOUT, Site
+from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig
 
 SERIES = 12
 
@@ -55,7 +55,7 @@ class Writer:
     ],
 )
 def test_new_nodes_take_writes_after_the_rebalance(databases, options, etcd_cluster, etcd_prefix, tmp_path):
-    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         store = site.store
         site.start_nodes(3)
         writer = Writer(site, [site.create_database(2, group_duration="1h", **options) for _ in range(databases)])

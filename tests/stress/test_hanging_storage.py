@@ -5,7 +5,6 @@ The routers here would wait a minute for a silent owner. So each write that retu
 
 import asyncio
 import logging
-import secrets
 from contextlib import closing, contextmanager
 from unittest.mock import Mock, patch
 
@@ -18,7 +17,8 @@ from etcdmeta.node import Row
 from etcdmeta.node.storage import calls as storage_calls
 from etcdmeta.node.storage import hangs
 from etcdmeta.node.storage.shards import LocalShards
-from tests.node.nodes import TIMEOUT, MemoryStorage, Site, make_points, times
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.nodes import TIMEOUT, make_points, shared_rig, times
 from tests.store.worlds import wait_until
 
 pytestmark = pytest.mark.xdist_group("hanging-storage")
@@ -40,7 +40,7 @@ def site(etcd_cluster, tmp_path_factory):
     with (
         patch("etcdmeta.node.storage.shards.MIN_LOOK_SECONDS", 0.1),
         patch("etcdmeta.copies.catching_up.LOG_PAUSE_SECONDS", 0),
-        closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site,
+        shared_rig(etcd_cluster, tmp_path_factory) as site,
     ):
         site.start_nodes(2, verify_every=None)
         yield site

@@ -1,6 +1,5 @@
 """All nodes are cut off from etcd for longer than their leases, and return one after the other."""
 
-from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
@@ -9,7 +8,7 @@ from etcdmeta.model.durations import SECOND
 from etcdmeta.model.returning import RETURN_TIME, find_returning_nodes
 from etcdmeta.services.base import ClusterService
 from etcdmeta.services.runner import ServiceRunner
-from tests.node.nodes import HOUR, NOW, TIMEOUT, Site, make_points, times
+from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig, make_points, times
 from tests.store.worlds import wait_until
 
 DAY = 24 * HOUR
@@ -63,7 +62,7 @@ class Census(ClusterService):
 
 @pytest.fixture
 def outage(etcd_cluster, etcd_prefix, tmp_path, proxy_factory):
-    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         yield Outage(site, proxy_factory)
 
 

@@ -1,10 +1,8 @@
 """A read turns to another owner when one hangs, and does not multiply the load when all are slow."""
 
 import asyncio
-import secrets
 import threading
 from collections import Counter
-from contextlib import closing
 from itertools import islice
 
 import pytest
@@ -16,7 +14,7 @@ from etcdmeta.node import Row, shard_reader, slow_owners
 from etcdmeta.node.shard_reader import ShardReader
 from etcdmeta.node.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
 from etcdmeta.replication import Destination, Router, ShardRead, Ticket
-from tests.node.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, Site, make_points, times
+from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
 
 pytestmark = pytest.mark.xdist_group("reads-past-a-hang")
 
@@ -45,7 +43,7 @@ def freezer():
 
 @pytest.fixture(scope="module")
 def shared_site(etcd_cluster, tmp_path_factory, freezer):
-    with closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site:
+    with shared_rig(etcd_cluster, tmp_path_factory) as site:
         site.start_nodes(2, routes=freezer.make_routes, verify_every=None)
         yield site
 

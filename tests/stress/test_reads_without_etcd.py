@@ -1,7 +1,6 @@
 """Reads from owners whose leases have lapsed, and reads from the cache while etcd is away."""
 
 import json
-from contextlib import closing
 
 import pytest
 
@@ -9,14 +8,14 @@ from etcdmeta import errors
 from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.reference.front import make_routes
 from etcdmeta.replication import AsyncRouter, Router
-from tests.node.nodes import HOUR, NOW, TIMEOUT, Site, make_points, times
+from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig, make_points, times
 
 HEADER = "X-May-Be-Incomplete"
 
 
 @pytest.fixture
 def site(etcd_cluster, etcd_prefix, tmp_path):
-    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         yield site
 
 

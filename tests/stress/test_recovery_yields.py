@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import logging
-import secrets
 import threading
 from contextlib import ExitStack, closing, suppress
 from unittest.mock import Mock
@@ -31,7 +30,8 @@ from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import make_destination
 from tests.copies.sharing_nodes import Cluster
-from tests.node.nodes import PAGE_ROWS, TIMEOUT, MemoryStorage, Site, make_points, times
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.nodes import PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
 from tests.store.worlds import wait_until
 
 pytestmark = pytest.mark.xdist_group("recovery-yields")
@@ -131,7 +131,7 @@ def test_writes_pass_within_a_slow_comparison(run, monkeypatch):
 
 @pytest.fixture(scope="module")
 def site(etcd_cluster, tmp_path_factory):
-    with closing(Site(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("site"))) as site:
+    with shared_rig(etcd_cluster, tmp_path_factory) as site:
         site.start_nodes(2, verify_every=None)
         yield site
 

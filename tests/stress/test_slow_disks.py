@@ -20,14 +20,14 @@ from etcdmeta.node.wire import encoding
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.reference.front import make_routes
 from etcdmeta.replication import AsyncRouter
-from tests.node.nodes import NOW, TIMEOUT, Site, make_points
+from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points
 
 CAN_WAIT = {encoding.CAN_WAIT_HEADER: "1"}
 
 
 @pytest.fixture
 def site(etcd_cluster, etcd_prefix, tmp_path):
-    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         yield site
 
 

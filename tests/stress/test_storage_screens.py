@@ -2,14 +2,13 @@
 
 import re
 import shlex
-from contextlib import closing
 
 import pytest
 
 from etcdmeta.model.entities import StorageProblemKind
 from tests.cli.conftest import cli, environ, etcd_cli
 from tests.damage.cluster import wait_until
-from tests.node.nodes import TIMEOUT, Site, make_points, times
+from tests.rigs.nodes import TIMEOUT, NodeRig, make_points, times
 from tests.stress.full_disks import SimulatedDisk
 
 __all__ = ["cli", "environ", "etcd_cli"]
@@ -18,7 +17,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def site(etcd_cluster, etcd_prefix, tmp_path):
-    with closing(Site(etcd_cluster.endpoints, etcd_prefix, tmp_path)) as site:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         yield site
 
 

@@ -15,8 +15,8 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.disks import HIGH_WATERMARK, LOW_WATERMARK, DiskLevel, level_of
 from tests.damage.cluster import Cluster, wait_until
-from tests.node.nodes import HOUR, TIMEOUT
 from tests.reference.guide import ask, install_site
+from tests.rigs.nodes import HOUR, TIMEOUT
 from tests.stress.full_disks import small_disk
 
 pytestmark = pytest.mark.long

@@ -1,21 +1,21 @@
-"""Several `DatabaseNode`s in the test's process, with a storage in memory whose calls a test can hold or break."""
+"""The rig of whole nodes: several `DatabaseNode`s in the test's process, on a real etcd."""
 
 import itertools
-import threading
-from collections import Counter
+import secrets
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from http.client import HTTPConnection
 from unittest.mock import patch
 
-from etcdmeta import MetaStore, errors
+from etcdmeta import MetaStore
 from etcdmeta.agent import AgentConfig
 from etcdmeta.embedded.ports import PortLease
-from etcdmeta.node import DatabaseNode, DataPoint, ShardStorage
+from etcdmeta.node import DatabaseNode, DataPoint
 from etcdmeta.replication import AsyncRouter
 from etcdmeta.replication.tickets import make_destination
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.waiting import TIMEOUT
 
-TIMEOUT = 60.0
 HOUR = 3600 * 10**9
 NOW = 1_795_392_000 * 10**9
 PAGE_ROWS = 10
@@ -28,87 +28,6 @@ def make_points(count, first=0, value="1"):
 
 def times(points_or_rows):
     return [item.time for item in points_or_rows]
-
-
-class MemoryStorage(ShardStorage):
-    """``before``: by the name of a method, a function that is called first, with the id of the shard."""
-
-    def __init__(self, folder):
-        super().__init__(folder)
-        self.rows = {}
-        self.before = {}
-        self.overlaps = []
-        self._running = Counter()
-        self._lock = threading.Lock()
-
-    def create(self, shard_id):
-        with self._call("create", shard_id):
-            self.rows.setdefault(shard_id, {})
-
-    def merge(self, shard_id, rows):
-        with self._call("merge", shard_id):
-            shard = self._find(shard_id)
-            for row in rows:
-                shard[row.key] = max(shard.get(row.key, row), row, key=lambda row: (row.version, row.value))
-
-    def scan(self, shard_id, after, end, limit):
-        with self._call("scan", shard_id):
-            return sorted(row for key, row in self._find(shard_id).items() if key > after and key.time < end)[:limit]
-
-    def shards(self):
-        self.before.get("shards", lambda _: None)(None)
-        return list(self.rows)
-
-    def drop(self, shard_id):
-        with self._call("drop", shard_id):
-            self.rows.pop(shard_id, None)
-
-    def times(self, shard_id):
-        return sorted(key.time for key in list(self.rows.get(shard_id, ())))
-
-    def fail(self, method, error, *, after_calls=0, only_shard=None):
-        calls = itertools.count()
-
-        def raise_error(shard_id):
-            if only_shard in (None, shard_id) and next(calls) >= after_calls:
-                raise error
-
-        self.before[method] = raise_error
-
-    @contextmanager
-    def hold(self, method, *, after_calls=0, only_shard=None):
-        """Calls of the method wait until the block ends. Yields an event that is set when the first one waits."""
-        calls, reached, released = itertools.count(), threading.Event(), threading.Event()
-
-        def wait(shard_id):
-            if only_shard in (None, shard_id) and next(calls) >= after_calls:
-                reached.set()
-                released.wait(4 * TIMEOUT)
-
-        self.before[method] = wait
-        try:
-            yield reached
-        finally:
-            del self.before[method]
-            released.set()
-
-    def _find(self, shard_id):
-        if shard_id not in self.rows:
-            raise errors.ShardDamaged(f"shard {shard_id} is missing")
-        return self.rows[shard_id]
-
-    @contextmanager
-    def _call(self, method, shard_id):
-        with self._lock:
-            self._running[shard_id] += 1
-            if self._running[shard_id] > 1:
-                self.overlaps.append((method, shard_id))
-        try:
-            self.before.get(method, lambda _: None)(shard_id)
-            yield
-        finally:
-            with self._lock:
-                self._running[shard_id] -= 1
 
 
 class Node(DatabaseNode):
@@ -129,22 +48,25 @@ class Node(DatabaseNode):
             connection.close()
 
 
-class Site:
-    """A cluster. Its pages are small, and its nodes are so patient that a busy machine causes no mark and no hang."""
+class NodeRig:
+    """A cluster, for use in ``with``. Its nodes are so patient that a busy machine causes no mark and no hang."""
 
-    def __init__(self, endpoints, cluster, folder):
-        self.endpoints, self.cluster, self.folder = tuple(endpoints), cluster, folder
+    def __init__(self, endpoints, name, folder, *, page_rows=PAGE_ROWS):
+        self.endpoints, self.name, self.folder = tuple(endpoints), name, folder
         self.nodes = []
         self._names = itertools.count()
         self._resources = resources = ExitStack()
-        resources.enter_context(patch("etcdmeta.node.storage.shards.PAGE_ROWS", PAGE_ROWS))
+        resources.enter_context(patch("etcdmeta.node.storage.shards.PAGE_ROWS", page_rows))
         resources.enter_context(patch.dict(AsyncRouter.__init__.__kwdefaults__, send_timeout=TIMEOUT))
         resources.enter_context(patch("etcdmeta.node.storage.hangs.HANG_SECONDS", 4 * TIMEOUT))
-        self.store = resources.enter_context(MetaStore.open(endpoints, cluster=cluster, timeout=TIMEOUT))
+        self.store = resources.enter_context(MetaStore.open(endpoints, cluster=name, timeout=TIMEOUT))
         self.store.init_cluster()
         self.background = resources.enter_context(ThreadPoolExecutor(8, "test"))
 
-    def close(self):
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
         self._resources.close()
         assert [node.storage.overlaps for node in self.nodes] == [[]] * len(self.nodes)
 
@@ -156,7 +78,7 @@ class Site:
     def make_node(self, *, config=(), **options):
         """A new node that is not started yet."""
         folder = self.folder / f"node-{next(self._names)}"
-        settings = {"endpoints": self.endpoints, "cluster": self.cluster, "ttl": TIMEOUT, "timeout": TIMEOUT}
+        settings = {"endpoints": self.endpoints, "cluster": self.name, "ttl": TIMEOUT, "timeout": TIMEOUT}
         settings |= {"data_dir": folder / "agent", "host": self.reserve_address(), "listen": "127.0.0.1:0"}
         return self._add(AgentConfig(**settings | dict(config)), MemoryStorage(folder / "shards"), options)
 
@@ -188,15 +110,20 @@ class Site:
         return shard
 
 
+def shared_rig(etcd_cluster, tmp_path_factory):
+    """For a fixture that all tests of a module share, and that therefore cannot use ``etcd_prefix``."""
+    return NodeRig(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("nodes"))
+
+
 class Shard:
     """``owners`` and ``others``: the nodes that did and did not own it when it was created."""
 
-    def __init__(self, site, database, group_id, shard_id):
+    def __init__(self, rig, database, group_id, shard_id):
         self.database, self.id = database, shard_id
-        self._store, self._group_id = site.store, group_id
+        self._store, self._group_id = rig.store, group_id
         owner_ids = self.statuses()
-        self.owners = [node for node in site.nodes if node.node_id in owner_ids]
-        self.others = [node for node in site.nodes if node.node_id not in owner_ids]
+        self.owners = [node for node in rig.nodes if node.node_id in owner_ids]
+        self.others = [node for node in rig.nodes if node.node_id not in owner_ids]
 
     def record(self):
         return self._store.read_consistent().shard(self.id)
