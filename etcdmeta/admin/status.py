@@ -16,6 +16,7 @@ from etcdmeta.report.cluster_health import (
     ClusterHealth,
     collect_health,
     judge_health,
+    name_uncounted,
 )
 from etcdmeta.report.etcd_warnings import DEFAULT_QUOTA_BYTES
 from etcdmeta.report.printed_commands import add_connection_flags
@@ -45,13 +46,18 @@ class HealthReport:
         return replace(self, reasons=reasons, warnings=warnings)
 
 
-def health(store: MetaStore, *, timeout: float = ASK_SECONDS, quota: int = DEFAULT_QUOTA_BYTES) -> HealthReport:
+def health(
+    store: MetaStore, *, timeout: float = ASK_SECONDS, quota: int = DEFAULT_QUOTA_BYTES, lenient: bool = False
+) -> HealthReport:
     """Check etcd, the local cache, the nodes and the shards. An etcd that does not answer is a verdict, not an error.
 
-    ``quota``: etcd's quota in bytes, for members that do not report theirs. Raises `AccessRefused` and `SchemaTooNew`.
+    ``quota``: etcd's quota in bytes, for members that do not report theirs.
+    ``lenient``: troubles of copies, plans, disks and storage are only warnings, as long as every shard is served.
+    Raises `AccessRefused` and `SchemaTooNew`.
     """
     found = collect_health(store, are_agents=uses_agents(store), timeout=timeout, quota=quota)
-    return HealthReport(*judge_health(found), [*found.warnings, *found.unchecked], found)
+    warnings = [*name_uncounted(found, lenient=lenient), *found.warnings, *found.unchecked]
+    return HealthReport(*judge_health(found, lenient=lenient), warnings, found)
 
 
 def shard_status(

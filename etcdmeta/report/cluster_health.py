@@ -267,15 +267,26 @@ class Finding(NamedTuple):
 
     verdict: Health
     reason: str
+    is_tolerable: bool = False
+    """Whether a lenient verdict leaves it out: all nodes run, and every shard is served in spite of it."""
 
 
-def judge_health(found: ClusterHealth) -> tuple[Health, list[str]]:
+def judge_health(found: ClusterHealth, *, lenient: bool = False) -> tuple[Health, list[str]]:
     """Return the verdict and its reasons, the worst first."""
+    findings = [finding for finding in _list_findings(found) if not (lenient and finding.is_tolerable)]
+    return (findings[0].verdict if findings else Health.OK), [finding.reason for finding in findings]
+
+
+def name_uncounted(found: ClusterHealth, *, lenient: bool) -> list[str]:
+    """One phrase for each finding that `judge_health` leaves out."""
+    return [f"not counted: {finding.reason}" for finding in _list_findings(found) if lenient and finding.is_tolerable]
+
+
+def _list_findings(found: ClusterHealth) -> list[Finding]:
     findings = [*judge_endpoints(found), *_judge_cache(found)]
     if found.cache.age <= MAX_CACHE_AGE_SECONDS:  # Older data says nothing about the nodes and shards of now.
         findings += [*judge_nodes(found.nodes), *_judge_shards(found)]
-    findings.sort(key=lambda finding: finding.verdict.severity)
-    return (findings[0].verdict if findings else Health.OK), [finding.reason for finding in findings]
+    return sorted(findings, key=lambda finding: finding.verdict.severity)
 
 
 def _judge_shards(found: ClusterHealth) -> Iterator[Finding]:
@@ -285,7 +296,7 @@ def _judge_shards(found: ClusterHealth) -> Iterator[Finding]:
     if found.hold["held"]:
         yield Finding(Health.DEGRADED, HELD)
     for reason in (*describe_shard_troubles(found.shard_troubles), *found.plan_troubles):
-        yield Finding(Health.DEGRADED, reason)
+        yield Finding(Health.DEGRADED, reason, is_tolerable=True)
 
 
 def judge_endpoints(found: ClusterHealth) -> Iterator[Finding]:
@@ -353,7 +364,7 @@ def judge_nodes(nodes: NodeCounts) -> Iterator[Finding]:
     if databases_down:
         yield Finding(Health.DEGRADED, f"database down: {_node_names(databases_down)}")
     for reason in (*name_storage_problems(nodes.storage_problems), *name_filling_disks(nodes.filling_disks)):
-        yield Finding(Health.DEGRADED, reason)
+        yield Finding(Health.DEGRADED, reason, is_tolerable=True)
     if flapping:
         yield Finding(Health.DEGRADED, f"flapping: {_node_names(flapping)}")
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
-from etcdmeta.model.health import Health
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.advice import (
     AFTER_RESTORE,
@@ -17,7 +16,7 @@ from etcdmeta.report.advice import (
     advise_on_flapping,
     without_repeats,
 )
-from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts
+from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts, judge_health, name_uncounted
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.etcd_alarms import advise_on_alarms
 from etcdmeta.report.hold_notices import advise_on_hold
@@ -115,9 +114,10 @@ def _may_lack_majority(found: ClusterHealth) -> bool:
     return len(found.problems) > 1 and not any(map(_has_own_cause, found.problems.values()))
 
 
-def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str]) -> Listing[EtcdMemberItem]:
+def make_health_listing(found: ClusterHealth, *, lenient: bool) -> Listing[EtcdMemberItem]:
     """The items are the endpoints; the summary has the verdict, the cache and the nodes."""
     cache, nodes = found.cache, found.nodes
+    verdict, reasons = judge_health(found, lenient=lenient)
     return Listing(
         EtcdMemberItem,
         [make_member_item(endpoint, member, found.are_agents) for endpoint, member in found.members.items()],
@@ -165,7 +165,7 @@ def make_health_listing(found: ClusterHealth, verdict: Health, reasons: list[str
             "shardTroubles": dict(found.shard_troubles) or None,
             **found.hold,
         },
-        warnings=[*found.warnings, *found.unchecked],
+        warnings=[*name_uncounted(found, lenient=lenient), *found.warnings, *found.unchecked],
     )
 
 

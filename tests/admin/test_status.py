@@ -11,9 +11,14 @@ from etcdmeta.errors import NotFound, NotInitialised
 def test_a_shard_loses_its_owners(cluster):
     store = cluster.store
     assert admin.health(store, timeout=60).verdict == admin.shard_status(store).summary.verdict == "ok"
-    for node_id in cluster.owners(2):
-        store.fail_owner(2, node_id, "power cut", force=True)
-    assert str(admin.health(store, timeout=60)).startswith("degraded: 1 shard unavailable")
+    first, second = cluster.owners(2)
+    store.fail_owner(2, first, "power cut")
+    assert str(admin.health(store, timeout=60)).startswith("degraded: 1 shard with a failed copy")
+    report = admin.health(store, timeout=60, lenient=True)
+    assert str(report).startswith("ok; warning: not counted: 1 shard with a failed copy")
+    store.fail_owner(2, second, "power cut", force=True)
+    for lenient in (False, True):
+        assert str(admin.health(store, timeout=60, lenient=lenient)).startswith("degraded: 1 shard unavailable")
     view = admin.shard_status(store, admin.ShardFilter(states=["failed"]))
     assert [(status.shard_id, status.health) for status in view.statuses] == [(2, "unavailable")]
     assert "power cut" in json.dumps(admin.explain_shard(store, 2).to_dict())

@@ -49,6 +49,13 @@ def assess(cluster):
     return judge_health(found), advise_on_health(cluster, found)
 
 
+@pytest.mark.parametrize("problem", [None, *StorageProblemKind])
+def test_a_lenient_verdict_does_not_count_disks_and_storage(problem):
+    cluster = report(filling(), problem, 1) if problem else filling()
+    found = ClusterHealth(ONE, CURRENT, count_nodes(cluster.snapshot()))
+    assert (judge_health(found)[0], judge_health(found, lenient=True)[0]) == ("degraded", "ok")
+
+
 # The cluster, and for each step its command or words of its text.
 PHASES = {
     "others have room": (filling, [REBALANCE, DELETE_1]),

@@ -13,7 +13,7 @@ from typing import Any
 import typer
 from typer.exceptions import TyperException
 
-from etcdmeta.cli.commands.health import AnyVersion, Quota
+from etcdmeta.cli.commands.health import AnyVersion, Lenient, Quota
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii
 from etcdmeta.cli.runtime.app import Subcommand, single_command, subcommand
 from etcdmeta.cli.runtime.parse import parse_size
@@ -25,6 +25,7 @@ from etcdmeta.report.cluster_health import (
     ClusterHealth,
     collect_health,
     judge_health,
+    name_uncounted,
 )
 from etcdmeta.report.etcd_warnings import QUOTA_WARNING_FRACTION
 from etcdmeta.report.printed_commands import add_connection_flags
@@ -63,7 +64,7 @@ class _CheckCommand(Subcommand):
     epilog="Prints one line in the format of Nagios plugins, whatever --output says. Exit code: 0 OK, 1 WARNING, "
     "2 CRITICAL, 3 UNKNOWN. `etcdmeta health` shows the details.",
 )
-def check(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = False) -> int:
+def check(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = False, lenient: Lenient = False) -> int:
     """Check etcd, the nodes and the shards, for a monitoring system."""
     try:
         size = parse_size(quota)
@@ -82,22 +83,25 @@ def check(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = 
         message = f"unexpected error: {type(error).__name__}: {error}; run `etcdmeta -vv health` for details"
         _print_status_line(session, status, message)
     else:
-        status, text = describe_health(found)
+        status, text = describe_health(found, lenient=lenient)
         _print_status_line(session, status, text, format_performance_data(found, quota=size))
     return status
 
 
-def describe_health(found: ClusterHealth) -> tuple[int, str]:
+def describe_health(found: ClusterHealth, *, lenient: bool = False) -> tuple[int, str]:
     """Return the exit code and the text: reasons and warnings, or if there are none, the most important facts.
 
-    Warnings turn OK into WARNING.
+    Warnings turn OK into WARNING. The troubles that ``lenient`` does not count are named, and leave it OK.
     """
-    verdict, reasons = judge_health(found)
+    verdict, reasons = judge_health(found, lenient=lenient)
     status = _VERDICT_STATUS.get(verdict, _WARNING)
+    if status == _OK and found.warnings:
+        status = _WARNING
+    reasons += name_uncounted(found, lenient=lenient)
     if found.nodes.filling_disks:
         reasons.append(_RELIEF)
     if problems := [*reasons, *found.warnings]:
-        return status or _WARNING, "; ".join(problems)
+        return status, "; ".join(problems)
     facts = [f"{len(found.answering)} of {len(found.members)} {'agents' if found.are_agents else 'members'} answer"]
     if not found.are_agents:
         facts += [f"{member.endpoint} is the leader" for member in found.answering if member.is_leader]

@@ -35,10 +35,20 @@ Quota = Annotated[
     ),
 ]
 AnyVersion = Annotated[bool, typer.Option("--any-version", help="Do not warn about etcd releases with known defects.")]
+Lenient = Annotated[
+    bool,
+    typer.Option(
+        "--lenient",
+        help="Do not count troubles of copies, plans, disks and storage, as long as every shard is served. "
+        "They are still shown.",
+    ),
+]
 
 
 @subcommand(app, "health", epilog="Exit code: 0 ok, 10 degraded, 11 unavailable, 12 unknown.")
-def health(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = False) -> int:
+def health(
+    session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = False, lenient: Lenient = False
+) -> int:
     """Check etcd, the nodes and the shards. Also works while etcd has no quorum."""
     found = collect_health(
         session.store(wait=False, sync=False),
@@ -47,7 +57,7 @@ def health(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion =
         quota=parse_size(quota),
         any_version=any_version,
     )
-    verdict, reasons = judge_health(found)
+    verdict, reasons = judge_health(found, lenient=lenient)
     output, cache = session.output, found.cache
     if output.is_table and not session.quiet:
         header = verdict_lines(verdict, list(_format_facts(found)), output.render_options())
@@ -57,7 +67,7 @@ def health(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion =
     if cache.cluster_id is not None and cache.age < math.inf:
         as_of = time.time_ns() - int(cache.age * 1e9)
         info = SnapshotInfo(cache.cluster_id, cache.generation, cache.revision, as_of, cache.age)
-    output.print_listing(make_health_listing(found, verdict, reasons), info)
+    output.print_listing(make_health_listing(found, lenient=lenient), info)
     if output.is_table and not session.quiet and (advice := advise_on_health(session.store(), found)):
         output.print_lines(["", *next_lines(advice, output.render_options())])
     return find_verdict_exit_code(verdict)

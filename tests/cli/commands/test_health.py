@@ -112,6 +112,7 @@ def check_verdict(found: ClusterHealth, verdict: str, reason: str) -> None:
     assert str(actual) == verdict
     assert reason in "; ".join(reasons)
     assert bool(reasons) == (verdict != "ok")
+    assert judge_health(found, lenient=True) == (actual, reasons)
 
 
 @pytest.mark.parametrize(("members", "freshness", "verdict", "reason"), CASES)
@@ -266,6 +267,23 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")
     assert "1 of 1 endpoints answer" in table.lines[0]
+
+
+def test_a_lenient_verdict_shows_three_replicas_on_two_nodes_without_counting_them(etcd_cli: Cli) -> None:
+    assert etcd_cli("cluster", "init").code == 0
+    for host in ("a:8088", "b:8088"):
+        assert etcd_cli("node", "join", "--host", host).code == 0
+    assert etcd_cli("db", "create", "metrics", "--replicas", "3").code == 0
+    assert etcd_cli("group", "create", "metrics", "--at", "now").code == 0
+    health, check = ("health", "--any-version"), ("check", "--any-version")
+    assert (etcd_cli(*health).code, etcd_cli(*check).code) == (10, 1)
+    for command in (health, (*health, "-o", "json"), check):
+        result = etcd_cli(*command, "--lenient")
+        assert result.code == 0
+        assert "not counted: 1 shard with more replicas than there are nodes" in result.out + result.messages
+    assert "etcdmeta shard status" in etcd_cli(*health, "--lenient").out
+    assert etcd_cli("cluster", "read-only", "on", "--yes").code == 0
+    assert etcd_cli(*check, "--lenient").code == 1, "a warning still counts"
 
 
 def test_missing_cluster_is_a_warning(etcd_cli: Cli) -> None:
