@@ -14,6 +14,7 @@ from etcdmeta.commands.base import Command
 from etcdmeta.commands.replication import BeginCatchUp
 from etcdmeta.copies.copy_requests import RequestedCopies, RequestedCopy
 from etcdmeta.copies.pace import CountWrites
+from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.catch_up import LocalFacts, NoCatchUp, why_no_catch_up, why_node_waits
 from etcdmeta.model.snapshot import Snapshot
@@ -28,8 +29,6 @@ MAX_DELAY_SECONDS = 60.0
 """Limits of the pause between two tries at one shard."""
 FORGET_SECONDS = 60.0
 """The pause starts over when a shard has needed no try for this long."""
-LOG_PAUSE_SECONDS = 10.0
-"""The least time between two lines with the same reason, because shards can begin to wait one by one."""
 _CHECK_SECONDS = 0.5
 _ANNOUNCE_SECONDS = 30.0
 
@@ -63,6 +62,7 @@ class CatchingUp:
         monotonic: Callable[[], float],
         damaged_shards: Callable[[], Container[int]] = frozenset,
         count_writes: CountWrites = dict,
+        times: CopyTimes = DEFAULT_TIMES,
     ) -> None:
         self._damaged_shards = damaged_shards
         self._count_writes = count_writes
@@ -78,7 +78,7 @@ class CatchingUp:
         self._turn = (0, 0.0)
         """The shard that was tried last although it keeps failing, and the earliest time for the next such try."""
         self._announce_at = 0.0
-        self._log = _ReasonLog(node_id)
+        self._log = _ReasonLog(node_id, times.log_pause)
         self._node_reason: NoCatchUp | None = None
         """Why all shards had to wait when the node last looked at each of them."""
 
@@ -162,7 +162,8 @@ def _choose_source(snapshot: Snapshot, copy: RequestedCopy) -> int:
 class _ReasonLog:
     """Logs why shards wait, whenever that changes. All shards with the same new reason share one line."""
 
-    def __init__(self, node_id: int) -> None:
+    def __init__(self, node_id: int, pause: float) -> None:
+        self._pause = pause
         self._node_id = node_id
         self._logged: dict[int, NoCatchUp] = {}
         self._quiet_until: dict[NoCatchUp, float] = {}
@@ -178,4 +179,4 @@ class _ReasonLog:
             more = f" and {len(shard_ids) - 1:,} more" if len(shard_ids) > 1 else ""
             log.info("node %d does not catch up at shard %d%s now: %s", self._node_id, shard_ids[0], more, reason)
             self._logged |= dict.fromkeys(shard_ids, reason)
-            self._quiet_until[reason] = now + LOG_PAUSE_SECONDS
+            self._quiet_until[reason] = now + self._pause

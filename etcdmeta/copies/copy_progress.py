@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from etcdmeta.consensus.base import Ambiguous
 from etcdmeta.copies.copy_requests import RequestedCopy, find_requested_copy
+from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import CopyCancelled, EtcdMetaError
 from etcdmeta.model.entities import CopyProgress
 from etcdmeta.model.snapshot import Snapshot
@@ -22,7 +23,6 @@ from etcdmeta.records.transaction import Compare, Put, Read, Transaction
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
 
-REPORT_INTERVAL_SECONDS = 5.0
 _MAX_TRIES = 3
 _CALL_TIMEOUT_SECONDS = 3.0
 
@@ -44,7 +44,9 @@ class ProgressReporter:
         *,
         last_report_at: float | None = None,
         fence: Callable[[], Fence | None] = lambda: None,
+        interval: float = DEFAULT_TIMES.progress,
     ) -> None:
+        self._interval = interval
         self._store = store
         self._copy = copy
         self._create_revision = copy.progress_revision
@@ -60,7 +62,7 @@ class ProgressReporter:
     @property
     def is_due(self) -> bool:
         """Whether `report` would write now."""
-        return self.last_report_at is None or self._monotonic() >= self.last_report_at + REPORT_INTERVAL_SECONDS
+        return self.last_report_at is None or self._monotonic() >= self.last_report_at + self._interval
 
     async def report(self, done: int | None, total: int | None) -> None:
         """Write the progress if the last report is long enough ago. Raises `CopyCancelled`."""

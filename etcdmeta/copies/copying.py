@@ -47,6 +47,7 @@ from etcdmeta.copies.merging import ShardMerger
 from etcdmeta.copies.pace import CountWrites, Pace
 from etcdmeta.copies.shard_transfer import CopyJob, CopySource, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult, Sharing
+from etcdmeta.copies.times import DEFAULT_TIMES, MAX_RETRY_DELAY_SECONDS, CopyTimes
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, Verifying, check_period
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, Fenced, NotFound, ReadOnly, Refused, StoreClosed
 from etcdmeta.model.backoff import backoff_delay
@@ -80,7 +81,6 @@ log = logging.getLogger(__name__)
 DEFAULT_MAX_COPIES = 2
 DEFAULT_GRACE_SECONDS = 24 * 3600.0
 DROP_INTERVAL_SECONDS = 60.0
-MAX_RETRY_DELAY_SECONDS = 10.0
 _CHECK_SOURCES_SECONDS = 1.0
 """The time in which a source may return to etcd ends without any change of the metadata."""
 
@@ -123,7 +123,7 @@ class Copying:
     - ``fence``: returns the liveness of the node, which its commits must compare. While it returns None, commits wait.
       So if another instance of the node has taken over, this one changes and deletes nothing. Use `AgentFence`, or
       ``Agent.fence`` if the agent runs in this process. Without ``fence``, commits compare nothing of this kind.
-    - ``clock``, ``monotonic``: for tests.
+    - ``clock``, ``monotonic``: for tests. ``times``: only for the tests of etcdmeta.
 
     Nothing about copies is remembered between runs, because the owners' statuses contain everything:
 
@@ -149,6 +149,7 @@ class Copying:
         monotonic: Callable[[], float] = time.monotonic,
         gate: DropGate | None = None,
         verify_every: float | None = DEFAULT_VERIFY_EVERY_SECONDS,
+        times: CopyTimes = DEFAULT_TIMES,
     ) -> None:
         _check_gate(store, node_id, gate)
         check_period(verify_every)
@@ -163,11 +164,22 @@ class Copying:
         self._fence = fence
         self._clock = clock or SystemClock()
         self._monotonic = monotonic
+        self._times = times
         # A transfer need not inherit from `ShardTransfer`, and so may lack its optional parts.
         can_share = self._damage_gate is not None and getattr(transfer, "can_share", False) is True
-        sharing = Sharing(store, node_id, transfer.share, self._find_damage, self._count_writes) if can_share else None
+        sharing = (
+            Sharing(store, node_id, transfer.share, self._find_damage, self._count_writes, times) if can_share else None
+        )
         files = NodeFiles(
-            store, node_id, transfer.shards, self._drop, self._reserve, self._require_fence, gate is not None, sharing
+            store,
+            node_id,
+            transfer.shards,
+            self._drop,
+            self._reserve,
+            self._require_fence,
+            gate is not None,
+            sharing,
+            times,
         )
         self._verifying = None if sharing is None else Verifying(files, sharing, verify_every, self._clock, monotonic)
         self._healing: Healing | None = None
@@ -188,6 +200,7 @@ class Copying:
                 monotonic,
                 self._damaged_shards,
                 self._count_writes,
+                times,
             )
         self._running: dict[CopyKey, asyncio.Task[None]] = {}
         self._source_checks: dict[CopyKey, asyncio.Task[None]] = {}
@@ -354,6 +367,7 @@ class Copying:
             self._monotonic,
             last_report_at=self._last_reports.get(copy.key),
             fence=self._require_fence,
+            interval=self._times.progress,
         )
         failure: BaseException | None = None
         try:
@@ -413,7 +427,7 @@ class Copying:
         return _ObservedJob(copy.shard, copy.group, source, copy.attempt, self._with_pace(reporter.report), ticket)
 
     def _with_pace(self, report: _CopyReport) -> _CopyReport:
-        pace = Pace(self._count_writes)
+        pace = Pace(self._count_writes, self._times)
 
         async def report_and_yield(done: int | None, total: int | None) -> None:
             await report(done, total)
@@ -463,7 +477,9 @@ class Copying:
                     log.info("%s is no longer necessary: %s", names, error.message)
                     return
                 log.warning("%s will be tried again: %s", names, error.message)
-            await asyncio.sleep(backoff_delay(failures, random.random(), first=0.2, maximum=MAX_RETRY_DELAY_SECONDS))
+            await asyncio.sleep(
+                backoff_delay(failures, random.random(), first=0.2, maximum=self._times.longest_commit_pause)
+            )
 
     def _execute(self, commands: Sequence[Command]) -> None:
         self._store.execute_all(commands, fence=self._require_fence())

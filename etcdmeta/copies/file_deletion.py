@@ -80,7 +80,7 @@ class FileDeletion:
         self._look_every = look_every
         self._unowned = UnownedShards(files.store, files.node_id, grace, monotonic)
         self._list = LeftoverList(files, _to_nanoseconds(grace), look_every)
-        self._news = news = LeftoverNews(files.node_id)
+        self._news = news = LeftoverNews(files.node_id, files.times.rest_per_work)
         self._hand_over = None if files.sharing is None else HandOver(files, files.sharing, news.wake)
         self._deletions = ShardTasks(self._delete, 1, look_every, news.wake)
         longest_pause = _LOOKS_PER_HAND_OVER * look_every

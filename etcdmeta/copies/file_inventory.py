@@ -14,6 +14,7 @@ from etcdmeta.commands.cluster import AcceptRestore
 from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.commands.replication import SetGateUse
 from etcdmeta.copies.sharing import Sharing
+from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
 from etcdmeta.errors import EtcdMetaError, Fenced, Refused, StoreClosed, TooStale
 from etcdmeta.model.epochs import MAX_ID_MARGIN
 from etcdmeta.model.files_after_restore_record import FileReport
@@ -49,6 +50,7 @@ class NodeFiles:
     fence: Callable[[], Fence | None]
     has_gate: bool = False
     sharing: Sharing | None = None
+    times: CopyTimes = DEFAULT_TIMES
 
     async def wait_for_news(self, seen: Snapshot, seconds: float | None) -> None:
         """Wait until the cluster record or the node's report differs from ``seen``, at most for ``seconds``."""

@@ -29,8 +29,6 @@ from etcdmeta.replication.marks import commit_marks, format_reason
 
 log = logging.getLogger(__name__)
 
-LONG_SALVAGE_SECONDS = 300.0
-"""How long the other damaged shards wait for each salvage that runs. It may hang, and then never ends."""
 _CHECK_SECONDS = 0.2
 _MAX_DELAY_SECONDS = 30.0
 _MAX_REPORT_DELAY_SECONDS = 2.0
@@ -175,7 +173,7 @@ class Healing:
         self._forget_ended_tasks()
         if shard_id not in self._tasks:
             task = self._tasks[shard_id] = asyncio.ensure_future(self._try(shard_id, work))
-            await asyncio.wait([task], timeout=LONG_SALVAGE_SECONDS * len(self._tasks))
+            await asyncio.wait([task], timeout=self._files.times.stall * len(self._tasks))
             self._forget_ended_tasks()
 
     def _forget_ended_tasks(self) -> None:

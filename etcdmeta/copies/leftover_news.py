@@ -16,9 +16,6 @@ from etcdmeta.records.keys import RecordKind
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
 
-_PAUSE_PER_COST = 10
-"""However many shards move, looking takes at most about a tenth of the time."""
-
 
 @dataclass
 class News:
@@ -40,7 +37,8 @@ class LeftoverNews:
     ``watched``: the leftovers whose shards still exist. A change of their owners can allow or require a hand-over.
     """
 
-    def __init__(self, node_id: int) -> None:
+    def __init__(self, node_id: int, rest_per_work: float) -> None:
+        self._rest_per_work = rest_per_work
         self.watched: Collection[int] = ()
         self._node_id = node_id
         self._lock = threading.Lock()
@@ -79,7 +77,7 @@ class LeftoverNews:
 
         News of a restore count at once, those by an operator after a pause of ``cost``, and all else much later.
         """
-        short_pause, long_pause = min(cost, longest), min(_PAUSE_PER_COST * cost, longest)
+        short_pause, long_pause = min(cost, longest), min(self._rest_per_work * cost, longest)
         await _wait(self._restore, short_pause)
         await _wait(self._operator, long_pause - short_pause)
         await _wait(self._any, min(seconds, longest) - long_pause)

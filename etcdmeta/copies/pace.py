@@ -6,22 +6,21 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.throttle import Throttle
 
 CountWrites = Callable[[], Mapping[int, int]]
 """See `Gate.count_writes`."""
 
-PAUSE_PER_WORK = 2.0
-MAX_PAUSE_SECONDS = 1.0
 _CHECK_SECONDS = 0.02
 
 
 class Pace:
     """For one job. Its pauses are limited by the time that it has worked, so it makes progress under any load."""
 
-    def __init__(self, count_writes: CountWrites) -> None:
+    def __init__(self, count_writes: CountWrites, times: CopyTimes) -> None:
         self._count_writes = count_writes
-        self._throttle = Throttle(PAUSE_PER_WORK, longest=MAX_PAUSE_SECONDS)
+        self._throttle = Throttle(times.yield_per_work, longest=times.longest_yield)
 
     async def yield_to_writes(self) -> None:
         """Returns at once if no write waits. Any event loop may call this."""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.pace import CountWrites, Pace
 from etcdmeta.copies.stalls import StallWatch
+from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
 from etcdmeta.errors import EtcdMetaError, Refused, ShardUnavailable, StoreClosed
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.files_after_restore_rules import was_restored
@@ -85,13 +86,15 @@ class Sharing:
         share: Callable[[ShareJob], Awaitable[ShareResult]],
         find_damage: Callable[[int], str],
         count_writes: CountWrites = dict,
+        times: CopyTimes = DEFAULT_TIMES,
     ) -> None:
         self._store = store
         self._node_id = node_id
         self._share = share
         self._find_damage = find_damage
         self._count_writes = count_writes
-        self._stalls = StallWatch()
+        self._times = times
+        self._stalls = StallWatch(times)
 
     async def share(
         self, shard_id: int, *, is_requested: bool = False, on_progress: OnProgress = _ignore_progress
@@ -118,7 +121,7 @@ class Sharing:
 
     async def _run(self, job: ShareJob) -> ShareResult:
         """A mistake in the transfer must neither end `Copying` nor hold it up."""
-        pace = Pace(self._count_writes)
+        pace = Pace(self._count_writes, self._times)
 
         async def report(rows: int) -> None:
             await pace.yield_to_writes()

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import ShardUnavailable
 
 T = TypeVar("T")
 
 Report = Callable[[int], Awaitable[None]]
 
-STALL_SECONDS = 300.0
 CHECK_SECONDS = 1.0
 
 
@@ -44,7 +44,8 @@ class StallWatch:
     The time for a shard doubles whenever it is given up. So a transfer that never reports still gets to its end.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, times: CopyTimes) -> None:
+        self._times = times
         self._stalls: Counter[int] = Counter()
         self._given_up: dict[int, asyncio.Future[Any]] = {}
         """By shard id, the jobs that were cancelled and have not ended."""
@@ -54,7 +55,7 @@ class StallWatch:
         if shard_id in self._given_up:
             raise ShardUnavailable("an earlier comparison of the shard still hangs")
         progress = _Progress(report)
-        patience = STALL_SECONDS * 2 ** self._stalls[shard_id]
+        patience = self._times.stall * 2 ** self._stalls[shard_id]
         task = asyncio.ensure_future(work(progress.report))
         try:
             await _wait_unless_silent(task, progress, patience)
@@ -85,6 +86,6 @@ class StallWatch:
 
 async def _wait_unless_silent(task: asyncio.Future[Any], progress: _Progress, patience: float) -> None:
     while not task.done():
-        await asyncio.wait([task], timeout=CHECK_SECONDS)
+        await asyncio.wait([task], timeout=min(CHECK_SECONDS, patience))
         if progress.silent_seconds() >= patience:
             return

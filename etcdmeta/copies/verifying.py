@@ -40,15 +40,10 @@ log = logging.getLogger(__name__)
 
 DEFAULT_VERIFY_EVERY_SECONDS = 7 * 24 * 3600.0
 _MAX_PERIOD_SECONDS = 100 * 365 * 24 * 3600.0
-_CHECK_SECONDS = 1.0
-"""How often an idle node looks at its clock, which may jump."""
 _PAUSE_PER_WORK = 4.0
 _LATE_PAUSE_PER_WORK = 1.0
 _MAX_PAUSE_SECONDS = 60.0
 _MAX_FAILURE_PAUSE_SECONDS = 10.0
-_YIELD_SECONDS = 10.0
-"""How long a shard may continue at full speed when other work is more urgent. If it is cancelled, it counts no rows."""
-_PROGRESS_SECONDS = 3.0
 _REQUEST_ATTEMPTS = 3
 _LASTING_FAILURES = 5
 """After so many failures of a shard in a row, its problem is reported. With the default period they take 15 s."""
@@ -75,6 +70,7 @@ class Verifying:
         self, files: NodeFiles, sharing: Sharing, period: float | None, clock: Clock, monotonic: Callable[[], float]
     ) -> None:
         self._files = files
+        self._times = files.times
         self._sharing = sharing
         self._period = None if period is None else min(period, _MAX_PERIOD_SECONDS)
         self._clock = clock
@@ -111,7 +107,7 @@ class Verifying:
                 raise
             except EtcdMetaError as error:
                 log.debug("verification waits for the metadata: %s", error.message)
-                await asyncio.sleep(_CHECK_SECONDS)
+                await asyncio.sleep(self._times.check)
 
     async def _do_next(self) -> None:
         if (record := self._find_request()) is not None:
@@ -127,13 +123,14 @@ class Verifying:
             self._news.schedule.put_aside(own)
             await asyncio.sleep(0)
         elif (pause := self._paused_until - self._monotonic()) > 0 and cause is not Cause.FORCED_CHANGE:
-            await self._news.wait(min(pause, _CHECK_SECONDS))
+            await self._news.wait(min(pause, self._times.check))
         else:
             await self._verify(own, cause)
 
     def _find_idle_seconds(self) -> float:
         next_time = self._news.schedule.find_next_time()
-        return _CHECK_SECONDS if next_time is None else min(_CHECK_SECONDS, (next_time - self._clock.now()) / SECOND)
+        check = self._times.check
+        return check if next_time is None else min(check, (next_time - self._clock.now()) / SECOND)
 
     def _is_obstructed(self, own: OwnShard, cause: Cause) -> bool:
         if own.shard.find_running_copy() is not None and cause is not Cause.FORCED_CHANGE:
@@ -195,7 +192,7 @@ class Verifying:
         async def show_progress(rows: int = 0) -> None:
             nonlocal sent, sent_at
             answer.compared_rows += rows
-            if self._monotonic() - sent_at >= _PROGRESS_SECONDS and (command := answer.to_command()) != sent:
+            if self._monotonic() - sent_at >= self._times.progress and (command := answer.to_command()) != sent:
                 sent, sent_at = command, self._monotonic()
                 await self._reports.try_to_commit(command)
 
@@ -292,10 +289,10 @@ class Verifying:
         work.add_done_callback(lambda _: self._news.wake())
         try:
             while not work.done() and not must_yield():
-                await self._news.wait(_CHECK_SECONDS)
+                await self._news.wait(self._times.check)
             if not work.done():
                 on_yield()
-                await asyncio.wait([work], timeout=_YIELD_SECONDS)
+                await asyncio.wait([work], timeout=self._times.finish_verification)
         finally:
             work.cancel()
             await asyncio.wait([work])

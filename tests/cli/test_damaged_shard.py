@@ -9,8 +9,9 @@ from etcdmeta.admin.shards import merge_after_damage, prepare_damage_acceptance
 from etcdmeta.commands.damage import CountStart, ReportDamage
 from etcdmeta.commands.leftovers import ReportHandOver
 from etcdmeta.commands.replication import MarkMissedWrites
-from etcdmeta.copies.catching_up import LOG_PAUSE_SECONDS, CatchingUp
+from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.copies.copy_requests import RequestedCopies
+from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import InvalidInput, ShardNotFound, WaitTimedOut
 from etcdmeta.model.catch_up import NoCatchUp
 from tests.rigs.nodes import HOUR, TIMEOUT, NodeRig, make_points, times
@@ -89,9 +90,9 @@ def test_a_node_logs_each_reason_not_to_catch_up_once_for_all_shards(store, capl
     assert look() == [f"node 2 does not catch up at shard 2 and 1 more now: {NoCatchUp.DAMAGED_PARTS}"]
     mark(store, 3)
     assert look() == []
-    now[0] += LOG_PAUSE_SECONDS
+    now[0] += DEFAULT_TIMES.log_pause
     assert look() == [f"node 2 does not catch up at shard 3 now: {NoCatchUp.DAMAGED_PARTS}"]
-    now[0] += LOG_PAUSE_SECONDS
+    now[0] += DEFAULT_TIMES.log_pause
     assert look() == []
     store.execute(ReportDamage(shard_id=3, node_id=1, reason="a row has changed"))
     assert look() == [f"node 2 does not catch up at shard 3 now: {NoCatchUp.SOURCE_DAMAGED}"]

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from etcdmeta import MetaStore
 from etcdmeta.copies.copying import Copying, ShardTransfer
 from etcdmeta.copies.sharing import ShareResult
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
@@ -19,6 +20,7 @@ from etcdmeta.store.ledger import encode_generation
 from etcdmeta.store.operations import Clock
 
 TIMEOUT = 60.0
+SHORT_TIMES = CopyTimes(check=0.02, progress=0.05, finish_verification=0.05)
 
 
 class SkippingClock(Clock):
@@ -44,6 +46,7 @@ class Node(ShardTransfer):
 
     def start(self, **options):
         store, before = self.cluster.store, self.count_starts()
+        options = {"times": SHORT_TIMES} | options
         self.copying = Copying(store, self.id, self, gate=self.gate, clock=self.cluster.clock, **options)
         self.copying.start()
         self.cluster.resources.callback(self.copying.stop)

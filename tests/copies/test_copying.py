@@ -16,6 +16,7 @@ from etcdmeta.copies.copy_progress import ProgressReporter
 from etcdmeta.copies.copy_requests import RequestedCopies, find_requested_copy
 from etcdmeta.copies.copying import CopyJob
 from etcdmeta.copies.file_deletion import UnownedShards
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import CopyCancelled
 from etcdmeta.model.entities import Liveness
@@ -228,8 +229,7 @@ def test_transfer_that_cancels_itself_has_failed(local: World, tmp_path: Path, r
     assert "Cancelled" in owner.reason
 
 
-def test_commits_compare_the_liveness(local: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("etcdmeta.copies.copying.MAX_RETRY_DELAY_SECONDS", 0.02)
+def test_commits_compare_the_liveness(local: World, tmp_path: Path) -> None:
     place, fences = StorageNodes(local.open(), tmp_path), [None]
     fence_requests = threading.Semaphore(0)
 
@@ -237,7 +237,7 @@ def test_commits_compare_the_liveness(local: World, tmp_path: Path, monkeypatch:
         fence_requests.release()
         return fences[0]
 
-    with copying_node(place, 2, fence=fence):
+    with copying_node(place, 2, fence=fence, times=CopyTimes(longest_commit_pause=0.02)):
         place.store.begin_copy(1, 1, 2)
         for _ in range(3):  # the copy is complete, but its commit waits, because the node is not live
             assert fence_requests.acquire(timeout=TIMEOUT)

@@ -6,10 +6,9 @@ import threading
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
-import pytest
-
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.copies.copying import AgentFence
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records import keys
 from etcdmeta.store import Fence
@@ -38,13 +37,14 @@ class AgentLiveness:
             assert self.asked.acquire(timeout=TIMEOUT)
 
 
-def test_replaced_instance_cannot_finish_a_copy(local: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("etcdmeta.copies.copying.MAX_RETRY_DELAY_SECONDS", 0.02)
+def test_replaced_instance_cannot_finish_a_copy(local: World, tmp_path: Path) -> None:
     place, liveness = StorageNodes(local.open(), tmp_path), AgentLiveness()
     facts = AgentInfo(version="test", node_id=2, heartbeat=Mock(key=liveness))
     with (
         serve_agent(place.store, facts=facts) as agent,
-        copying_node(place, 2, fence=AgentFence(place.store, 2, agent.address)),
+        copying_node(
+            place, 2, fence=AgentFence(place.store, 2, agent.address), times=CopyTimes(longest_commit_pause=0.02)
+        ),
     ):
         place.store.begin_copy(1, 1, 2)
         liveness.wait_until_asked(2)  # the copy is complete, but the node is not live yet

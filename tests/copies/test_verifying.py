@@ -20,11 +20,7 @@ long = pytest.mark.long
 
 
 @pytest.fixture
-def make_cluster(etcd_cluster, etcd_prefix, tmp_path, monkeypatch, request):
-    monkeypatch.setattr(verifying, "_CHECK_SECONDS", 0.02)
-    monkeypatch.setattr(verifying, "_PROGRESS_SECONDS", 0.05)
-    monkeypatch.setattr(verifying, "_YIELD_SECONDS", 0.05)
-
+def make_cluster(etcd_cluster, etcd_prefix, tmp_path, request):
     def make(nodes=2, endpoints=etcd_cluster.endpoints):
         cluster = Cluster(endpoints, etcd_prefix, tmp_path, nodes)
         request.addfinalizer(cluster.resources.close)

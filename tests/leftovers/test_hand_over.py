@@ -9,6 +9,7 @@ from etcdmeta.admin.shards import prepare_first_owners
 from etcdmeta.commands.leftovers import DeleteLeftovers, ReportLeftovers
 from etcdmeta.copies.leftover_list import REPORTS_IN_A_ROW
 from etcdmeta.copies.sharing import ShareResult
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import TooStale, UnknownCommand
 from tests.leftovers.disks import fail, hang
 from tests.rigs import nodes
@@ -219,13 +220,12 @@ def test_files_from_before_a_restore_need_a_release_and_no_hand_over(site, monke
 
 
 @pytest.mark.long
-def test_many_moves_cause_few_reports_and_a_drop_is_still_listed(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.copies.leftover_news._PAUSE_PER_COST", 0)
+def test_many_moves_cause_few_reports_and_a_drop_is_still_listed(site):
     site.store.drain_node(2)
     site.store.drain_node(3)
     more = [site.store.create_shard_group("d", "autogen", hour * HOUR).shards[0].id for hour in range(3, 30)]
     site.store.undrain_node(2)
-    disk = site.start(can_share=False)
+    disk = site.start(can_share=False, times=CopyTimes(rest_per_work=0))
     disk.points |= {shard_id: set() for shard_id in more}
     for shard_id in more:
         looks = disk.looks

@@ -12,6 +12,7 @@ from etcdmeta import admin
 from etcdmeta.agent import Agent
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.copies.copying import Copying, CopyJob
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.times import format_time
@@ -157,19 +158,16 @@ def test_a_full_disk(page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: 
     page.wait_for("#advice", "Free space there")
 
 
-def test_a_copy_progresses(
-    page: Page, serve: Serve, etcd_store: MetaStore, nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_copy_progresses(page: Page, serve: Serve, etcd_store: MetaStore, nodes: Nodes, tmp_path: Path) -> None:
     class Transfer(DirectoryTransfer):
         async def copy(self, job: CopyJob) -> None:
             while percent < 100:
                 await job.report(percent, 100)
                 await asyncio.sleep(0.1)
 
-    monkeypatch.setattr("etcdmeta.copies.copy_progress.REPORT_INTERVAL_SECONDS", 0.1)
     percent, agent = 29, serve(services=("plans",))
     page.open(agent)
-    copying = Copying(etcd_store, 2, Transfer(tmp_path, lambda _: tmp_path))
+    copying = Copying(etcd_store, 2, Transfer(tmp_path, lambda _: tmp_path), times=CopyTimes(progress=0.1))
     copying.start()
     try:
         run(agent, "etcdmeta node drain n4 --yes --detach")

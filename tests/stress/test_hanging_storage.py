@@ -6,11 +6,14 @@ The routers here would wait a minute for a silent owner. So each write that retu
 import asyncio
 import logging
 from contextlib import closing, contextmanager
+from functools import partial
 from unittest.mock import Mock, patch
 
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.copies.copying import Copying
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row
@@ -39,7 +42,7 @@ def _quick_ticks(monkeypatch):
 def site(etcd_cluster, tmp_path_factory):
     with (
         patch("etcdmeta.node.storage.shards.MIN_LOOK_SECONDS", 0.1),
-        patch("etcdmeta.copies.catching_up.LOG_PAUSE_SECONDS", 0),
+        patch("etcdmeta.node.node.Copying", partial(Copying, times=CopyTimes(log_pause=0))),
         shared_rig(etcd_cluster, tmp_path_factory) as site,
     ):
         site.start_nodes(2, verify_every=None)

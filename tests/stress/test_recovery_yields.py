@@ -12,11 +12,11 @@ import pytest
 from etcdmeta import admin, errors
 from etcdmeta.commands.replication import Mark
 from etcdmeta.commands.verification import RequestVerification
-from etcdmeta.copies import healing, pace, stalls
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.copies.copy_progress import ProgressReporter
 from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.copies.copying import Copying
+from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row
@@ -209,9 +209,7 @@ def wait_until_all_serve(cluster, shard_id):
 
 
 @pytest.mark.parametrize("job_kind", ["copy", "share"])
-def test_a_report_pauses_while_writes_wait_at_the_gate(cluster, monkeypatch, job_kind):
-    monkeypatch.setattr(pace, "PAUSE_PER_WORK", 1e12)
-    monkeypatch.setattr(pace, "MAX_PAUSE_SECONDS", TIMEOUT)
+def test_a_report_pauses_while_writes_wait_at_the_gate(cluster, job_kind):
     shard, hot_shard, (one, two) = cluster.create_shard(1), cluster.create_shard(), cluster.nodes.values()
     has_reported, count_writes, looks = threading.Event(), one.gate.count_writes, []
 
@@ -226,7 +224,7 @@ def test_a_report_pauses_while_writes_wait_at_the_gate(cluster, monkeypatch, job
 
     one.gate.count_writes = counting = Mock(side_effect=count_writes)
     setattr(one, "copy" if job_kind == "copy" else "before_share", report)
-    cluster.start(verify_every=None)
+    cluster.start(verify_every=None, times=CopyTimes(yield_per_work=1e12, longest_yield=TIMEOUT))
     with ExitStack() as writes:
         for _ in range(2):
             writes.enter_context(admit_write(cluster, one, hot_shard))
@@ -293,21 +291,18 @@ def test_a_fence_that_blocks_does_not_stop_a_running_copy(cluster):
     assert is_asked.is_set()
 
 
-def test_a_verification_that_hangs_lets_the_next_shard_begin(cluster, monkeypatch):
-    monkeypatch.setattr(stalls, "CHECK_SECONDS", 0.01)
+def test_a_verification_that_hangs_lets_the_next_shard_begin(cluster):
     stuck, other = cluster.create_shard(1), cluster.create_shard()
-    one, _ = cluster.start(verify_every=None)
+    one, _ = cluster.start(verify_every=None, times=CopyTimes(stall=0.2))
     released = threading.Event()
     cluster.resources.callback(released.set)
 
     async def hang_and_ignore_cancellation(job):
-        monkeypatch.setattr(stalls, "STALL_SECONDS", TIMEOUT)
         while job.shard_id == stuck and not released.is_set():
             with suppress(asyncio.CancelledError):
                 await asyncio.sleep(0.01)
 
     one.before_share = hang_and_ignore_cancellation
-    monkeypatch.setattr(stalls, "STALL_SECONDS", 0)
     cluster.store.execute(RequestVerification(node_id=one.id, shard_ids=(stuck, other)))
     cluster.store.wait_for(lambda _: (answer := one.record().answer) and answer.is_finished)
     (finding,) = one.record().answer.findings
@@ -315,10 +310,9 @@ def test_a_verification_that_hangs_lets_the_next_shard_begin(cluster, monkeypatc
     assert "no progress" in finding.problem
 
 
-def test_a_salvage_that_hangs_lets_the_next_shard_heal(cluster, monkeypatch):
-    monkeypatch.setattr(healing, "LONG_SALVAGE_SECONDS", 0.01)
+def test_a_salvage_that_hangs_lets_the_next_shard_heal(cluster):
     stuck, other = cluster.create_shard(1), cluster.create_shard()
-    one, _ = cluster.start(verify_every=None)
+    one, _ = cluster.start(verify_every=None, times=CopyTimes(stall=0.01))
     hangs = threading.Event()
 
     async def salvage(shard_id):

@@ -1,0 +1,42 @@
+"""`CopyTimes`: how long a node's jobs wait. Only etcdmeta's own tests pass other values than the defaults."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+MAX_RETRY_DELAY_SECONDS = 10.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class CopyTimes:
+    """All times are in seconds. A field that ends with ``per_work`` is a multiple of the time that a job has worked."""
+
+    check: float = 1.0
+    """How often a job looks at what changes without news from the metadata, such as the clock, which may jump."""
+
+    longest_commit_pause: float = MAX_RETRY_DELAY_SECONDS
+    """The longest pause before a commit is repeated, so that a job continues soon after etcd has returned."""
+
+    progress: float = 5.0
+    """The least time between two reports of the same work's progress, because each report reaches every cache."""
+
+    log_pause: float = 10.0
+    """The least time between two lines in the log with the same reason, because shards can begin to wait one by one."""
+
+    stall: float = 300.0
+    """How long the work on one shard may show no progress before other shards get their turn. It may hang for ever."""
+
+    finish_verification: float = 10.0
+    """How long a verification continues at full speed when other work is more urgent. Cancelled, it counts no rows."""
+
+    yield_per_work: float = 2.0
+    """How long a copy or a verification pauses while writes are waiting. It keeps a third of its speed."""
+
+    longest_yield: float = 1.0
+    """The longest of these pauses, so that the other node does not give up the connection."""
+
+    rest_per_work: float = 10.0
+    """The rest after a look at all files. However many shards move, looking takes about a tenth of the time."""
+
+
+DEFAULT_TIMES = CopyTimes()
