@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from etcdmeta.copies.pace import MAX_PAUSE_SECONDS, PAUSE_PER_WORK
+from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
 from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import Call, HangWatch, WatchedCall
@@ -40,7 +40,9 @@ class StorageCalls:
         self._running: set[asyncio.Future[Any]] = set()
         self._is_closed = False
         self._background = Throttle(
-            PAUSE_PER_WORK, shortest=MIN_YIELD_SECONDS, longest=max(MIN_YIELD_SECONDS, MAX_PAUSE_SECONDS)
+            DEFAULT_TIMES.yield_per_work,
+            shortest=MIN_YIELD_SECONDS,
+            longest=max(MIN_YIELD_SECONDS, DEFAULT_TIMES.longest_yield),
         )
         """A background call lets writes go first for as long as the rest after the previous one lasts."""
         self._next_log_times: dict[tuple[str, type], float] = {}
