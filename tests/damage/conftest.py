@@ -3,15 +3,8 @@ from unittest.mock import patch
 
 import pytest
 
-from etcdmeta.replication import AsyncRouter
-from tests.damage.cluster import TIMEOUT, Cluster
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _patient_routers():
-    """A mark that a busy machine causes could take out the only intact copy. That would be a second fault."""
-    with patch.dict(AsyncRouter.__init__.__kwdefaults__, send_timeout=TIMEOUT):
-        yield
+from etcdmeta.node.storage.shards import PAGE_ROWS
+from tests.rigs.nodes import NodeRig
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -32,5 +25,5 @@ def _restore_log_level():
 
 @pytest.fixture
 def cluster(etcd_cluster, etcd_prefix, tmp_path):
-    with Cluster(etcd_cluster.endpoints, etcd_prefix, tmp_path) as cluster:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, page_rows=PAGE_ROWS) as cluster:
         yield cluster

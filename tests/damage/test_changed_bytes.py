@@ -4,7 +4,9 @@ import pytest
 
 from etcdmeta.admin.verification import verify_shards
 from tests.damage import faults
-from tests.damage.cluster import TIMEOUT
+from tests.damage.checked_shards import CheckedShard
+from tests.damage.reference_node import ReferenceNode
+from tests.rigs.waiting import TIMEOUT
 
 pytestmark = pytest.mark.long
 
@@ -24,8 +26,8 @@ def has_only_lost_rows(shard, rows):
 
 
 def test_a_changed_byte_gives_no_wrong_value_and_heals(cluster, rng):
-    victim, intact = cluster.add_node(), cluster.add_node()
-    shards = [cluster.add_shard(f"db{number}") for number in range(SHARDS)]
+    victim, intact = ReferenceNode(cluster), ReferenceNode(cluster)
+    shards = [CheckedShard(cluster, f"db{number}") for number in range(SHARDS)]
     for shard in shards:
         shard.write(intact, range(40), value_bytes=rng.choice((0, 200)))
         change = rng.choice((faults.change_byte, change_byte_of_a_header))

@@ -13,7 +13,9 @@ from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults
-from tests.damage.cluster import TIMEOUT, VALUE_BYTES, time_of, wait_until
+from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
+from tests.damage.reference_node import ReferenceNode
+from tests.rigs.waiting import TIMEOUT, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -23,8 +25,8 @@ DAMAGED_POINT = 50
 
 def make_shard(cluster, owners, **options):
     """Returns the shard with its points, and then its owners."""
-    nodes = [cluster.add_node(**options) for _ in range(owners)]
-    shard = cluster.add_shard("metrics")
+    nodes = [ReferenceNode(cluster, **options) for _ in range(owners)]
+    shard = CheckedShard(cluster, "metrics")
     shard.write(nodes[0], range(POINTS))
     return shard, *nodes
 

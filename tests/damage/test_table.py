@@ -10,7 +10,9 @@ from typing import NamedTuple
 import pytest
 
 from tests.damage import faults
+from tests.damage.checked_shards import CheckedShard
 from tests.damage.faults import FAULTS, OLDER_VERSION
+from tests.damage.reference_node import ReferenceNode
 
 pytestmark = pytest.mark.long
 
@@ -43,10 +45,10 @@ class Trial:
 
     def __init__(self, cell, cluster, rng):
         self.cell, self.cluster, self.rng = cell, cluster, rng
-        self.victim, self.other = cluster.add_node(), cluster.add_node()
+        self.victim, self.other = ReferenceNode(cluster), ReferenceNode(cluster)
         names = ("read_first", "written_first", "moved_first") if cell.file == "shard" else ("read_first",)
-        self.shards = [cluster.add_shard(name) for name in names]
-        self.spare = cluster.add_node()
+        self.shards = [CheckedShard(cluster, name) for name in names]
+        self.spare = ReferenceNode(cluster)
         self.leaves_no_trace = (cell.file, cell.fault) == ("shard", OLDER_VERSION)
         self.hit = []
         """The shards whose rows the fault has touched. Zeros can fall into an unused page."""

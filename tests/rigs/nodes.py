@@ -1,20 +1,25 @@
 """The rig of whole nodes: several `DatabaseNode`s in the test's process, on a real etcd."""
 
+import io
 import itertools
 import secrets
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from http.client import HTTPConnection
+from typing import NamedTuple
 from unittest.mock import patch
 
 from etcdmeta import MetaStore
 from etcdmeta.agent import AgentConfig
+from etcdmeta.cli.main import run
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.node import DatabaseNode, DataPoint
 from etcdmeta.replication import AsyncRouter
 from etcdmeta.replication.tickets import make_destination
 from tests.rigs.memory_storage import MemoryStorage
-from tests.rigs.waiting import TIMEOUT
+from tests.rigs.waiting import TIMEOUT, wait_until
 
 HOUR = 3600 * 10**9
 NOW = 1_795_392_000 * 10**9
@@ -28,6 +33,12 @@ def make_points(count, first=0, value="1"):
 
 def times(points_or_rows):
     return [item.time for item in points_or_rows]
+
+
+class Answer(NamedTuple):
+    code: int
+    text: str
+    """Both stdout and stderr, in one line."""
 
 
 class Node(DatabaseNode):
@@ -67,24 +78,28 @@ class NodeRig:
         return self
 
     def __exit__(self, *_):
+        for node in self.nodes:
+            node.end()  # so they all stop at the same time
         self._resources.close()
-        assert [node.storage.overlaps for node in self.nodes] == [[]] * len(self.nodes)
+        for node in self.nodes:
+            if isinstance(node.storage, MemoryStorage):
+                assert not node.storage.overlaps, f"calls for one shard have overlapped: {node.storage.overlaps}"
 
     def reserve_address(self):
         lease = PortLease("127.0.0.1", 1)
         self._resources.callback(lease.release)
         return f"127.0.0.1:{lease.ports[0]}"
 
-    def make_node(self, *, config=(), **options):
-        """A new node that is not started yet."""
+    def make_node(self, *, config=(), storage=MemoryStorage, **options):
+        """A new node that is not started yet. ``config`` goes to `AgentConfig`, and ``options`` to `DatabaseNode`."""
         folder = self.folder / f"node-{next(self._names)}"
         settings = {"endpoints": self.endpoints, "cluster": self.name, "ttl": TIMEOUT, "timeout": TIMEOUT}
         settings |= {"data_dir": folder / "agent", "host": self.reserve_address(), "listen": "127.0.0.1:0"}
-        return self._add(AgentConfig(**settings | dict(config)), MemoryStorage(folder / "shards"), options)
+        return self._add(AgentConfig(**settings | dict(config)), storage(folder / "shards"), options)
 
-    def make_successor(self, node, **options):
-        """The same node for its next start."""
-        return self._add(node.config, node.storage, options)
+    def make_successor(self, node, *, storage=None, **options):
+        """The same node for its next start. It keeps its storage, unless a class ``storage`` opens the folder anew."""
+        return self._add(node.config, storage(node.storage.folder) if storage else node.storage, options)
 
     def _add(self, config, storage, options):
         node = Node(config, storage, **options)
@@ -97,6 +112,9 @@ class NodeRig:
         list(self.background.map(Node.start, nodes))
         return nodes
 
+    def running_nodes(self):
+        return [node for node in self.nodes if node.health.is_ready]
+
     def create_database(self, replicas, **options):
         return self.store.create_database(f"db{next(self._names)}", replicas=replicas, **options).name
 
@@ -108,6 +126,25 @@ class NodeRig:
         shard = Shard(self, database, group.id, route.shard.id)
         shard.owners[0].write(database, make_points(points), timeout=TIMEOUT)
         return shard
+
+    def wait_for(self, predicate, describe=lambda: "the cluster has not changed as expected"):
+        """Waits for a snapshot that has all earlier commits, and for which the predicate is true."""
+        self.store.read_consistent()
+        wait_until(lambda: predicate(self.store.latest()), describe)
+
+    def run(self, line):
+        """Runs a command line, given without ``etcdmeta``."""
+        settings = {"ETCDMETA_ENDPOINTS": ",".join(self.endpoints), "ETCDMETA_CLUSTER": self.name}
+        output = io.StringIO()
+        session = CliSession({"HOME": str(self.folder), **settings}, io.StringIO(), output, output)
+        code = run(session, ["--timeout", f"{TIMEOUT:.0f}s", *shlex.split(line)])
+        return Answer(code, " ".join(output.getvalue().split()))
+
+    def do(self, line):
+        """Like `run`, for a command that must succeed. Returns its text."""
+        answer = self.run(line)
+        assert answer.code == 0, f"{line}: {answer.text}"
+        return answer.text
 
 
 def shared_rig(etcd_cluster, tmp_path_factory):

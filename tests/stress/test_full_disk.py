@@ -20,9 +20,9 @@ from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskWatch
 from etcdmeta.replication import Gate
 from etcdmeta.replication.gate_file import Floor, GateFile
-from tests.damage.cluster import Cluster, wait_until
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, times
+from tests.rigs.waiting import wait_until
 from tests.stress.full_disks import SimulatedDisk, small_disk
 
 FULL = StorageProblemKind.FULL
@@ -202,7 +202,7 @@ def taking_all_room(disk):
 @pytest.mark.long
 def test_reference_node_on_a_real_full_disk(etcd_cluster, etcd_prefix, tmp_path):
     with ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(etcd_cluster.endpoints, etcd_prefix, tmp_path))
+        cluster = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path))
         disk = stack.enter_context(small_disk(tmp_path / "db-1"))
         full, target = stack.enter_context(reference_nodes(2, tmp_path))
         options = ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name]

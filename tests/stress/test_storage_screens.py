@@ -7,8 +7,8 @@ import pytest
 
 from etcdmeta.model.entities import StorageProblemKind
 from tests.cli.conftest import cli, environ, etcd_cli
-from tests.damage.cluster import wait_until
 from tests.rigs.nodes import TIMEOUT, NodeRig, make_points, times
+from tests.rigs.waiting import wait_until
 from tests.stress.full_disks import SimulatedDisk
 
 __all__ = ["cli", "environ", "etcd_cli"]

@@ -14,9 +14,9 @@ from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.disks import HIGH_WATERMARK, LOW_WATERMARK, DiskLevel, level_of
-from tests.damage.cluster import Cluster, wait_until
 from tests.reference.guide import ask, install_site
-from tests.rigs.nodes import HOUR, TIMEOUT
+from tests.rigs.nodes import HOUR, TIMEOUT, NodeRig
+from tests.rigs.waiting import wait_until
 from tests.stress.full_disks import small_disk
 
 pytestmark = pytest.mark.long
@@ -94,7 +94,7 @@ class Client:
 def test_cluster_takes_writes_until_it_is_nearly_full(has_weights, replicas, etcd_cluster, etcd_prefix, tmp_path):
     sizes = (1, 1, 2, 4)
     with ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(etcd_cluster.endpoints, etcd_prefix, tmp_path))
+        cluster = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path))
         nodes = stack.enter_context(reference_nodes(len(sizes), tmp_path))
         options = ["--endpoints", ",".join(cluster.endpoints), "--cluster", cluster.name, "--ttl", "60"]
         disks = {}
