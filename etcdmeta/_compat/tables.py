@@ -159,6 +159,8 @@ NAMES: dict[str, Successor] = {
     "records.keys:Place": "records.keys:RecordRef",
     "records.transaction:Counter": "records.transaction:CompareTarget",
     "replica.changes:Action": "cache.changes:ChangeAction",
+    "store.cache_file:is_out_of_space": "durable_files:is_out_of_space",
+    "store.cache_file:sync_folder": "durable_files:sync_folder",
     "store.importing.maps:Reads": "store:MetaStore",
     "store.importing.running:Importer": "store:MetaStore",
     "store.importing.running:Report": ("importing:Report", "etcdmeta.store.importer.run_import"),

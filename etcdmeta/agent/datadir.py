@@ -28,11 +28,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
+from etcdmeta.durable_files import is_out_of_space, replace_file
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeAlreadyRunning
 from etcdmeta.quoting import quote_path
 from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file, read_json
 from etcdmeta.replication.gate_file import Floor, GateFile
-from etcdmeta.store.cache_file import is_out_of_space, replace_file
 from etcdmeta.store.file_modes import access_of_strangers, is_own_group
 
 log = logging.getLogger("etcdmeta.agent")

@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any
 from etcdmeta.agent.config import AgentConfig, parse_host_port
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.consensus.base import DelegatingStrategy, MemberStatus, Strategy, WatchStream
+from etcdmeta.durable_files import replace_file
 from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, InvalidAddress, StoreClosed, Unavailable
 from etcdmeta.reading import read_json
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import RawWatchResponse, ReadResult, Transaction, TxnResult
 from etcdmeta.rpc.pb import agent_pb2 as pb
-from etcdmeta.store.cache_file import replace_file
 
 if TYPE_CHECKING:
     from etcdmeta.consensus.agent import AgentStrategy

@@ -15,12 +15,12 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 
+from etcdmeta.durable_files import replace_file
 from etcdmeta.errors import InvalidAddress, Unavailable
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.names import check_node_address
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.reading import read_json
-from etcdmeta.store.cache_file import replace_file
 from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger("etcdmeta.agent")

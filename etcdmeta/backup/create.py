@@ -6,7 +6,6 @@ it reads it again and checks it, and only then gives it its final name.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from collections.abc import Iterator
@@ -20,13 +19,13 @@ from etcdmeta.backup.file import Backup, belongs_in_backup, encode_backup, find_
 from etcdmeta.cache.continuity import find_emptied_cluster
 from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
 from etcdmeta.consensus.base import Compacted, DelegatingStrategy, Strategy
+from etcdmeta.durable_files import NameNotDurable, write_atomically
 from etcdmeta.errors import HistoryCompacted, InvalidInput, NotInitialised, Refused
 from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_record
 from etcdmeta.records.pb import backup_pb2 as pb
 from etcdmeta.records.transaction import KeyValue
-from etcdmeta.store.cache_file import sync_folder
 from etcdmeta.store.metastore import MetaStore
 
 READ_TIMEOUT: Final = 600.0
@@ -98,10 +97,10 @@ def write_backup(
     """Writes a backup of the cluster, readable only by the file's owner.
 
     ``now`` is in nanoseconds since 1970. Records that cannot be decoded are copied as they are. Raises the errors of
-    `read_records` and `write_atomically`.
+    `read_records` and `create_output_file`.
     """
     revision, records = read_records(store, timeout)
-    with write_atomically(path, overwrite=overwrite) as file:
+    with create_output_file(path, overwrite=overwrite) as file:
         file.write(encode_cluster(store.keyspace.cluster, revision, records, now=now))
         file.seek(0)
         return parse_backup(file.read())
@@ -162,43 +161,30 @@ def compare_with_backup(store: MetaStore, backup: Backup, timeout: float | None 
 
 
 @contextmanager
-def write_atomically(path: Path, *, overwrite: bool) -> Iterator[BinaryIO]:
-    """Context manager that creates a file only if its block succeeds. The file can be written and read in the block.
-
-    It writes to a temporary file in the same folder, with mode 0600, and renames it at the end. Other processes
-    therefore see the old file or the complete new one.
+def create_output_file(path: Path, *, overwrite: bool) -> Iterator[BinaryIO]:
+    """`write_atomically` for a file that a user has named, with errors for that user.
 
     Raises `Refused` if the file exists and ``overwrite`` is False, even if it was created meanwhile; `InvalidInput` if
     it cannot be written; `OSError` if it was written, but its name may be lost in a power failure.
     """
     if path.exists() and not overwrite:
         raise _file_exists_error(path)
+    # Two commands may write the same path at once, so each has its own temporary file.
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        with open(os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600), "w+b") as file:
+        with write_atomically(path, temporary, overwrite=overwrite) as file:
             yield file
-            file.flush()
-            os.fsync(file.fileno())
-        if overwrite:
-            temporary.replace(path)
-        else:
-            try:
-                os.link(temporary, path)  # unlike a rename, this never replaces a file
-            except FileExistsError:
-                raise _file_exists_error(path) from None
-            temporary.unlink()
-    except BaseException as error:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
-        if isinstance(error, OSError):
-            raise InvalidInput(
-                f"cannot write {path}: {error.strerror or error}",
-                value=str(path),
-                rule="the folder must exist, be writable and have enough space",
-                remedy="use another path; no incomplete file remains",
-            ) from error
+    except NameNotDurable:
         raise
-    sync_folder(path.parent)  # outside of the `try`: an error here does not undo the file
+    except FileExistsError:
+        raise _file_exists_error(path) from None
+    except OSError as error:
+        raise InvalidInput(
+            f"cannot write {path}: {error.strerror or error}",
+            value=str(path),
+            rule="the folder must exist, be writable and have enough space",
+            remedy="use another path; no incomplete file remains",
+        ) from error
 
 
 def _file_exists_error(path: Path) -> Refused:

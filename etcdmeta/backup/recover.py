@@ -13,7 +13,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from etcdmeta.backup.create import READ_TIMEOUT, encode_cluster, write_atomically
+from etcdmeta.backup.create import READ_TIMEOUT, create_output_file, encode_cluster
 from etcdmeta.backup.file import Backup, parse_backup
 from etcdmeta.backup.restore import KEYS_WRITTEN_LAST, begin_recovery, check_schema, restore_backup
 from etcdmeta.backup.sources import RecoverySource, SavedState, read_source
@@ -158,7 +158,7 @@ def recover_cluster(
     if plan.replaced is not None:
         saved = save_to.absolute() / f"{keyspace.cluster}-replaced-{format_time(now).replace(':', '')}.backup"
         records, revision = plan.replaced.records.values(), plan.replaced.snapshot.revision
-        with write_atomically(saved, overwrite=False) as file:
+        with create_output_file(saved, overwrite=False) as file:
             file.write(encode_cluster(keyspace.cluster, revision, list(records), now=now))
             file.seek(0)
             parse_backup(file.read())

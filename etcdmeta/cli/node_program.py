@@ -19,11 +19,11 @@ from etcdmeta.cli.commands.agent import AgentOptions, complete_options, configur
 from etcdmeta.cli.main import Program, main
 from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.node import DatabaseNode, ShardStorage
 from etcdmeta.quoting import quote_word
-from etcdmeta.store.cache_file import is_out_of_space
 
 _EPILOG = """
 The node takes the options and the configuration file of `etcdmeta agent run`, including --endpoints, --cluster, --user,

@@ -8,6 +8,7 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Row, RowDigest, RowKey, ShardStorage
 from etcdmeta.reference.damage import check_neighbours, explain_damage
@@ -22,7 +23,6 @@ from etcdmeta.reference.schema import (
 )
 from etcdmeta.reference.sqlite_pages import read_rows
 from etcdmeta.reference.statements import merge_rows, select_rows
-from etcdmeta.store.cache_file import sync_folder
 
 _LOCK_TIMEOUT_SECONDS = 30
 """Other programs may read the files while the node runs."""

@@ -17,9 +17,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from etcdmeta.durable_files import is_out_of_space, replace_file, sync_folder
 from etcdmeta.errors import ConfigurationInvalid, NodeAlreadyRunning
 from etcdmeta.reading import decode_text, parse_json
-from etcdmeta.store.cache_file import is_out_of_space, replace_file, sync_folder
 
 GATE_FILE_FORMAT = "etcdmeta gate 1"
 READ_ERRORS = frozenset({errno.EIO, errno.EISDIR, errno.EBADMSG})

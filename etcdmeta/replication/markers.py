@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from etcdmeta.store.cache_file import sync_folder
+from etcdmeta.durable_files import sync_folder
 
 _MAX_TEXT_BYTES = 4096
 

@@ -12,12 +12,9 @@ A snapshot from the file is stale. The follower checks that it is part of etcd's
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import hashlib
 import json
 import logging
-import os
 import struct
 import time
 from collections.abc import Iterator, Mapping
@@ -26,6 +23,7 @@ from typing import Any, NamedTuple
 
 from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.cache.diff import list_records, relative_key
+from etcdmeta.durable_files import replace_file
 from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.reading import MAX_BACKUP_BYTES, MAX_SETTINGS_BYTES, read_file
@@ -152,40 +150,6 @@ def _encode_record(snapshot: Snapshot, key: bytes, value: bytes, mod_revision: i
 def _read_stamp(path: Path) -> tuple[int, int, int]:
     status = path.stat()
     return status.st_ino, status.st_size, status.st_mtime_ns
-
-
-def replace_file(path: Path, content: bytes) -> None:
-    """Replace a file, or create it, with mode 0600. Raises OSError.
-
-    A reader finds the old file or the complete new one, even after a power failure.
-    """
-    temporary = path.with_name(f".{path.name}.new")  # a fixed name, so that crashes leave at most one such file
-    try:
-        temporary.unlink(missing_ok=True)
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    except OSError:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
-        raise
-    sync_folder(path.parent)
-
-
-def is_out_of_space(error: BaseException) -> bool:
-    """Whether the error says that a disk has no free blocks or inodes, or that a quota is used up."""
-    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
-
-
-def sync_folder(path: Path) -> None:
-    """Make the names of new files in a folder survive a power failure. Raises OSError."""
-    folder = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
 
 
 # --- Reading

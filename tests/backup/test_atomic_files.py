@@ -1,4 +1,4 @@
-"""`write_atomically` creates complete files or none, and reports correctly which."""
+"""`create_output_file` creates complete files or none, and reports correctly which."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from etcdmeta.errors import InvalidInput
 
 def test_a_failed_write_leaves_no_file(tmp_path: Path) -> None:
     def write() -> None:
-        with create.write_atomically(tmp_path / "backup", overwrite=False) as file:
+        with create.create_output_file(tmp_path / "backup", overwrite=False) as file:
             file.write(b"first half")
             raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -30,10 +30,10 @@ def test_a_failed_sync_of_the_folder_keeps_the_file(
     def fail(_: Path) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(create, "sync_folder", fail)
+    monkeypatch.setattr("etcdmeta.durable_files.sync_folder", fail)
     with (
         pytest.raises(OSError, match="Input/output"),
-        create.write_atomically(tmp_path / "backup", overwrite=overwrite) as file,
+        create.create_output_file(tmp_path / "backup", overwrite=overwrite) as file,
     ):
         file.write(b"complete")
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"complete"]

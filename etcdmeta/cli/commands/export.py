@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from etcdmeta.backup.create import read_metadata, write_atomically
+from etcdmeta.backup.create import create_output_file, read_metadata
 from etcdmeta.backup.document import write_document
 from etcdmeta.cache.metadata import select_databases
 from etcdmeta.cli.display.table import RenderOptions, render_table
@@ -160,7 +160,7 @@ def _check_stdout(session: CliSession, format_: ExportFormat) -> None:
 
 def _write_export(session: CliSession, file: str, content: bytes, *, overwrite: bool) -> None:
     if file != "-":
-        with write_atomically(Path(file), overwrite=overwrite) as target:
+        with create_output_file(Path(file), overwrite=overwrite) as target:
             target.write(content)
         return
     binary = getattr(session.stdout, "buffer", None)

@@ -14,11 +14,11 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from etcdmeta.cli.runtime.settings import CliSettings
+from etcdmeta.durable_files import replace_file
 from etcdmeta.errors import EtcdMetaError, LimitReached, Unavailable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file
 from etcdmeta.store import MetaStore
-from etcdmeta.store.cache_file import replace_file
 
 log = logging.getLogger(__name__)
 

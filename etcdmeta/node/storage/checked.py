@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.digests import Comparison, RowDigest, digest_scans
@@ -17,7 +18,6 @@ from etcdmeta.node.storage.base import ShardStorage
 from etcdmeta.node.storage.full_disk import is_full
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
-from etcdmeta.store.cache_file import is_out_of_space
 from etcdmeta.throttle import Throttle
 
 

@@ -14,8 +14,8 @@ from tempfile import TemporaryFile
 from typing import Protocol
 
 from etcdmeta.agent.disk_space import read_space
+from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.store.cache_file import is_out_of_space
 
 log = logging.getLogger("etcdmeta.node")
 

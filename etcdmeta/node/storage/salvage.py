@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import gzip
 import logging
-import os
 import zlib
 from collections.abc import Generator, Iterable, Iterator
 from itertools import chain, islice
 from pathlib import Path
 
+from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import PointsRefused, ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import row_json
@@ -17,7 +17,6 @@ from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, is_intact, key_before
 from etcdmeta.node.storage.base import ShardStorage
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.replication.markers import MarkerFolder
-from etcdmeta.store.cache_file import sync_folder
 
 log = logging.getLogger("etcdmeta.node")
 
@@ -130,18 +129,10 @@ def _save_pages(path: Path, unfinished: Path, pages: Iterable[list[Row]]) -> Ste
     """The file gets its name only when it is complete and durable."""
     path.parent.mkdir(exist_ok=True)
     sync_folder(path.parent.parent)
-    try:
-        with unfinished.open("wb") as file:
-            with gzip.open(file, "wb", compresslevel=1) as compressed:
-                for rows in pages:
-                    compressed.write(row_json.encode_checked_rows(rows) + b"\n")
-                    yield
-            file.flush()
-            os.fsync(file.fileno())
-        unfinished.replace(path)
-    finally:
-        unfinished.unlink(missing_ok=True)
-    sync_folder(path.parent)
+    with write_atomically(path, unfinished) as file, gzip.open(file, "wb", compresslevel=1) as compressed:
+        for rows in pages:
+            compressed.write(row_json.encode_checked_rows(rows) + b"\n")
+            yield
 
 
 def _load_pages(path: Path) -> Iterator[list[Row]]:

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
+from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.digests import Comparison, RowDigest
@@ -23,7 +24,6 @@ from etcdmeta.node.storage.salvage import Steps, read_valid_page, salvage
 from etcdmeta.node.storage.scan_end import ScanEnd
 from etcdmeta.node.storage.slices import RangeSlices
 from etcdmeta.node.storage.turns import Purpose
-from etcdmeta.store.cache_file import sync_folder
 
 PAGE_ROWS = 2000
 LONG_CALL_SECONDS = 300.0

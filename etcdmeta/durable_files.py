@@ -1,0 +1,61 @@
+"""Writes files so that a crash or a power failure leaves the old file or the complete new one."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO
+
+
+class NameNotDurable(OSError):
+    """The file is complete and has its name, but a power failure may still undo that."""
+
+
+@contextmanager
+def write_atomically(path: Path, temporary: Path, *, overwrite: bool = True) -> Iterator[BinaryIO]:
+    """Yields the file ``temporary``, with mode 0600, and gives it the name ``path`` if the block succeeds.
+
+    The block can write and read the file. Raises `FileExistsError` if ``path`` exists at the end and ``overwrite`` is
+    False. After any error but `NameNotDurable`, ``path`` is unchanged.
+    """
+    try:
+        temporary.unlink(missing_ok=True)
+        with open(os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600), "w+b") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        if overwrite:
+            temporary.replace(path)
+        else:
+            os.link(temporary, path)  # Unlike a rename, this never replaces a file.
+    finally:
+        with suppress(OSError):
+            temporary.unlink()
+    try:
+        sync_folder(path.parent)
+    except OSError as error:
+        raise NameNotDurable(*error.args) from error
+
+
+def replace_file(path: Path, content: bytes) -> None:
+    """Replaces or creates a file that only one process writes. Raises OSError."""
+    # The temporary name is fixed, so that crashes leave at most one such file.
+    with write_atomically(path, path.with_name(f".{path.name}.new")) as file:
+        file.write(content)
+
+
+def sync_folder(path: Path) -> None:
+    """Makes the names of new files in a folder survive a power failure. Raises OSError."""
+    folder = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
+
+
+def is_out_of_space(error: BaseException) -> bool:
+    """Whether the error says that a disk has no free blocks or inodes, or that a quota is used up."""
+    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
