@@ -23,9 +23,10 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission, plan_replacement
 from etcdmeta.placement.layout import NO_TARGET, PlanDraft
-from etcdmeta.report.advice import MAKE_ROOM, part_to_start
+from etcdmeta.report.advice import MAKE_ROOM
 from etcdmeta.report.hold_notices import describe_removed_files
 from etcdmeta.report.leftover_notices import describe_files_of_removed_node
+from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_review import (
     abort_question,
     describe_left_out,

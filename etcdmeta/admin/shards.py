@@ -24,7 +24,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import choose_first_owners
-from etcdmeta.report.advice import part_to_start
+from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data
 from etcdmeta.report.shard_status import check_no_plan_adds_owner
 from etcdmeta.report.text import describe_copy, format_time_to_second, list_some

@@ -15,10 +15,11 @@ from etcdmeta.model.plans import PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import Relief, find_reliefs
-from etcdmeta.report.advice import Advice, advise_on_storage, advise_on_storage_problems, mend_storage
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.disks import find_disks_above, name_filling_disks
 from etcdmeta.report.leftover_files import make_leftover_items
 from etcdmeta.report.leftover_notices import format_delete_on_nodes, name_nodes
+from etcdmeta.report.storage_advice import advise_on_storage, advise_on_storage_problems, mend_storage
 
 _MAX_NODES = 3
 """For how many nodes a step is repeated."""

@@ -9,19 +9,14 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
 from etcdmeta.model.outages import MAJORITY_RULE
-from etcdmeta.report.advice import (
-    AFTER_RESTORE,
-    Advice,
-    advise_on_down_nodes,
-    advise_on_flapping,
-    without_repeats,
-)
+from etcdmeta.report.advice import AFTER_RESTORE, Advice, without_repeats
 from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts, judge_health, name_uncounted
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.etcd_alarms import advise_on_alarms
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Column, Listing, problem_column
+from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
 from etcdmeta.report.printed_commands import has_command
 from etcdmeta.report.storage_problems import make_storage_problem_items
 from etcdmeta.report.text import format_size

@@ -9,10 +9,11 @@ from typing import NamedTuple
 from etcdmeta.model.leftover_files_rules import Origin, ShardPlace, find_origin, find_places
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.report.advice import Advice, advise_on_down_nodes
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.leftover_notices import DELETE_FILES, format_delete_command
 from etcdmeta.report.listing import Column, problem_column
+from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.text import format_time_to_second, list_some
 
 

@@ -18,9 +18,9 @@ from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import LeftOutShard, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
-from etcdmeta.report.advice import part_to_start
 from etcdmeta.report.disks import find_disks_above, name_disks
 from etcdmeta.report.hold_notices import describe_removed_files
+from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_balance import count_hot_changes
 from etcdmeta.report.text import format_period, format_size, list_some
 

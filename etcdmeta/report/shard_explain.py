@@ -34,11 +34,12 @@ from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.verification_results import last_verified
-from etcdmeta.report.advice import advise_on_shard, is_served_only_damaged
+from etcdmeta.report.data_loss_advice import is_served_only_damaged
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.plan_troubles import find_plan_troubles
 from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.shard_advice import advise_on_shard
 from etcdmeta.report.shard_checks import (
     BlockedHandOverItem,
     ShardFindingItem,

@@ -34,7 +34,7 @@ from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.placement import UnderusedNode, find_underused_nodes
-from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, advise_on_shards, without_repeats
+from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, without_repeats
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
 from etcdmeta.report.disks import find_filling_disks, name_filling_disks
 from etcdmeta.report.etcd_alarms import describe_alarm, read_alarms
@@ -43,6 +43,7 @@ from etcdmeta.report.leftover_notices import name_nodes
 from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.parse import check_time_range, parse_policy
 from etcdmeta.report.plan_troubles import PlanTrouble, find_plan_troubles
+from etcdmeta.report.status_advice import advise_on_shards
 from etcdmeta.report.storage_problems import name_storage_problems
 
 if TYPE_CHECKING:

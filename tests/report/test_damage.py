@@ -8,7 +8,7 @@ from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.model.verification_record import Finding, Verification, VerifiedSpan
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_moves
-from etcdmeta.report.advice import advise_on_lost_node
+from etcdmeta.report.node_advice import advise_on_lost_node
 from etcdmeta.report.nodes import format_node_state, make_node_listing
 from etcdmeta.report.shard_checks import count_blocked_hand_overs, count_repaired_rows, count_verification_problems
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard

@@ -7,8 +7,10 @@ import pytest
 from etcdmeta.model.moves import PlannedMove
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.records import keys
-from etcdmeta.report.advice import CHECK_ETCD, Advice, advise_on_shard, advise_on_shards
+from etcdmeta.report.advice import CHECK_ETCD, Advice
+from etcdmeta.report.shard_advice import advise_on_shard
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
+from etcdmeta.report.status_advice import advise_on_shards
 from tests.report.plan_snapshots import node_record, plan_record, put_plan
 from tests.report.snapshots import DAY, NOW, SNAPSHOT_INFO, ClusterBuilder, owner
 from tests.report.test_shard_advice import BY_HAND, build_cluster, copying, plan, suggest

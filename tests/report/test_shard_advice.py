@@ -13,7 +13,8 @@ from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_moves
-from etcdmeta.report.advice import advise_on_lost_node, advise_on_shard
+from etcdmeta.report.node_advice import advise_on_lost_node
+from etcdmeta.report.shard_advice import advise_on_shard
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard
 from etcdmeta.report.shard_status import ShardFilter, check_no_plan_adds_owner, evaluate_current_shards, evaluate_shards
 from tests.report.snapshots import DAY, NOW, SNAPSHOT_INFO, ClusterBuilder, owner

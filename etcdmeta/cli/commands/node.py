@@ -31,8 +31,9 @@ from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import format_time
-from etcdmeta.report.advice import CHECK_ETCD, advise_on_lost_node
+from etcdmeta.report.advice import CHECK_ETCD
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
+from etcdmeta.report.node_advice import advise_on_lost_node
 from etcdmeta.report.nodes import (
     NodeItem,
     describe_disk,

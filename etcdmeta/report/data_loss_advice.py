@@ -1,0 +1,90 @@
+"""The last ways out for a shard of which no intact copy can be reached. Each of them can lose points."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from etcdmeta.model.health import (
+    NodeAvailability,
+    OwnerDetails,
+    ShardStatus,
+)
+from etcdmeta.model.moves import PlannedMove
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.report.advice import Advice
+from etcdmeta.report.copy_advice import cancel_copy, list_serving_owners
+
+UNREACHABLE = (NodeAvailability.DOWN, NodeAvailability.GONE)
+_INCOMPLETE = (OwnerStatus.FAILED, OwnerStatus.COPYING)
+
+
+def has_only_incomplete_copies(status: ShardStatus) -> bool:
+    """Whether the shard has owners, and each of them has failed or is still copying."""
+    return bool(status.owners) and all(owner.status in _INCOMPLETE for owner in status.owners)
+
+
+def give_up_data(status: ShardStatus, plans: Sequence[PlannedMove]) -> list[Advice]:
+    """For a shard of which no owner has a complete copy. Only a shard without owners can get an empty one."""
+    forced = force_best_copy(status, "if its files are usable")
+    is_damaged = all(owner.record.damage for owner in status.owners)
+    state = "Every copy is damaged, and none can heal" if is_damaged else "No owner has a complete copy"
+    return [
+        Advice(f"etcdmeta shard timeline {status.shard_id}", "shows which nodes had the data"),
+        Advice(remark=f"{state}. Save the files that are left."),
+        *forced,
+        Advice(remark="Otherwise give all its data up:" if forced else "Then give the data up:"),
+        *(Advice(cancel_copy(status, owner, plans).command) for owner in status.owners),
+        Advice(f"etcdmeta shard repair {status.shard_id}", "assigns an empty owner"),
+    ]
+
+
+def is_served_only_damaged(status: ShardStatus) -> bool:
+    """Whether the shard has serving owners by their status, and all of them are damaged."""
+    serving = [owner.record for owner in status.owners if owner.record.serves]
+    return bool(serving) and all(record.damage for record in serving)
+
+
+def advise_on_last_damaged_copy(status: ShardStatus) -> list[Advice]:
+    serving = [owner for owner in status.owners if owner.record.serves]
+    repair = f"etcdmeta shard repair {status.shard_id}"
+    if not any(owner.is_up for owner in serving):
+        node = f"n{serving[0].node_id}"
+        forced = force_best_copy(status, f"only if the data of {node} is gone for good")
+        return [Advice(repair, f"when {node} is back; gives up what no copy has intact"), *forced]
+    if any(owner.record.damage_accepted for owner in serving):
+        return [Advice(repair, "the loss is accepted; waits, then merges all copies")]
+    return [Advice(repair, "merges all copies; gives up what none has intact")]
+
+
+def advise_on_unreachable_intact_copies(status: ShardStatus) -> list[Advice]:
+    """If nobody serves the shard and no intact copy is on a node that is up, offer to use a failed copy instead."""
+    intact = [owner for owner in status.owners if owner.record.has_intact_copy]
+    if list_serving_owners(status) or not intact:
+        return []
+    # Forcing a copy is refused while an intact one is on a live node, even if its storage hangs.
+    if any(owner.is_up for owner in intact):
+        return []
+    nodes = " and ".join(f"n{owner.node_id}" for owner in intact)
+    return force_best_copy(status, f"only if the data of {nodes} is gone for good")
+
+
+def force_best_copy(status: ShardStatus, condition: str) -> list[Advice]:
+    """Offer the failed owner that probably has most points: it had a complete copy, and was the last to fail."""
+
+    def rank(owner: OwnerDetails) -> tuple[bool, bool, bool, bool, int]:
+        record = owner.record
+        served_until_failure = record.source is None
+        was_complete = served_until_failure or (record.is_catching_up and record.has_served)
+        # An owner that only missed writes has an intact disk. A damaged one has more than one that lost its files.
+        return was_complete, record.is_catching_up, not record.damage, served_until_failure, record.since or 0
+
+    failed = [o for o in status.owners if o.status == OwnerStatus.FAILED and o.availability not in UNREACHABLE]
+    if not failed:
+        return []
+    best = max(failed, key=rank).record
+    command = f"etcdmeta shard set-status {status.shard_id} {best.node_id} active --force --reason 'best copy left'"
+    lost = f"the points that n{best.node_id} lacks" + ", and its damaged ones" * bool(best.damage)
+    advice = [Advice(command, f"{condition}; gives up {lost}")]
+    if len(status.owners) > 1:
+        advice.append(Advice(f"etcdmeta shard verify {status.shard_id}", "afterwards; brings the copies together"))
+    return advice

@@ -1,0 +1,146 @@
+"""What to do about a node that is down or flapping."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Liveness, Node
+from etcdmeta.model.health import (
+    ShardStatus,
+    format_seconds,
+)
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.shard_statuses import evaluate_node_shards
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.times import format_time
+from etcdmeta.report.advice import Advice, find_target_nodes
+from etcdmeta.report.data_loss_advice import force_best_copy
+
+
+def advise_on_down_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, max_nodes: int = 3) -> list[Advice]:
+    """Return the advice to start the first ``max_nodes`` of these nodes, and where to find more.
+
+    ``now`` is in nanoseconds.
+    """
+    advice = [_start_node(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
+    if node_ids:
+        remark = f"if {'one' if node_ids[1:] else 'it'} was rebuilt, or is gone for good"
+        if more := len(node_ids) - len(advice):
+            remark = f"{more} more down; or {remark}"
+        advice.append(Advice(f"etcdmeta node show {' '.join(map(str, node_ids))}", remark))
+    return advice
+
+
+def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
+    """Yield all ways out for a node that is down: start it, replace it, or give its data up.
+
+    A node in maintenance is expected back, so the other ways out follow only when its period has ended.
+    """
+    yield _start_node(snapshot, node, now)
+    if node.is_in_maintenance(now):
+        yield Advice(remark="Or wait for the work on it to end: nothing is repaired away from it meanwhile.")
+        yield Advice(
+            f"etcdmeta node end-maintenance {node.id}",
+            "only if it was rebuilt, or is gone for good; then look here again",
+        )
+        return
+    counted = evaluate_node_shards(snapshot, node.id, now).kinds()
+    shards = [shard for shard, _ in counted]
+    if not shards:
+        yield Advice(f"etcdmeta node remove {node.id}", "only if it was rebuilt, or is gone for good")
+        return
+    last_copies = sum(number for shard, number in counted if _has_last_copy(shard, node.id))
+    if all(shard.ready for shard in shards):
+        yield from _replace_or_remove(snapshot, node, shards)
+    if node.uses_gate:
+        result = f"gives up the only copy of {pluralize(last_copies, 'shard')}" if last_copies else "copies them again"
+        yield Advice(
+            remark="If its shard files and its gate's file are lost, but not its agent's directory, start its database "
+            f'once with shard_files="lost" (reference node: --shard-files lost). That {result}.'
+        )
+    yield Advice(remark="If its data is lost, for example because it was rebuilt with an empty disk:")
+    for shard in shards:
+        if not shard.ready and (forced := force_best_copy(shard, "another node may have a part of it")):
+            yield from forced
+            yield Advice(remark="Look here again for further such shards, before you go on.")
+            break
+    remove = f"etcdmeta node remove {node.id} --force --reason 'data lost'"
+    if last_copies:
+        yield Advice(f"{remove} --allow-last", f"gives up the only copy of {pluralize(last_copies, 'shard')}")
+    else:
+        yield Advice(remove)
+    yield Advice("etcdmeta shard repair", "after its agent has started as a new node")
+
+
+def _replace_or_remove(snapshot: Snapshot, node: Node, shards: Sequence[ShardStatus]) -> Iterator[Advice]:
+    """For a node that is down, and whose ``shards`` all have another owner that serves."""
+    targets = find_target_nodes(snapshot)
+    free = targets - {owner.node_id for shard in shards for owner in shard.owners}
+    if spare := [target for target in sorted(free) if _is_spare(snapshot, target, node)]:
+        yield Advice(f"etcdmeta node replace {node.id} {spare[-1]}", "only if it is gone for good")
+        return
+    beginning = "If it is gone for good"
+    if all(targets - {owner.node_id for owner in shard.owners} for shard in shards):
+        yield Advice(f"etcdmeta node remove {node.id}", "only if it is gone for good; copies its shards")
+        beginning = "To replace it instead"
+    yield Advice(remark=f"{beginning}, start an agent on a new machine, and look here again for the exact command.")
+    yield Advice("etcdmeta node replace --help", "explains that command")
+
+
+def _is_spare(snapshot: Snapshot, candidate_id: int, lost: Node) -> bool:
+    """Whether the candidate has no shards, or has joined since the loss. A new node soon gets shards of new groups."""
+    if not snapshot.owner_counts().get(candidate_id):
+        return True
+    down_since = snapshot.down_since(lost.id)
+    return down_since is not None and snapshot.node(candidate_id).joined_at > down_since
+
+
+def _has_last_copy(status: ShardStatus, node_id: int) -> bool:
+    """Whether no other serving owner is as good as this node. A damaged copy cannot replace an intact one."""
+    serving = [owner.record for owner in status.owners if owner.record.serves]
+    best = [record for record in serving if not record.damage] or serving
+    return [record.node_id for record in best] == [node_id]
+
+
+def advise_on_flapping(reports: Sequence[Liveness]) -> list[Advice]:
+    """``reports``: those of the nodes that are flapping, at least one."""
+    end = max(sorted(report.interruptions)[-FLAPPING_COUNT] for report in reports) + FLAPPING_WINDOW
+    return [
+        Advice(
+            remark=f"A flapping node restarted or lost its lease {FLAPPING_COUNT} times in "
+            f"{format_seconds(FLAPPING_WINDOW / SECOND)}: its agent's log says why. Without another interruption, "
+            f"this clears at {format_time(-(-end // SECOND) * SECOND)}."
+        ),
+        Advice(f"etcdmeta node show {' '.join(str(report.node_id) for report in reports)}"),
+    ]
+
+
+def part_to_start(snapshot: Snapshot, node_id: int) -> str:
+    """What must be started on a node that is down: ``agent`` or ``database``."""
+    return "database" if snapshot.database_problem(node_id) else "agent"
+
+
+def _serves_on_return(status: ShardStatus, node_id: int) -> bool:
+    owner = next(owner.record for owner in status.owners if owner.node_id == node_id)
+    return owner.has_intact_copy or ((owner.serves or owner.is_catching_up) and status.ready > 0)
+
+
+def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
+    state = "is down"
+    if down_since := snapshot.down_since(node.id):
+        since, seconds = format_time(down_since // SECOND * SECOND), (now - down_since) / SECOND
+        state = f"has been down since {since} ({format_seconds(seconds)})"
+    if problem := snapshot.database_problem(node.id):
+        text = f"The database of n{node.id} ({node.host}) {state}: {problem}. Its agent runs; start the database there."
+    else:
+        text = f"n{node.id} ({node.host}) {state}: start its agent there."
+    if shards := evaluate_node_shards(snapshot, node.id, now).of_kind(
+        lambda status: _serves_on_return(status, node.id)
+    ):
+        unavailable = len(shards.of_kind(lambda status: not status.ready))
+        text += f" That brings back {pluralize(len(shards), 'shard')}"
+        text += f" ({unavailable:,} unavailable now)." if unavailable else "."
+    if node.is_in_maintenance(now):
+        text = f"n{node.id} is in maintenance until {format_time(node.maintenance_until)}. {text}"
+    return Advice(remark=text)

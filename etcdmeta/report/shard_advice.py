@@ -1,0 +1,174 @@
+"""What helps one shard: the steps of `shard explain`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from etcdmeta.model.health import (
+    Health,
+    NodeAvailability,
+    ShardStatus,
+)
+from etcdmeta.model.moves import PlannedMove
+from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.plans import PlanState
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState, OwnerStatus
+from etcdmeta.quoting import quote_arguments
+from etcdmeta.report.advice import CHECK_ETCD, MAKE_ROOM, Advice, find_target_nodes
+from etcdmeta.report.copy_advice import (
+    advise_on_catching_up,
+    find_unsettled_plans,
+    list_serving_owners,
+    restart_blocked_copies,
+    wait_for_copies,
+)
+from etcdmeta.report.data_loss_advice import (
+    UNREACHABLE,
+    advise_on_last_damaged_copy,
+    advise_on_unreachable_intact_copies,
+    give_up_data,
+    has_only_incomplete_copies,
+    is_served_only_damaged,
+)
+from etcdmeta.report.node_advice import advise_on_down_nodes
+from etcdmeta.report.storage_advice import advise_on_storage_problems
+
+
+def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[PlannedMove], now: int) -> list[Advice]:
+    """Return what helps this shard, the most helpful first; nothing if all is well.
+
+    ``plans`` are the shard's moves in active plans. ``now`` is in nanoseconds.
+    """
+    if status.is_deleted:
+        return []
+    if status.health is Health.UNKNOWN:
+        return [CHECK_ETCD]
+    targets = find_target_nodes(snapshot)
+
+    # First come the steps that lose no points.
+    advice = advise_on_down_nodes(snapshot, list_down_owners(status), now)
+    advice += advise_on_storage_problems(snapshot, list_troubled_owners(status), now)
+    advice += advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
+    advice += restart_blocked_copies(status, plans, targets)
+    if lacks_nodes(status):
+        advice += add_node_or_lower_replicas(status)
+
+    # If no intact copy can be reached, the remaining ways out can lose points.
+    if has_only_incomplete_copies(status):
+        return advice + give_up_data(status, plans)
+    if is_served_only_damaged(status):
+        return advice + advise_on_last_damaged_copy(status)
+    advice += advise_on_unreachable_intact_copies(status)
+
+    # While a plan moves the shard, changing its owners is left to that plan.
+    if unsettled := find_unsettled_plans(plans):
+        advice += _continue_plans(unsettled)
+        advice += wait_for_copies(status)
+    else:
+        advice += _correct_owners(snapshot, status, targets)
+        advice += wait_for_copies(status)
+        advice += _advise_on_draining_owners(snapshot, status, targets)
+
+    if advice or status.health is Health.OK:
+        return advice
+    return _explain_why_nothing_helps(snapshot, status, targets, now)
+
+
+def lacks_nodes(status: ShardStatus) -> bool:
+    """Whether the shard is served, but the cluster has too few nodes for the copies that its policy wants."""
+    return bool(status.ready and status.missing_nodes)
+
+
+def _continue_plans(states: Mapping[int, PlanState | str]) -> Iterator[Advice]:
+    for plan_id, state in states.items():
+        if state == PlanState.ABORTING:
+            yield Advice(f"etcdmeta plan abort {plan_id}", "completes the abort")
+        elif state == PlanState.PAUSED:
+            yield Advice(f"etcdmeta plan apply {plan_id}", "it is paused")
+        else:
+            yield Advice(f"etcdmeta plan apply {plan_id}", "waits for the plan")
+
+
+def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int]) -> list[Advice]:
+    """For a shard that no plan moves: remove a surplus owner, or else repair, or else copy to the failed owners."""
+    shard, sources = status.shard_id, list_serving_owners(status)
+    if status.health is Health.SURPLUS:
+        # An owner with a storage problem goes first. Otherwise the one added last is the least likely to be in use.
+        unwanted = next(filter(snapshot.storage_problem, sources), sources[-1])
+        return [Advice(f"etcdmeta shard remove-owner {shard} {unwanted}")]
+    if is_repairable(status, targets):
+        down = list_down_owners(status)
+        return [Advice(f"etcdmeta shard repair {shard}", f"only if n{down[0]} is gone for good" if down else "")]
+    if not sources:
+        return []
+    failed = [owner.node_id for owner in status.owners if owner.has_failed and owner.node_id in targets]
+    return [Advice(f"etcdmeta shard copy {shard} --from {sources[0]} --to {node}") for node in failed]
+
+
+def _explain_why_nothing_helps(snapshot: Snapshot, status: ShardStatus, targets: set[int], now: int) -> list[Advice]:
+    """For an unhealthy shard to which no other advice applies."""
+    if not status.owners:
+        return [Advice(remark="No live node takes shards: start or add one, and look here again.")]
+    if not status.ready:
+        return [Advice(f"etcdmeta shard timeline {status.shard_id}", "shows which nodes had the data")]
+    if any(owner.condition == "unknown" for owner in status.owners):
+        return [Advice(remark="Use the newer version of etcdmeta that has stored the unknown status.")]
+    return _advise_on_unusable_targets(snapshot, targets, now)
+
+
+def _advise_on_unusable_targets(snapshot: Snapshot, targets: set[int], now: int) -> list[Advice]:
+    """There are enough nodes, but those that could take a copy are down, or have a storage problem."""
+    unusable = [node.id for node in snapshot.nodes() if node.takes_shards and node.id not in targets]
+    return [
+        *advise_on_down_nodes(snapshot, [node for node in unusable if not snapshot.is_live(node)], now),
+        *advise_on_storage_problems(snapshot, [node for node in unusable if snapshot.is_live(node)], now),
+    ]
+
+
+def _advise_on_draining_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int]) -> Iterator[Advice]:
+    """For a shard that no plan moves. If no owner serves it, a drain could not move it either."""
+    if not status.ready:
+        return
+    owners = {owner.node_id for owner in status.owners}
+    for node in snapshot.nodes():
+        if node.id in owners and node.state == NodeState.DRAINING:
+            is_stuck = targets <= owners and len(targets) < status.wanted
+            cause = f"no other node can take over: {MAKE_ROOM}" if is_stuck else "no plan moves this shard"
+            yield Advice(remark=f"n{node.id} is draining, but {cause}.")
+            yield Advice(f"etcdmeta node drain {node.id}", "afterwards" if is_stuck else "")
+            yield Advice(f"etcdmeta node undrain {node.id}", "only if it should keep its shards")
+
+
+def add_node_or_lower_replicas(status: ShardStatus) -> list[Advice]:
+    policy, possible = format_policy(status.database, status.policy), status.wanted - status.missing_nodes
+    return [
+        Advice(
+            remark=f"{policy} wants {status.wanted} copies, but only {pluralize(possible, 'node')} can hold one: "
+            "add a node or lower --replicas."
+        ),
+        Advice(
+            "etcdmeta rp alter " + quote_arguments(policy, options=f"--replicas {possible}"), "if no node will be added"
+        ),
+    ]
+
+
+def is_repairable(status: ShardStatus, targets: set[int]) -> bool:
+    """Whether `shard repair` can replace, add or remove an owner. ``targets``: the nodes that can get copies."""
+    if not status.owners:
+        return bool(targets)
+    if not status.ready or status.health is Health.OK:
+        return False
+    staying = [owner for owner in status.owners if owner.status != OwnerStatus.LEAVING]
+    lost = {o.node_id for o in staying if o.availability in UNREACHABLE or o.has_failed}
+    if lost & targets or (lost and status.ready >= status.wanted):
+        return True
+    return bool((lost or len(staying) < status.wanted) and targets - {owner.node_id for owner in status.owners})
+
+
+def list_down_owners(status: ShardStatus) -> list[int]:
+    return [owner.node_id for owner in status.owners if owner.availability is NodeAvailability.DOWN]
+
+
+def list_troubled_owners(status: ShardStatus) -> list[int]:
+    return [owner.node_id for owner in status.owners if owner.storage_problem]

@@ -1,0 +1,164 @@
+"""What helps many shards at once: the steps below the table of `shard status`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from etcdmeta.model.health import (
+    Health,
+    ShardStatus,
+    count_kinds,
+)
+from etcdmeta.model.moves import find_active_moves, find_silent_targets
+from etcdmeta.model.names import format_policy
+from etcdmeta.model.plans import PlanState
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.quoting import quote_arguments
+from etcdmeta.report.advice import CHECK_ETCD, WATCH_COPIES, Advice, find_target_nodes
+from etcdmeta.report.copy_advice import advise_on_catching_up, cancel_copy
+from etcdmeta.report.node_advice import advise_on_down_nodes
+from etcdmeta.report.shard_advice import (
+    add_node_or_lower_replicas,
+    is_repairable,
+    lacks_nodes,
+    list_down_owners,
+    list_troubled_owners,
+)
+from etcdmeta.report.storage_advice import advise_on_storage_problems
+
+_CountedShards = Sequence[tuple[ShardStatus, int]]
+"""One shard of each kind, and how many shards are of that kind. See `count_kinds`."""
+
+
+def advise_on_shards(
+    snapshot: Snapshot, statuses: Sequence[ShardStatus], now: int, *, filtered: bool = False, max_nodes: int = 3
+) -> list[Advice]:
+    """Return what helps these shards, the most helpful first; nothing if all is well.
+
+    ``statuses`` are sorted worst first, and ``filtered`` if they are not all of the cluster. ``now`` is in nanoseconds.
+    For ``max_nodes``, see `advise_on_down_nodes`.
+    """
+    if not statuses:
+        return [] if filtered else [_create_first_shard(snapshot)]
+    # Shards of one kind need the same advice, so one sample stands for all of them.
+    counted = count_kinds(statuses)
+    samples = [status for status, _ in counted]
+    if samples[0].health is Health.UNKNOWN:
+        return [CHECK_ETCD]
+    unhealthy = _select_unhealthy(counted)
+    down = _rank_down_nodes(unhealthy)
+
+    advice = advise_on_down_nodes(snapshot, down, now, max_nodes)
+    advice += advise_on_storage_problems(snapshot, _all_troubled_nodes(samples), now, max_nodes)
+    if not down and not filtered:
+        advice += islice(_show_stuck_plans(snapshot), 1)
+    advice += _cancel_first_stalled_copy(snapshot, samples)
+    advice += _advise_on_first_lack_of_nodes(unhealthy)
+    advice += advise_on_catching_up(snapshot, unhealthy, max_nodes)
+    advice += _choose_next_screen(samples)
+    if not down:  # a repair of everything would also replace the nodes that only need to be started
+        advice += _repair_all_at_once(snapshot, unhealthy)
+    if advice and not filtered:
+        advice += _resume_first_paused_plan(snapshot)
+    return advice
+
+
+def _select_unhealthy(counted: _CountedShards) -> _CountedShards:
+    return [(status, number) for status, number in counted if status.health is not Health.OK]
+
+
+def _rank_down_nodes(unhealthy: _CountedShards) -> list[int]:
+    """The owners that are down. Those with most unavailable shards come first, then those with most unhealthy ones."""
+    affected, unavailable = Counter[int](), Counter[int]()
+    for status, number in unhealthy:
+        for node in list_down_owners(status):
+            affected[node] += number
+            if not status.ready:
+                unavailable[node] += number
+    return sorted(affected, key=lambda node: (-unavailable[node], -affected[node], node))
+
+
+def _all_troubled_nodes(samples: Sequence[ShardStatus]) -> list[int]:
+    """The nodes with a storage problem that own a shard which is not deleted."""
+    return sorted({node for status in samples if not status.is_deleted for node in list_troubled_owners(status)})
+
+
+def _cancel_first_stalled_copy(snapshot: Snapshot, samples: Sequence[ShardStatus]) -> list[Advice]:
+    """Leaves out shards that no owner serves, because a new copy would have no source."""
+    for status in samples:
+        if status.is_deleted or not status.ready:
+            continue
+        for owner in status.owners:
+            if owner.stalled:
+                return [cancel_copy(status, owner, find_active_moves(snapshot, status.shard_id))]
+    return []
+
+
+def _advise_on_first_lack_of_nodes(unhealthy: _CountedShards) -> list[Advice]:
+    for status, _ in unhealthy:
+        if lacks_nodes(status):
+            return add_node_or_lower_replicas(status)
+    return []
+
+
+def _choose_next_screen(samples: Sequence[ShardStatus]) -> list[Advice]:
+    """Return the one command that shows more about the worst finding; nothing if there is no finding."""
+    if status := _find_shard_to_explain(samples):
+        return [Advice(f"etcdmeta shard explain {status.shard_id}")]
+    owners = (owner for status in samples if not status.is_deleted for owner in status.owners)
+    if any(owner.status == OwnerStatus.COPYING for owner in owners):
+        return [WATCH_COPIES]
+    if any(status.shared_zone for status in samples):
+        return [Advice("etcdmeta plan rebalance")]
+    return []
+
+
+def _find_shard_to_explain(samples: Sequence[ShardStatus]) -> ShardStatus | None:
+    """The worst unhealthy shard, or else the first healthy one that has a failed owner."""
+    for status in samples:
+        if status.health is not Health.OK:
+            return status
+    for status in samples:
+        if not status.is_deleted and any(owner.condition == "failed" for owner in status.owners):
+            return status
+    return None
+
+
+def _repair_all_at_once(snapshot: Snapshot, unhealthy: _CountedShards) -> list[Advice]:
+    """Offer it for two or more shards. For a single one, `shard explain` has the exact command."""
+    targets = find_target_nodes(snapshot)
+    repairable = sum(number for status, number in unhealthy if is_repairable(status, targets))
+    return [Advice("etcdmeta shard repair", "all at once")] if repairable > 1 else []
+
+
+def _resume_first_paused_plan(snapshot: Snapshot) -> list[Advice]:
+    for plan in snapshot.plans():
+        if plan.state == PlanState.PAUSED:
+            return [Advice(f"etcdmeta plan apply {plan.id}", "it is paused")]
+    return []
+
+
+def _show_stuck_plans(snapshot: Snapshot) -> Iterator[Advice]:
+    """The shards of such a plan are usually healthy, so nothing else points to it."""
+    for plan in snapshot.plans():
+        moves = snapshot.plan_moves(plan.id) if plan.state == PlanState.RUNNING else ()
+        if find_silent_targets(snapshot, moves):
+            yield Advice(f"etcdmeta plan show {plan.id}", "it cannot continue")
+
+
+def _create_first_shard(snapshot: Snapshot) -> Advice:
+    """Return the next step towards the first shard. Where only the user can choose a name, that is a command's help."""
+    if not any(node.takes_shards for node in snapshot.nodes()):
+        return Advice("etcdmeta node join --help", "shards need a node")
+    for database in snapshot.databases():
+        if policy := database.default_policy or next(iter(database.policies()), None):
+            return Advice(
+                "etcdmeta group create "
+                + quote_arguments(format_policy(database.name, policy.name), options="--at now")
+            )
+    if snapshot.databases():
+        return Advice("etcdmeta rp create --help", "shards need a retention policy")
+    return Advice("etcdmeta db create --help", "shards need a database")

@@ -1,0 +1,85 @@
+"""What to do about a node whose storage hangs or is full."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from etcdmeta.model.disks import DiskLevel, level_of
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.entities import Node, StorageProblem, StorageProblemKind
+from etcdmeta.model.health import (
+    format_seconds,
+)
+from etcdmeta.model.names import pluralize
+from etcdmeta.model.shard_statuses import evaluate_node_shards
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.advice import Advice, find_target_nodes
+
+
+def advise_on_storage_problems(
+    snapshot: Snapshot, node_ids: Sequence[int], now: int, max_nodes: int = 3
+) -> list[Advice]:
+    """Return the first step for the first ``max_nodes`` of these nodes, and where to find all ways out.
+
+    Each node has a storage problem. ``now`` is in nanoseconds.
+    """
+    advice = [mend_storage(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
+    if node_ids:
+        advice.append(Advice(f"etcdmeta node show {' '.join(map(str, node_ids))}", "shows the other ways out"))
+    return advice
+
+
+def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
+    """Yield all ways out for a node with a storage problem: mend the disk, delete files, or move its shards."""
+    yield mend_storage(snapshot, node, now)
+    targets = find_target_nodes(snapshot)
+    shards = [shard for shard, _ in evaluate_node_shards(snapshot, node.id, now).kinds()]
+    can_drain = any(shard.ready and targets - {owner.node_id for owner in shard.owners} for shard in shards)
+    drain, delete_files = f"etcdmeta node drain {node.id}", f"etcdmeta cluster delete-files {node.id}"
+    if snapshot.storage_problem(node.id, StorageProblemKind.FULL) is None or snapshot.storage_hangs(node.id):
+        if can_drain:
+            yield Advice(drain, "only if its storage stays like this")
+        return
+    leftovers = snapshot.leftovers(node.id)
+    former_shards = 0 if leftovers is None else len(leftovers.shard_ids)
+    if former_shards:
+        yield Advice(delete_files, f"frees the files of {pluralize(former_shards, 'former shard')}")
+    if not shards:
+        return
+    if can_drain:
+        yield Advice(drain, "moves its shards to other nodes")
+    else:
+        yield Advice(remark="No other node can take its shards. Add one, and look here again.")
+    yield Advice(remark="Or give data up: drop a database, or delete old shard groups.")
+    if former_shards:
+        yield Advice(remark="Afterwards, delete the files again: only this frees the space.")
+    else:
+        yield Advice(delete_files, "afterwards; only this frees the space")
+
+
+def mend_storage(snapshot: Snapshot, node: Node, now: int) -> Advice:
+    """Return the first step for a node with a storage problem."""
+    problems = snapshot.storage_problems(node.id)
+    step = "Check its disk and the log of its database."
+    if problems[0].kind == StorageProblemKind.FULL:
+        step = _first_step_for_full_disk(snapshot, node)
+    facts = "; ".join(_describe_storage_problem(problem, now) for problem in problems)
+    return Advice(remark=f"n{node.id} ({node.host}): {facts}. {step} It then catches up by itself.")
+
+
+def _first_step_for_full_disk(snapshot: Snapshot, node: Node) -> str:
+    level = level_of(snapshot.disk_usage(node.id))
+    if level is None or level is DiskLevel.ABOVE_HIGH:
+        return "Free space there, or enlarge the disk."
+    # A node ends its report only after the room has lasted some seconds. Nobody should give data up meanwhile.
+    return (
+        "But its disk has room now. If space was just freed, wait 10 s and look again before you do anything else. "
+        "If this stays, check its inodes and quota."
+    )
+
+
+def _describe_storage_problem(problem: StorageProblem, now: int) -> str:
+    """``disk full for 5 min (no space left on device)``."""
+    duration = f" for {format_seconds((now - problem.since) / SECOND)}" if problem.since else ""
+    detail = f" ({problem.detail})" if problem.detail else ""
+    return f"{problem.summary}{duration}{detail}"
