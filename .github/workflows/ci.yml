@@ -22,7 +22,7 @@ jobs:
   test:
     # Do not use a self-hosted runner: the container below is privileged, and runs the code of pull requests.
     runs-on: ubuntu-24.04
-    timeout-minutes: 90 # .ci/run takes about 40 minutes on two cores
+    timeout-minutes: 60 # .ci/run should take at most 30 minutes on two cores
     steps:
       - uses: actions/checkout@v5
         with:
