@@ -1,7 +1,8 @@
 """One fault in one file of a reference node loses no point, spreads to nobody, and heals or names what to do.
 
-Each cell has three nodes: the victim, the other owner, and a spare one. After the fault come reads and writes. Then the
-victim is drained, and the other owner is away during a repair. So at the end, neither original file exists.
+Each cell has the victim and the other owner. After the fault come reads and writes. If it has hit a shard or the gate,
+the victim is then drained to a spare node, and the other owner is away during a repair. So at the end, neither original
+file exists.
 """
 
 import json
@@ -23,6 +24,11 @@ class Cell(NamedTuple):
     file: str
     fault: str
     is_running: bool
+
+    @property
+    def can_affect_moves(self):
+        """Only the start of a node reads the identity and the cache."""
+        return self.file in ("shard", "gate")
 
     def __str__(self):
         return f"{self.file}-{self.fault.replace(' ', '_')}-{'running' if self.is_running else 'stopped'}"
@@ -48,7 +54,7 @@ class Trial:
         self.victim, self.other = ReferenceNode(cluster), ReferenceNode(cluster)
         names = ("read_first", "written_first", "moved_first") if cell.file == "shard" else ("read_first",)
         self.shards = [CheckedShard(cluster, name) for name in names]
-        self.spare = ReferenceNode(cluster)
+        self.spare = ReferenceNode(cluster) if cell.can_affect_moves else None
         self.leaves_no_trace = (cell.file, cell.fault) == ("shard", OLDER_VERSION)
         self.hit = []
         """The shards whose rows the fault has touched. Zeros can fall into an unused page."""
@@ -62,8 +68,9 @@ class Trial:
         if not self.cell.is_running:
             self.start_victim()
         self.read_and_write()
-        self.move()
-        self.repair()
+        if self.cell.can_affect_moves:
+            self.move()
+            self.repair()
         if self.cell.is_running and self.cell.file != "shard":
             self.victim.restart()  # only a start reads these files
         self.check_end()
@@ -116,7 +123,7 @@ class Trial:
         self.shards[0].check_reads(may_be_incomplete=self.leaves_no_trace)
         for shard in self.shards[:2]:
             shard.write(self.victim, range(1, 120, 20))
-            shard.write(self.spare, range(0, 120, 20))
+            shard.write(self.spare or self.other, range(0, 120, 20))
             self.check(shard)
         for shard in self.shards[:2] if not self.leaves_no_trace else ():
             shard.wait_until_complete_on(self.victim, self.other)
@@ -146,7 +153,8 @@ class Trial:
     def check_end(self):
         """Even a fault without a trace has healed, because the other owner has handed over before it deleted."""
         for shard in self.shards:
-            shard.wait_until_deleted_on(self.other)
+            if self.cell.can_affect_moves:
+                shard.wait_until_deleted_on(self.other)
             shard.check_disks()
-            shard.wait_until_complete_on(self.victim, self.spare)
+            shard.wait_until_complete_on(self.victim, self.spare or self.other)
             shard.check_reads()
