@@ -1,6 +1,7 @@
 """The node of `checked_node.py` as a process, for ``etcdmeta node test``: ``python -m tests.foreign.program --help``.
 
 It understands only lines with one field and without escapes. ``--mistake`` switches on one of `MISTAKES`.
+``@FILE`` reads options from a file, so that they can change from one start to the next.
 """
 
 import argparse
@@ -55,7 +56,7 @@ def parse_line(line, version):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, fromfile_prefix_chars="@")
     parser.add_argument("host")
     parser.add_argument("folder", type=Path)
     parser.add_argument("agent")

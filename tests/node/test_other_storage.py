@@ -1,4 +1,4 @@
-"""The interface of a storage is not SQLite's. tests/nodetest also runs this storage through `etcdmeta node test`."""
+"""The interface of a storage is not SQLite's. `scripts/soak tests` also runs this one through `node test`."""
 
 import time
 from contextlib import ExitStack

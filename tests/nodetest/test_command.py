@@ -79,7 +79,9 @@ def test_json_and_a_wrapper_and_the_users_settings(temporary):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize(
+    "number", [pytest.param(signal.SIGINT, marks=pytest.mark.soak), signal.SIGTERM, signal.SIGKILL]
+)
 def test_nothing_is_left_after_a_signal(temporary, number):
     """It comes while a node is paused."""
     command = [sys.executable, "-m", "etcdmeta", "node", "test", "--timeout", "280s", "--only", "catch-up", "--"]

@@ -1,4 +1,7 @@
-"""`etcdmeta node test` passes correct nodes, and names the rule that a mistake breaks."""
+"""`etcdmeta node test` passes correct nodes, and names the rule that a mistake breaks.
+
+tests/docs/test_tutorial.py runs all its rules on a `DatabaseNode`, and test_mistakes.py has a mistake for each rule.
+"""
 
 import re
 import shutil
@@ -10,13 +13,15 @@ import pytest
 from etcdmeta.nodetest import run_node_test
 from etcdmeta.nodetest.scenarios import SCENARIOS
 from tests.docs.pages import ROOT, read_blocks
-from tests.foreign.mistakes import MISTAKES
 
 DOCS = ROOT / "etcdmeta" / "docs"
 EMBEDDED = ["--host", "{host}", "--data-dir", "{folder}", "--endpoints", "{etcd}"]
 FOREIGN = [sys.executable, "-m", "tests.foreign.program", "{host}", "{folder}", "{agent}"]
 TIMEOUT = 290
 """More than the default, for busy machines."""
+ALL_RULES = [scenario.name for scenario in SCENARIOS]
+STORAGE_RULES = ["storage", "durability", "versions", "hand-over", "damage"]
+"""These use each method of a storage. The other rules test `DatabaseNode`, which is the same with every storage."""
 
 
 @pytest.fixture(autouse=True)
@@ -24,24 +29,33 @@ def in_the_repository(monkeypatch):
     monkeypatch.chdir(ROOT)
 
 
-def assert_passes(command):
-    result = run_node_test(command, timeout=TIMEOUT)
+def assert_passes(command, rules):
+    result = run_node_test(command, only=rules, timeout=TIMEOUT)
     assert result.passed, str(result)
-    assert [rule.status for rule in result.rules] == ["passed"] * len(SCENARIOS)
+    assert [rule.status for rule in result.rules] == ["passed"] * len(rules)
     assert result.logs is None
 
 
 @pytest.mark.long
+@pytest.mark.xdist_group("foreign-node")
+def test_the_foreign_node_passes():
+    assert_passes(FOREIGN, ALL_RULES)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
-    "command",
-    [
-        pytest.param([sys.executable, "-m", "etcdmeta.reference", *EMBEDDED], id="reference"),
-        pytest.param([sys.executable, "-m", "tests.node.lmdb_node", *EMBEDDED], id="lmdb"),
-        pytest.param(FOREIGN, id="foreign"),
-    ],
+    "rules", [pytest.param(STORAGE_RULES, id="storage"), pytest.param(ALL_RULES, id="all", marks=pytest.mark.soak)]
 )
-def test_a_correct_node_passes(command):
-    assert_passes(command)
+def test_the_node_of_the_manual_passes(tmp_path, rules):
+    (tmp_path / "my_node.py").write_text(next(read_blocks(DOCS / "storage.md")).text)
+    assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], rules)
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.parametrize("module", ["etcdmeta.reference", "tests.node.lmdb_node"])
+def test_a_node_with_another_storage_passes(module):
+    assert_passes([sys.executable, "-m", module, *EMBEDDED], ALL_RULES)
 
 
 @pytest.mark.long
@@ -58,12 +72,6 @@ def test_a_rule_that_does_not_fit_the_node_is_named_with_the_reason(kind, status
     assert result.passed
     assert f"The node passed {statuses.count('passed')} of 2 rules." in str(result)
     assert reason in str(result)
-
-
-@pytest.mark.long
-def test_the_node_of_the_manual_passes(tmp_path):
-    (tmp_path / "my_node.py").write_text(next(read_blocks(DOCS / "storage.md")).text)
-    assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED])
 
 
 @pytest.mark.long
@@ -90,26 +98,11 @@ def test_a_scan_that_continues_without_the_field_breaks_its_rule(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", MISTAKES)
-def test_a_mistake_breaks_its_rule(name):
-    rule = MISTAKES[name].rule
-    result = run_node_test([*FOREIGN, "--mistake", name], only=[rule], timeout=360)
-    assert not result.passed
-    shutil.rmtree(result.logs)
-    assert result.failure.name == rule
-    assert result.failure.points, f"the test must show lost points, not this: {result.failure.problem}"
-
-
-@pytest.mark.long
 def test_an_earlier_fault_does_not_hide_a_mistake():
     """After its start without etcd, an agent follows another one, through which it would learn of the copy."""
     result = run_node_test([*FOREIGN, "--mistake", "mark-acknowledges"], only=["floor", "mark"], timeout=360)
     assert [rule.status for rule in result.rules] == ["passed", "failed"]
     shutil.rmtree(result.logs)
-
-
-def test_each_rule_has_a_mistake_that_proves_it():
-    assert {mistake.rule for mistake in MISTAKES.values()} == {scenario.name for scenario in SCENARIOS}
 
 
 def test_the_manual_has_each_rule():
