@@ -187,32 +187,23 @@ def check_own_points(run: Demo) -> None:
         assert expected in subprocess.check_output(["sh", "-ec", script], env=environment, text=True, timeout=TIMEOUT)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("text", "receiver"),
-    [
-        ("starting three members", "the terminal's processes"),
-        ("[watch]", "the demo alone"),
-    ],
-)
-def test_ctrl_c(demo: Callable[..., Demo], text: str, receiver: str) -> None:
+def test_ctrl_c_while_etcd_starts(demo: Callable[..., Demo]) -> None:
     run = demo()
-    run.wait_for_text(text)
-    if receiver == "the demo alone":
-        run.process.send_signal(signal.SIGINT)
-    else:
-        os.killpg(run.process.pid, signal.SIGINT)
+    run.wait_for_text("starting three members")
+    os.killpg(run.process.pid, signal.SIGINT)  # as a terminal does
     assert run.wait() == 130, run.text
     check_nothing_remains(run)
     assert "Traceback" not in run.text
 
 
-def test_sigterm(demo: Callable[..., Demo]) -> None:
+@pytest.mark.long
+def test_sigterm_while_nodes_and_commands_run(demo: Callable[..., Demo]) -> None:
     run = demo()
-    run.wait_for_text("node 1 is ready")
+    run.wait_for_text("[watch]")
     run.process.send_signal(signal.SIGTERM)
     assert run.wait() == 130, run.text
     check_nothing_remains(run)
+    assert "Traceback" not in run.text
 
 
 @pytest.mark.long
