@@ -29,10 +29,10 @@ from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import make_destination
-from tests.copies.sharing_nodes import Cluster
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
-from tests.store.worlds import wait_until
+from tests.rigs.parts import sharing_rig
+from tests.store.worlds import etcd_world, wait_until
 
 pytestmark = pytest.mark.xdist_group("recovery-yields")
 
@@ -193,8 +193,7 @@ def test_a_busy_owner_is_no_finding(site, monkeypatch):
 
 @pytest.fixture
 def cluster(etcd_cluster, etcd_prefix, tmp_path):
-    cluster = Cluster(etcd_cluster.endpoints, etcd_prefix, tmp_path)
-    with cluster.resources:
+    with sharing_rig(etcd_world(etcd_cluster, etcd_prefix), tmp_path) as cluster:
         yield cluster
 
 
@@ -280,13 +279,13 @@ def test_a_fence_that_blocks_does_not_stop_a_running_copy(cluster):
         has_continued.set()
 
     for node in (two, one):
-        cluster.set_live(node, True)
+        cluster.set_live(node.id)
     copying = Copying(cluster.store, target.id, Mock(copy=copy, shards=target.shards), gate=target.gate, fence=fence)
     cluster.store.begin_copy(shard, one.id, target.id)
     cluster.resources.callback(copying.stop)
     copying.start()
     assert is_copying.wait(TIMEOUT)
-    cluster.set_live(one, False)
+    cluster.set_down(one.id)
     assert has_continued.wait(TIMEOUT)
     assert is_asked.is_set()
 

@@ -1,18 +1,18 @@
 """``etcdmeta shard verify``."""
 
-from tests.copies.sharing_nodes import Cluster
+from tests.rigs.parts import sharing_rig
+from tests.store.worlds import etcd_world
 
 
 def test_verify_says_what_was_missing_and_what_is_not_verified(etcd_cli, etcd_cluster, etcd_prefix, tmp_path):
-    cluster = Cluster(etcd_cluster.endpoints, etcd_prefix, tmp_path)
-    with cluster.resources:
+    with sharing_rig(etcd_world(etcd_cluster, etcd_prefix), tmp_path) as cluster:
         _, different, lost = (cluster.create_shard(hours) for hours in range(3))
         one, two = cluster.start(verify_every=None)
         assert etcd_cli("shard", "verify").lines == ["verified 3 of 3 shards; the owners had the same rows"]
 
         for node in (one, two):
             cluster.store.fail_owner(lost, node.id, "lost", force=True)
-        one.rows[different] = set(range(900))
+        one.points[different] = set(range(900))
         result = etcd_cli("shard", "verify", terminal=True, env={"NO_COLOR": "1"})
         assert result.code == 8
         assert result.lines == [
@@ -23,7 +23,7 @@ def test_verify_says_what_was_missing_and_what_is_not_verified(etcd_cli, etcd_cl
         ]
         assert "Next: `etcdmeta shard explain 3`" in result.messages
 
-        two.rows[different].add(-1)
+        two.points[different].add(-1)
         result = etcd_cli("shard", "verify", "2", "3", "-o", "json")
         missing = {"node": "1", "source": "2", "sentRows": 1, "withheldRows": 0}
         assert result.items == [
@@ -32,7 +32,7 @@ def test_verify_says_what_was_missing_and_what_is_not_verified(etcd_cli, etcd_cl
         ]
         assert result.json["summary"] == {"complete": False, "verified": 1, "notVerified": 1, "sentRows": 1}
 
-        two.rows[different].add(-2)
+        two.points[different].add(-2)
         result = etcd_cli("shard", "verify", "2", "-o", "csv")
         assert (result.code, result.lines) == (0, ["shard,verified,missing,problem", "2,true,n1:n2:1:0,"])
         assert etcd_cli("shard", "verify", "9").code == 3
