@@ -4,6 +4,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from operator import attrgetter
@@ -19,6 +21,7 @@ from etcdmeta.store.command_methods import proposal_command
 
 if TYPE_CHECKING:
     from etcdmeta.agent import ServerTls
+    from etcdmeta.agent.disk_monitor import DiskMonitor
     from etcdmeta.commands.base import Command
     from etcdmeta.embedded import Cluster, MemberProcess
     from etcdmeta.model.entities import Import, Shard, ShardGroup
@@ -140,6 +143,32 @@ def detach(self: Cluster) -> tuple[int, ...]:
     self._resources.pop_all()
     self.close()
     return pids
+
+
+# --- DiskMonitor
+
+
+def start_disk_monitor(self: DiskMonitor) -> None:
+    """Watches the disk without an agent, until the monitor is closed."""
+    from etcdmeta.agent.disk_watch import DiskWatch  # noqa: PLC0415 - other old names must not load the agent
+    from etcdmeta.agent.times import DEFAULT_TIMES  # noqa: PLC0415
+
+    has_looked = vars(self)["_has_looked"] = threading.Event()
+
+    async def watch() -> None:
+        disk_watch = DiskWatch(DEFAULT_TIMES)
+        disk_watch.monitor = self
+        while not self._is_closed:
+            await disk_watch.look()
+            has_looked.set()
+            await asyncio.sleep(DEFAULT_TIMES.look)
+
+    threading.Thread(target=asyncio.run, args=(watch(),), name="etcdmeta-disk-usage", daemon=True).start()
+
+
+def wait_for_first_look(self: DiskMonitor, timeout: float) -> None:
+    if has_looked := vars(self).get("_has_looked"):
+        has_looked.wait(timeout)
 
 
 # --- ShardIndex

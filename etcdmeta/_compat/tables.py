@@ -187,6 +187,10 @@ NAMES: dict[str, Successor] = {
 MEMBERS: dict[str, dict[str, Successor]] = {
     "agent.authorization:Rules": {"opening": "patterns_for"},
     "agent.config:AgentConfig": {"is_node": ("members:is_node", "data_dir is not None")},
+    "agent.disk_monitor:DiskMonitor": {
+        "start": ("members:start_disk_monitor", "look"),
+        "wait_for_first_look": ("members:wait_for_first_look", "look"),
+    },
     "agent.tls:ServerTls": {"of": "from_settings", "files": ("members:tls_files", "cert, key and client_ca")},
     "backup.file:ArchiveDamaged": {"offset": ("archive:damage_offset", "value")},
     "commands.base:Command": {

@@ -32,6 +32,7 @@ from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port
 from etcdmeta.agent.database_check import DatabaseMonitor, DatabaseState
 from etcdmeta.agent.datadir import DataDirectory
 from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE, DiskMonitor, WatchedDisk, is_disk_report_on
+from etcdmeta.agent.disk_watch import DiskWatch
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.agent.http.auth import Authenticator
@@ -55,6 +56,7 @@ from etcdmeta.agent.sources import (
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.targets import ScrapeTargets
 from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.agent.times import DEFAULT_TIMES, AgentTimes
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.errors import Defect, EtcdMetaError, NodeAlreadyRunning, StoreClosed, Unavailable, WaitTimedOut
@@ -68,11 +70,6 @@ log = logging.getLogger("etcdmeta.agent")
 
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 10.0
-MAX_RETRY_DELAY_SECONDS = 5.0
-ATTEMPT_TIMEOUT_SECONDS = 5.0
-"""Timeout of one attempt to reach etcd or another agent during the start."""
-FIRST_LOOK_TIMEOUT_SECONDS = 1.0
-"""How long the start waits for the usage of the disk, so that the first liveness record has it."""
 CHECK_INTERVAL_SECONDS = 0.25
 """How often the agent looks in its own memory whether etcd has lost data, or a file is outdated."""
 DRAIN_TIMEOUT_SECONDS = 2.0
@@ -103,10 +100,18 @@ class Agent:
     """
 
     def __init__(
-        self, config: AgentConfig, *, routes: Callable[[Agent, Authenticator], list[web.RouteDef]] | None = None
+        self,
+        config: AgentConfig,
+        *,
+        routes: Callable[[Agent, Authenticator], list[web.RouteDef]] | None = None,
+        times: AgentTimes = DEFAULT_TIMES,
     ) -> None:
-        """``routes``: returns more routes for the HTTP port, such as `etcdmeta.page.page_routes`."""
+        """``routes``: returns more routes for the HTTP port, such as `etcdmeta.page.page_routes`.
+
+        ``times`` is for etcdmeta's own tests.
+        """
         self.config = config
+        self._times = times
         self._routes = routes
         self._service_names = config.services
         self._info = AgentInfo(version=__version__, host=config.host)
@@ -117,6 +122,7 @@ class Agent:
         """A subclass that has shards sets it. While that file exists, the agent does not join as a new node."""
         self._disk = None if config.disk is None else WatchedDisk(Path(config.disk), has_all_shards=True)
         """A subclass that has shards may set it, if the configuration does not."""
+        self._disk_watch = DiskWatch(times)
         self._is_database_unchecked = False
         """A subclass sets it if the database is another process, and nothing checks it."""
         self._targets = ScrapeTargets(None)
@@ -311,6 +317,8 @@ class Agent:
                 "set --database-check, for example to http://127.0.0.1:8086/ping"
             )
         self._create_task(self.health.run())
+        if self._disk is not None or self._disk_watch.check_room is not None:
+            self._create_task(self._disk_watch.run())
         if config.tls is not None:
             self._load_certificates()
         if config.metrics_listen is not None:
@@ -341,7 +349,7 @@ class Agent:
         joining = self._create_task(self._join_cluster())
         if self._server is not None and (self._membership is None or self.node_id):
             # The agent already serves a member's cached data, so it is ready even if etcd stays unreachable.
-            await asyncio.wait((joining,), timeout=ATTEMPT_TIMEOUT_SECONDS)
+            await asyncio.wait((joining,), timeout=self._times.attempt)
             # Except while the node is live at another host: then this process may have to give up.
             while self._membership is not None and self._membership.is_live_elsewhere and not joining.done():
                 await asyncio.wait((joining,), timeout=1.0)
@@ -397,14 +405,14 @@ class Agent:
         agents = ", ".join(config.join)
         log.info("joining through the agents at %s", agents)
         response: pb.JoinResponse | None = await self._retry(
-            partial(membership.join, None, ATTEMPT_TIMEOUT_SECONDS),
+            partial(membership.join, None, self._times.attempt),
             f"cannot join through the agents at {agents}",
             once=saved is not None,
         )
         if response is not None:
             etcd = tuple(response.etcd_endpoints)
             if etcd and not await run_in_daemon_thread(
-                can_use_etcd, config, etcd, response.cluster_id, ATTEMPT_TIMEOUT_SECONDS
+                can_use_etcd, config, etcd, response.cluster_id, self._times.attempt
             ):
                 etcd = ()
             return MetadataSources(etcd, tuple(dict.fromkeys((*response.agents, *config.join))))
@@ -464,18 +472,16 @@ class Agent:
     async def _join_cluster(self) -> None:
         """Completes the start: waits for current data, joins, and starts what needs both."""
         config, store, membership = self.config, self.store, self._membership
-        await self._retry(
-            partial(store.wait_live, ATTEMPT_TIMEOUT_SECONDS), f"no current data yet from {self._sources}"
-        )
+        await self._retry(partial(store.wait_live, self._times.attempt), f"no current data yet from {self._sources}")
         if membership is not None and not membership.is_up_to_date(store.snapshot()):
-            await self._retry(partial(membership.join, store, ATTEMPT_TIMEOUT_SECONDS), "the node has not joined yet")
+            await self._retry(partial(membership.join, store, self._times.attempt), "the node has not joined yet")
         await self._start_server()
         if membership is not None and self._directory is not None:
             node_id = self._info.node_id = membership.identity.node_id
             self._directory.keep_identity_copy(membership.identity)
             save_sources(self._directory.sources_file, MetadataSources(self._sources.etcd, self._other_agents()))
             if config.database_check is not None:
-                monitor = DatabaseMonitor(config.database_check, config.ttl, self._on_database_state)
+                monitor = DatabaseMonitor(config.database_check, config.ttl, self._on_database_state, self._times)
                 self._create_task(monitor.run())
                 await monitor.wait_for_first_check()
             await self._start_disk_monitor()
@@ -496,7 +502,7 @@ class Agent:
             )
             heartbeat.start()
             self._create_task(self._stay_member(membership))
-            if not await run_in_daemon_thread(heartbeat.wait_live, ATTEMPT_TIMEOUT_SECONDS):
+            if not await run_in_daemon_thread(heartbeat.wait_live, self._times.attempt):
                 log.warning("node %d is not live yet; the agent keeps trying", node_id)
         if self._service_names and self._sources.etcd:
             services = [SERVICE_CLASSES[name]() for name in self._service_names]
@@ -506,11 +512,9 @@ class Agent:
     async def _start_disk_monitor(self) -> None:
         if self._disk is None:
             return
-        monitor = self._info.disk_monitor = DiskMonitor(
-            self._disk, self.node_id, self.store.latest, self._wake_heartbeat
-        )
-        monitor.start()
-        await run_in_daemon_thread(monitor.wait_for_first_look, FIRST_LOOK_TIMEOUT_SECONDS)
+        monitor = DiskMonitor(self._disk, self.node_id, self.store.latest, self._wake_heartbeat)
+        self._info.disk_monitor = self._disk_watch.monitor = monitor
+        await asyncio.wait([self._create_task(self._disk_watch.look())], timeout=self._times.first_look)
 
     def _certificate_expiries(self) -> dict[str, float]:
         served = (None, None) if self._certificates is None else self._certificates.expiries()
@@ -561,7 +565,8 @@ class Agent:
                 self._info.join_problem = None
                 return result
             failures += 1
-            await asyncio.sleep(backoff_delay(failures, random.random(), first=0.5, maximum=MAX_RETRY_DELAY_SECONDS))
+            pause = backoff_delay(failures, random.random(), first=0.5, maximum=self._times.longest_retry_pause)
+            await asyncio.sleep(pause)
 
     # --- background tasks and their failures
 
@@ -584,10 +589,10 @@ class Agent:
         """
         last_reason = ""
         while True:
-            await asyncio.sleep(MAX_RETRY_DELAY_SECONDS if last_reason else CHECK_INTERVAL_SECONDS)
+            await asyncio.sleep(self._times.longest_retry_pause if last_reason else CHECK_INTERVAL_SECONDS)
             try:
                 if membership.must_join_again(self.store.latest()):
-                    await run_in_daemon_thread(membership.join_again, self.store, ATTEMPT_TIMEOUT_SECONDS)
+                    await run_in_daemon_thread(membership.join_again, self.store, self._times.attempt)
                 last_reason = ""
             except EtcdMetaError as error:
                 if error.reason != last_reason:

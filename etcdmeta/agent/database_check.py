@@ -23,13 +23,11 @@ from typing import NamedTuple
 import aiohttp
 
 from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.agent.times import AgentTimes
 
 log = logging.getLogger("etcdmeta.agent")
 
 FAILURES_UNTIL_DOWN = 3
-MAX_INTERVAL_SECONDS = 1.0
-FIRST_CHECK_SECONDS = 1.0
-"""How long the agent's start waits for the first result, so that a working database is not reported as down."""
 MAX_HANGING_CALLS = 8
 """A thread cannot be cancelled. With so many calls of a function that have not returned, checks fail without a call."""
 
@@ -44,17 +42,20 @@ class DatabaseState(NamedTuple):
 class DatabaseMonitor:
     """Repeats `AgentConfig.database_check`, and passes each new state to ``report``. Belongs to one event loop."""
 
-    def __init__(self, check: str | Callable[[], object], ttl: float, report: Callable[[DatabaseState], None]) -> None:
+    def __init__(
+        self, check: str | Callable[[], object], ttl: float, report: Callable[[DatabaseState], None], times: AgentTimes
+    ) -> None:
+        self._times = times
         self._check = check
-        self._interval, self._timeout = min(ttl / 5, MAX_INTERVAL_SECONDS), ttl / 2
+        self._interval, self._timeout = min(ttl / 5, times.look), ttl / 2
         self._report = report
         self._free_threads = threading.Semaphore(MAX_HANGING_CALLS)
         self._checked = asyncio.Event()
 
     async def wait_for_first_check(self) -> None:
-        """Returns after `FIRST_CHECK_SECONDS` at the latest."""
+        """Returns after `AgentTimes.first_look` at the latest."""
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._checked.wait(), FIRST_CHECK_SECONDS)
+            await asyncio.wait_for(self._checked.wait(), self._times.first_look)
 
     async def run(self) -> None:
         """Checks until it is cancelled."""

@@ -14,7 +14,6 @@ from __future__ import annotations
 import logging
 import math
 import os
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -33,9 +32,6 @@ DISK_REPORT_VARIABLE = "ETCDMETA_DISK_REPORT"
 """``off`` keeps the usage unknown. It is for trials and tests, whose nodes share a disk that may be nearly full. It is
 not a flag, because it must also reach a program that embeds its agent."""
 
-LOOK_EVERY_SECONDS = 1.0
-HANG_SECONDS = 10.0
-"""While a look takes longer, the usage is unknown."""
 SETTLE_SECONDS = 60.0
 """A disk that is only just below a watermark must stay there for so long, because it may hover around it."""
 WALK_EVERY_SECONDS = 3600.0
@@ -71,9 +67,9 @@ class _Measurement(NamedTuple):
 
 
 class DiskMonitor:
-    """Looks at the disk in a thread of its own, because a look may hang.
+    """Keeps the latest result that is worth a write. The agent's `DiskWatch` calls `look`.
 
-    ``snapshot`` returns the cache's latest one. ``on_change`` is called in that thread when `usage` has a new result.
+    ``snapshot`` returns the cache's latest one. ``on_change`` is called, in any thread, when `usage` has a new result.
     """
 
     def __init__(
@@ -91,75 +87,50 @@ class DiskMonitor:
         self._on_change = on_change
         self._monotonic = monotonic
         self._published: _Measurement | None = None
-        self._looking_since = math.inf
-        self._has_hung = False
         self._lower_since = math.inf  # since when the disk is below a watermark that the result is above
         self._problem = ""
-        self._has_looked = threading.Event()
-        self._closed = threading.Event()
-
-    def start(self) -> None:
-        threading.Thread(target=self._run, name="etcdmeta-disk-usage", daemon=True).start()
-
-    def wait_for_first_look(self, timeout: float) -> None:
-        self._has_looked.wait(timeout)
-
-    def close(self) -> None:
-        self._closed.set()
+        self._is_closed = False
 
     def usage(self) -> DiskUsage | None:
         """The result to publish; None if the usage is unknown. Thread-safe, and never waits."""
         published = self._published
-        if self._monotonic() - self._looking_since <= HANG_SECONDS:
-            return None if published is None else published.usage
-        if not self._has_hung:
-            self._has_hung = True
-            log.warning("the usage of the disk is unknown: a look at %s hangs", self._folder)
-        return None
+        return None if published is None else published.usage
 
     def look(self) -> None:
-        """Blocks, and the calls must not overlap. Raises `EtcdMetaError` if there is no snapshot."""
-        snapshot = self._snapshot()
-        before = self._published
-        self._looking_since = self._monotonic()
+        """Blocks, and the calls must not overlap. Does nothing after `close`."""
+        if self._is_closed:
+            return
         try:
-            self._update(snapshot)
+            self._update(self._snapshot())
+        except StoreClosed:
+            pass  # the agent stops
+        except EtcdMetaError as error:
+            self.forget(error.message)
         except OSError as error:
-            self._forget(error.strerror or str(error))
-        finally:
-            self._looking_since = math.inf
-        if self._published != before or self._has_hung:
-            self._has_hung = False
-            self._on_change()
+            self.forget(error.strerror or str(error))
 
-    def _run(self) -> None:
-        while not self._closed.is_set():
-            try:
-                self.look()
-            except StoreClosed:
-                break
-            except EtcdMetaError as error:
-                self._forget(error.message)
-            except Exception as error:
-                if not self._problem:
-                    log.exception("unexpected error while measuring the disk")
-                self._forget(type(error).__name__)
-            self._has_looked.set()
-            self._closed.wait(LOOK_EVERY_SECONDS)
-        if self._database is not None:
-            self._database.close()
-
-    def _forget(self, problem: str) -> None:
+    def forget(self, problem: str) -> None:
+        """The usage is unknown until a look succeeds. Never waits, and may be called while a look hangs."""
         if problem != self._problem:
             log.warning("the usage of the disk is unknown: cannot measure %s: %s", self._folder, problem)
         self._problem = problem
-        self._published = None
+        self._publish(None)
+
+    def close(self) -> None:
+        """Ends the walk through the database's files. Never waits."""
+        self._is_closed = True
+        self._database = None
+
+    def _publish(self, measurement: _Measurement | None) -> None:
+        if measurement != self._published:
+            self._published = measurement
+            self._on_change()
 
     def _update(self, snapshot: Snapshot) -> None:
         space = read_space(self._folder)
         usage = DiskUsage(used_bytes=space.used_bytes, free_bytes=space.free_bytes, revision=snapshot.revision)
         if not usage.total_bytes:
-            self._forget("its file system has no size")
+            self.forget("its file system has no size")
             return
         if self._problem:
             log.info("the usage of the disk of %s is known now", self._folder)
@@ -167,10 +138,10 @@ class DiskMonitor:
 
         old, new = self._published, _Measurement(usage, snapshot.position)
         is_awaited = old is not None and self._is_awaited(old, snapshot)
-        if self._database is not None:
-            new = self._database.add_to(new, is_awaited=is_awaited)
+        if (database := self._database) is not None:
+            new = database.add_to(new, is_awaited=is_awaited)
         if old is None or self._matters(old.usage, new.usage) or (is_awaited and new.position != old.position):
-            self._published = new
+            self._publish(new)
             self._lower_since = math.inf
 
     def _is_awaited(self, published: _Measurement, snapshot: Snapshot) -> bool:
@@ -216,10 +187,6 @@ class _DatabaseSize:
         size = None if self._bytes is None else min(self._bytes, measured.usage.used_bytes)
         usage = measured.usage.model_copy(update={"database_bytes": size, "revision": position.revision})
         return _Measurement(usage, position)
-
-    def close(self) -> None:
-        if self._walk is not None:
-            self._walk.close()
 
     def _is_due(self, usage: DiskUsage) -> bool:
         if self._at_start is None:

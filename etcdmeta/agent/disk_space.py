@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Generator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -69,11 +69,8 @@ class FolderWalk:
             self.is_finished = True
         self.busy_seconds += time.monotonic() - started
 
-    def close(self) -> None:
-        self._sizes.close()
 
-
-def _read_sizes(top: Path) -> Generator[int, None, None]:
+def _read_sizes(top: Path) -> Iterator[int]:
     """Yields the bytes of each file and folder. The database may delete any of them meanwhile."""
     device = top.stat().st_dev
     folders = [str(top)]

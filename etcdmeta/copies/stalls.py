@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -12,30 +10,11 @@ from typing import Any, TypeVar
 
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import ShardUnavailable
+from etcdmeta.hang_timer import HangTimer
 
 T = TypeVar("T")
 
 Report = Callable[[int], Awaitable[None]]
-
-CHECK_SECONDS = 1.0
-
-
-class _Progress:
-    """Passes the reports of one job on. The time inside a report is a pause that the node has asked for."""
-
-    def __init__(self, report: Report) -> None:
-        self._report = report
-        self._silent_since = time.monotonic()
-
-    def silent_seconds(self) -> float:
-        return time.monotonic() - self._silent_since
-
-    async def report(self, rows: int) -> None:
-        self._silent_since = math.inf
-        try:
-            await self._report(rows)
-        finally:
-            self._silent_since = time.monotonic()
 
 
 class StallWatch:
@@ -54,14 +33,19 @@ class StallWatch:
         """``work`` gets a function to call in place of ``report``. Raises its errors, and `ShardUnavailable`."""
         if shard_id in self._given_up:
             raise ShardUnavailable("an earlier comparison of the shard still hangs")
-        progress = _Progress(report)
+
+        async def report_progress(rows: int) -> None:
+            with timer.pause():  # the node may ask for a pause inside a report
+                await report(rows)
+
         patience = self._times.stall * 2 ** self._stalls[shard_id]
-        task = asyncio.ensure_future(work(progress.report))
+        task = asyncio.ensure_future(work(report_progress))
+        timer = HangTimer(task, lambda: patience, self._times.check)
         try:
-            await _wait_unless_silent(task, progress, patience)
+            await timer.wait()
         except asyncio.CancelledError:
             task.cancel()
-            await _wait_unless_silent(task, progress, patience)  # the caller may delete the files that it reads
+            await timer.wait()  # the caller may delete the files that it reads
             raise
         finally:
             self._give_up(shard_id, task)
@@ -82,10 +66,3 @@ class StallWatch:
             del self._given_up[shard_id]
         if not task.cancelled():
             task.exception()  # otherwise asyncio would log an error that nobody has waited for
-
-
-async def _wait_unless_silent(task: asyncio.Future[Any], progress: _Progress, patience: float) -> None:
-    while not task.done():
-        await asyncio.wait([task], timeout=min(CHECK_SECONDS, patience))
-        if progress.silent_seconds() >= patience:
-            return

@@ -26,8 +26,9 @@ from etcdmeta.node.owner import GuardedShards, Pages
 from etcdmeta.node.reading import RowReader, TimeRange
 from etcdmeta.node.rows import AnyPoint, Row
 from etcdmeta.node.storage.base import ShardStorage
-from etcdmeta.node.storage.full_disk import FullDiskWatch
+from etcdmeta.node.storage.full_disk import FullDiskCheck
 from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.node.wire.access import PortAccess, check_own_certificate
 from etcdmeta.node.wire.busy_answers import BusyAnswers
@@ -43,12 +44,8 @@ from etcdmeta.store.async_store import AsyncMetaStore
 
 log = logging.getLogger("etcdmeta.node")
 
-_START_WAIT_SECONDS = 1.0
-"""How long a request waits for a node that is starting. It is less than the time after which a router marks it."""
-_DRAIN_SECONDS = 1.0
-"""How long running writes, and then copies, may take during the shutdown."""
 _STORAGE_DRAIN_SECONDS = 0.5
-"""How long the shutdown then waits for calls of the storage."""
+"""How long the shutdown waits for calls of the storage, after the writes and copies have ended."""
 _MIN_DROP_INTERVAL_SECONDS = 0.1
 _MAX_REQUEST_BYTES = 100_000_000
 """Of all requests that `DatabaseNode.admit_write` has admitted."""
@@ -84,9 +81,12 @@ class DatabaseNode(Agent):
     - ``shard_files``: only after `GateFileLost`. See `Gate`.
     - ``default_services``: if ``config`` names no ``services``, run those of ``etcdmeta agent run``. Without them, no
       plan moves a shard and no shard expires, so turn this off only if other agents run them.
+    - ``times``: for etcdmeta's own tests.
 
     The start raises the errors of `Agent` and of `Gate`.
     """
+
+    _times: NodeTimes
 
     def __init__(
         self,
@@ -98,10 +98,11 @@ class DatabaseNode(Agent):
         shard_files: ShardFiles | None = None,
         default_services: bool = True,
         verify_every: float | None = DEFAULT_VERIFY_EVERY_SECONDS,
+        times: NodeTimes = DEFAULT_TIMES,
     ) -> None:
         _check_arguments(config, storage, grace)
         check_period(verify_every)
-        super().__init__(config, routes=page_routes)
+        super().__init__(config, routes=page_routes, times=times)
         if default_services and not config.services:
             self._service_names = DEFAULT_SERVICES
         self._storage = storage
@@ -230,16 +231,17 @@ class DatabaseNode(Agent):
         """Other nodes write to this one as soon as it is live, which is a moment before its gate is open."""
         if self._serving is None:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_started.wait(), _START_WAIT_SECONDS)
+                await asyncio.wait_for(self._has_started.wait(), self._times.start_wait)
         return self._require_serving().shards
 
     # --- The start and the shutdown
 
     async def _start(self) -> None:
-        disk = FullDiskWatch(self._storage.folder, self)
-        disk.start()
-        self._parts.callback(disk.close)
-        shards = LocalShards(self._storage, self._report_damage, reports=self, on_failure=disk.note_failure)
+        disk = FullDiskCheck(self._storage.folder, self)
+        self._disk_watch.check_room = disk.look
+        shards = LocalShards(
+            self._storage, self._report_damage, reports=self, on_failure=disk.note_failure, times=self._times
+        )
         self._parts.push_async_callback(self._close_storage, shards)
         # The port comes first, so that a node which nobody could reach does not join the cluster.
         certificates = await self._open_port()
@@ -276,12 +278,12 @@ class DatabaseNode(Agent):
         assert self._gate_file is not None
         open_gate = partial(Gate, store, node_id, self._gate_file, shard_files=self._shard_files)
         gate = self._gate = await run_in_daemon_thread(open_gate)
-        guarded = GuardedShards(gate, shards)
+        guarded = GuardedShards(gate, shards, self._times)
         peers = Peers(node_id, guarded, certificates, lambda other: store.latest().verification(other) is not None)
         parts.push_async_callback(peers.close)
 
         look_every = min(DROP_INTERVAL_SECONDS, max(_MIN_DROP_INTERVAL_SECONDS, self._grace))
-        transfer = RowTransfer(store, node_id, shards, peers)
+        transfer = RowTransfer(store, node_id, shards, peers, self._times)
         copying = Copying(
             store,
             node_id,
@@ -291,20 +293,23 @@ class DatabaseNode(Agent):
             grace=self._grace,
             look_every=look_every,
             verify_every=self._verify_every,
+            times=self._times,
         )
         copying.start()
-        parts.push_async_callback(run_in_daemon_thread, copying.stop, _DRAIN_SECONDS)
+        parts.push_async_callback(run_in_daemon_thread, copying.stop, self._times.drain)
         parts.callback(asyncio.ensure_future(shards.watch_files()).cancel)
 
         async def send(to: Destination, points: Sequence[PointPart]) -> None:
             await peers.write(to, make_rows(points), partial(router.note_progress, to))
 
-        router: AsyncRouter[PointPart] = AsyncRouter(AsyncMetaStore(store), send, local_node=node_id)
+        router: AsyncRouter[PointPart] = AsyncRouter(
+            AsyncMetaStore(store), send, local_node=node_id, send_timeout=self._times.send_timeout
+        )
         writer = PointWriter(router)
         parts.callback(writer.close)
         calls = LoopCalls()
-        parts.push_async_callback(calls.close, _DRAIN_SECONDS)
-        self._serving = _Serving(guarded, writer, RowReader(router, peers), calls)
+        parts.push_async_callback(calls.close, self._times.drain)
+        self._serving = _Serving(guarded, writer, RowReader(router, peers, self._times), calls)
         self._has_started.set()
 
     def _report_damage(self, shard_id: int, reason: str) -> None:

@@ -11,6 +11,7 @@ from etcdmeta.node.digests import Comparison
 from etcdmeta.node.rows import Row
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.turns import Purpose
+from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication import Admission, Gate, Ticket
 
@@ -31,10 +32,10 @@ class GuardedShards:
     The methods raise the errors of `Admission` and of `LocalShards`.
     """
 
-    def __init__(self, gate: Gate, shards: LocalShards) -> None:
+    def __init__(self, gate: Gate, shards: LocalShards, times: NodeTimes = DEFAULT_TIMES) -> None:
         self._gate = gate
         self._shards = shards
-        self.writes = WriteQueue(gate.node_id, self.write)
+        self.writes = WriteQueue(gate.node_id, self.write, times.send_timeout)
         """The writes of routers go through this."""
 
     async def write(self, ticket: Ticket, rows: Sequence[Row]) -> None:

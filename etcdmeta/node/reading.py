@@ -14,6 +14,7 @@ from etcdmeta.node.owner import Pages
 from etcdmeta.node.rows import Row
 from etcdmeta.node.shard_reader import ShardReader
 from etcdmeta.node.slow_owners import SlowOwners
+from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.node.writing import PointPart
 from etcdmeta.replication import AsyncRouter, Destination, ShardRead
@@ -34,10 +35,11 @@ class TimeRange(NamedTuple):
 class RowReader:
     """Belongs to one event loop."""
 
-    def __init__(self, router: AsyncRouter[PointPart], peers: Peers) -> None:
+    def __init__(self, router: AsyncRouter[PointPart], peers: Peers, times: NodeTimes) -> None:
         self._router = router
         self._peers = peers
-        self._slow_owners = SlowOwners()
+        self._slow_owners = SlowOwners(times)
+        self._page_timeout = times.page_timeout
 
     async def read(self, wanted: TimeRange, *, consistent: bool = True) -> Pages:
         """See `DatabaseNode.read`."""
@@ -52,7 +54,7 @@ class RowReader:
     def _read_shard(self, shard: ShardRead, wanted: TimeRange, *, consistent: bool) -> Pages:
         read_from = partial(self._peers.read, end=wanted.end)
         find_owners = partial(self._find_owners, shard, wanted, consistent=consistent)
-        return ShardReader(shard, wanted.start, read_from, find_owners, self._slow_owners).read()
+        return ShardReader(shard, wanted.start, read_from, find_owners, self._slow_owners, self._page_timeout).read()
 
     async def _find_owners(self, shard: ShardRead, wanted: TimeRange, *, consistent: bool) -> list[Destination]:
         # The router refuses a range in which any shard lacks an owner, and earlier groups no longer matter.

@@ -16,9 +16,6 @@ from etcdmeta.node.rows import Row, RowKey, key_before
 from etcdmeta.node.slow_owners import SlowOwners
 from etcdmeta.replication import Destination, ShardRead
 
-PAGE_TIMEOUT_SECONDS = 15.0
-"""An owner that brings no page in this time has failed."""
-
 _closing_tasks: set[asyncio.Task[None]] = set()
 """Keeps references to the tasks that close abandoned streams, as asyncio requires."""
 
@@ -76,11 +73,13 @@ class ShardReader:
         read_from: Callable[[Destination, int], Pages],
         find_owners: Callable[[], Awaitable[Sequence[Destination]]],
         slow_owners: SlowOwners,
+        page_timeout: float,
     ) -> None:
         self._shard_id = shard.shard.id
         self._read_from = read_from
         self._find_owners = find_owners
         self._slow_owners = slow_owners
+        self._page_timeout = page_timeout
         self._after = key_before(start)
         self._streams: list[_Stream] = []
         """In the order in which they were opened."""
@@ -143,7 +142,7 @@ class ShardReader:
         """Makes an extra request if one is due. Otherwise waits until something may have changed."""
         silent_since = [stream.silent_since for stream in self._streams]
         awaited: set[asyncio.Future[Any]] = {stream.page for stream in self._streams}
-        wake_at = min(silent_since) + PAGE_TIMEOUT_SECONDS
+        wake_at = min(silent_since) + self._page_timeout
         for owner in sorted(self._spare_owners, key=self._last_stall):
             if blocking := self._slow_owners.find_blocking_requests(owner.node_id):
                 awaited |= blocking
@@ -187,9 +186,9 @@ class ShardReader:
                 stream.page.result()
             except EtcdMetaError as error:
                 return error
-        elif time.monotonic() >= stream.silent_since + PAGE_TIMEOUT_SECONDS:
+        elif time.monotonic() >= stream.silent_since + self._page_timeout:
             self._slow_owners.record_stall(stream.owner.node_id)
-            return ShardUnavailable(f"it gave no answer in {PAGE_TIMEOUT_SECONDS:g} s")
+            return ShardUnavailable(f"it gave no answer in {self._page_timeout:g} s")
         return None
 
     async def _set_aside(self, stream: _Stream) -> None:

@@ -4,27 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import random
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
-from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.node.digests import RANGE_ROWS, Comparison, RowDigest
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey
 from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import CannotCompare, Peers
 from etcdmeta.replication import Destination
-from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 
-SETTLE_SECONDS = DEFAULT_WRITE_TIMEOUT_SECONDS + 1.0
-"""A write may wait at a busy owner until its timeout. So only after this time, a row is known not to be on its way."""
-_RECHECK_SECONDS = 1.0
-_MAX_BUSY_PAUSE_SECONDS = 5.0
 _MAX_WAITING_PAGES = 20
 
 
@@ -46,7 +40,8 @@ class _Lacking(NamedTuple):
 class RowSharing:
     """One run for one `ShareJob`. Belongs to the node's event loop."""
 
-    def __init__(self, shards: LocalShards, peers: Peers, job: ShareJob) -> None:
+    def __init__(self, shards: LocalShards, peers: Peers, job: ShareJob, times: NodeTimes) -> None:
+        self._times = times
         self._shards = shards
         self._peers = peers
         self._job = job
@@ -88,11 +83,11 @@ class RowSharing:
     async def _compare_when_settled(self, page: _Page) -> dict[int, _Lacking]:
         """Compares again until the owners have the rows, or until no write can still bring them."""
         while True:
-            seconds_left = page.stored_at + SETTLE_SECONDS - time.monotonic()
+            seconds_left = page.stored_at + self._times.settle - time.monotonic()
             lacking = await self._compare(page)
             if seconds_left <= 0 or not _any_rows(lacking):
                 return lacking
-            await asyncio.sleep(min(seconds_left, _RECHECK_SECONDS))
+            await asyncio.sleep(min(seconds_left, self._times.check))
 
     async def _repair(self, lacking: dict[int, _Lacking]) -> None:
         # One changed byte in a row without a checksum can make it win, and nothing shows which of two values is right.
@@ -111,12 +106,10 @@ class RowSharing:
     async def _send(self, owner: Destination, rows: Sequence[Row]) -> None:
         """Being busy is not a fault of the owner. The job is cancelled if this makes no progress for very long."""
         for refusals in itertools.count(1):
-            try:
+            with suppress(NodeBusy):
                 await self._peers.write(owner, rows)
                 return
-            except NodeBusy:
-                pause = backoff_delay(refusals, random.random(), first=0.2, maximum=_MAX_BUSY_PAUSE_SECONDS)
-            await asyncio.sleep(pause)
+            await asyncio.sleep(self._times.choose_busy_pause(refusals))
 
     async def _compare(self, page: _Page) -> dict[int, _Lacking]:
         """By the id of the node."""

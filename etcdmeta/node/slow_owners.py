@@ -8,11 +8,9 @@ import time
 from collections import defaultdict
 from typing import Any, NamedTuple
 
-MIN_PATIENCE_SECONDS = 0.5
-"""How long a read waits for a page before it asks another owner as well, unless that one is known to be loaded."""
+from etcdmeta.node.times import NodeTimes
+
 MAX_PATIENCE_SECONDS = 5.0
-MEMORY_SECONDS = 10.0
-"""After this time, a node gets a new chance."""
 MAX_EXTRA_REQUESTS = 4
 """To one node at the same time."""
 
@@ -29,7 +27,8 @@ class SlowOwners:
     owners are loaded, it only adds to the load. So there are few at a time, and they come later when they did not help.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, times: NodeTimes) -> None:
+        self._times = times
         self._stalled_at: dict[int, float] = {}
         self._extra_waits: dict[int, _Wait] = {}
         self._extra_requests: defaultdict[int, set[asyncio.Future[Any]]] = defaultdict(set)
@@ -41,7 +40,7 @@ class SlowOwners:
     def last_stall(self, node_id: int) -> float:
         """A key for sorting, by which the node that stalled last comes last."""
         stalled_at = self._stalled_at.get(node_id, -math.inf)
-        return stalled_at if _is_recent(stalled_at) else -math.inf
+        return stalled_at if self._is_recent(stalled_at) else -math.inf
 
     def record_extra_wait(self, node_id: int, seconds: float) -> None:
         """An extra request has ended. The node needs at least ``seconds`` for a page, or was of no use in that time."""
@@ -50,9 +49,9 @@ class SlowOwners:
     def patience_before(self, node_id: int) -> float:
         """The seconds that a read waits for other owners before it makes an extra request to this node."""
         wait = self._extra_waits.get(node_id)
-        if wait is None or not _is_recent(wait.ended_at):
-            return MIN_PATIENCE_SECONDS
-        return max(MIN_PATIENCE_SECONDS, min(2 * wait.seconds, MAX_PATIENCE_SECONDS))
+        if wait is None or not self._is_recent(wait.ended_at):
+            return self._times.read_patience
+        return max(self._times.read_patience, min(2 * wait.seconds, MAX_PATIENCE_SECONDS))
 
     def add_extra_request(self, node_id: int, request: asyncio.Future[Any]) -> None:
         running = self._extra_requests[node_id]
@@ -64,6 +63,5 @@ class SlowOwners:
         running = self._extra_requests[node_id]
         return set(running) if len(running) >= MAX_EXTRA_REQUESTS else set()
 
-
-def _is_recent(moment: float) -> bool:
-    return time.monotonic() - moment < MEMORY_SECONDS
+    def _is_recent(self, moment: float) -> bool:
+        return time.monotonic() - moment < self._times.slow_owner_memory

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import AsyncGenerator, Coroutine, Sequence
 from contextlib import aclosing, suppress
@@ -20,20 +21,21 @@ from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, key_before
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.source_errors import blaming_source
 from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import CannotCompare, Peers
 from etcdmeta.replication import Destination
 from etcdmeta.store import MetaStore
 
 T = TypeVar("T")
 
-BUSY_PAUSE_SECONDS = 0.5
 _RANGES_PER_REQUEST = 64
 
 
 class RowTransfer(ShardTransfer):
     """Create it on the node's event loop. `Copying` has another one, so each method passes its work on."""
 
-    def __init__(self, store: MetaStore, node_id: int, shards: LocalShards, peers: Peers) -> None:
+    def __init__(self, store: MetaStore, node_id: int, shards: LocalShards, peers: Peers, times: NodeTimes) -> None:
+        self._times = times
         self._store = store
         self._node_id = node_id
         self._shards = shards
@@ -62,7 +64,7 @@ class RowTransfer(ShardTransfer):
             await job.report(rows)
 
         passed_on = replace(job, report=lambda rows: _run_on(callers_loop, report(rows)))
-        return await _run_on(self._loop, RowSharing(self._shards, self._peers, passed_on).run())
+        return await _run_on(self._loop, RowSharing(self._shards, self._peers, passed_on, self._times).run())
 
     async def _copy(self, job: CopyJob) -> None:
         done = 0
@@ -91,13 +93,13 @@ class RowTransfer(ShardTransfer):
 
     async def _fetch_differences(self, source: Destination, comparison: Comparison) -> Pages:
         """A source is busy while it stores the writes that it has admitted before the copy. That only delays it."""
-        while True:
+        for refusals in itertools.count(1):
             with blaming_source(), suppress(NodeBusy):
                 async with self._peers.export_differences(source, comparison) as differences:
                     async for rows in differences.pages:
                         yield rows
                 return
-            await asyncio.sleep(BUSY_PAUSE_SECONDS)
+            await asyncio.sleep(self._times.choose_busy_pause(refusals))
 
     async def _plan_comparisons(self, job: CopyJob) -> AsyncGenerator[Comparison, None]:
         """Together, the comparisons cover all keys.

@@ -12,7 +12,6 @@ from etcdmeta.errors import NodeBusy
 from etcdmeta.node.rows import Row
 from etcdmeta.replication import Ticket
 from etcdmeta.replication.backlog import Backlog
-from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
 
 LOOK_SECONDS = 0.25
 MAX_WAITING_BYTES = 32_000_000
@@ -32,11 +31,14 @@ class _Waiting:
 class WriteQueue:
     """Belongs to one event loop. ``write`` stores rows inside the gate."""
 
-    def __init__(self, node_id: int, write: Callable[[Ticket, Sequence[Row]], Awaitable[None]]) -> None:
+    def __init__(
+        self, node_id: int, write: Callable[[Ticket, Sequence[Row]], Awaitable[None]], send_timeout: float
+    ) -> None:
         self.progress = 0
         """Grows with each write that is stored."""
         self._node_id = node_id
         self._write = write
+        self._send_timeout = send_timeout
         self._backlog = Backlog(max_bytes=MAX_WAITING_BYTES)
         self._waiting: dict[asyncio.Task[None], _Waiting] = {}
 
@@ -73,7 +75,7 @@ class WriteQueue:
         self.progress += max(1, math.ceil(len(rows) / _ROWS_PER_STEP))
         for other in self._waiting.values():
             # A write that is overtaken by much later ones waits for a shard that hangs.
-            if own.since < other.since + DEFAULT_SEND_TIMEOUT_SECONDS:
+            if own.since < other.since + self._send_timeout:
                 other.unreported_progress = self.progress
 
     def _forget(self, task: asyncio.Task[None]) -> None:

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from etcdmeta.agent.agent import ATTEMPT_TIMEOUT_SECONDS
+from etcdmeta.agent.times import DEFAULT_TIMES
 from etcdmeta.model.durations import DAY
 from etcdmeta.nodetest.checked_copies import (
     copy_from_a_damaged_source,
@@ -249,10 +249,10 @@ def _begin_write(stage: Stage, shard: CountedShard, via: Machine) -> PendingWrit
 
 def _keep_offering_points(stage: Stage, shard: CountedShard, via: Machine) -> PendingWrite:
     """Returns the last write. Without etcd, no request shows whether the node has finished its start."""
-    stage.give_time(lambda: is_listening(via.host), seconds=3 * ATTEMPT_TIMEOUT_SECONDS)
+    stage.give_time(lambda: is_listening(via.host), seconds=3 * DEFAULT_TIMES.attempt)
     stage.note(f"write 10 points through {via}, again and again")
     # An embedded agent waits for etcd at its start, before it lets its node use the cache file.
-    limit = time.monotonic() + stage.patience + (ATTEMPT_TIMEOUT_SECONDS if via.agent is None else 0)
+    limit = time.monotonic() + stage.patience + (DEFAULT_TIMES.attempt if via.agent is None else 0)
     while True:
         write = shard.begin_write(via)
         stage.give_time(write.request.done, seconds=limit - time.monotonic())

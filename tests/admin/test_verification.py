@@ -9,6 +9,7 @@ import pytest
 from etcdmeta.admin.verification import verify_shards
 from etcdmeta.report.verification import Difference
 from tests.rigs.nodes import TIMEOUT, NodeRig, make_points
+from tests.rigs.times import patient_times
 
 pytestmark = pytest.mark.long
 
@@ -53,10 +54,9 @@ def count_points(node, shard):
 
 
 @pytest.mark.parametrize("options", [{"verify_every": None}, {}], ids=["on request", "by default"])
-def test_the_points_of_a_forced_owner_and_of_one_that_returns_come_together(site, options, monkeypatch):
-    monkeypatch.setattr(
-        "etcdmeta.node.sharing.SETTLE_SECONDS", 0.0
-    )  # only a failed owner compares, and it gets no writes
+def test_the_points_of_a_forced_owner_and_of_one_that_returns_come_together(site, options):
+    # Only a failed owner compares, and it gets no writes.
+    options = options | {"times": patient_times(settle=0.0)}
     store = site.store
     complete, forced = site.start_nodes(2, **options)
     shard = site.create_shard(2, points=100)

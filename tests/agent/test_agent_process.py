@@ -18,7 +18,7 @@ import pytest
 
 from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig, heartbeat, membership
-from etcdmeta.agent.agent import ATTEMPT_TIMEOUT_SECONDS
+from etcdmeta.agent.times import DEFAULT_TIMES, AgentTimes
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.copies.copying import AgentFence
@@ -215,7 +215,6 @@ def test_an_agent_joins_with_the_address_of_another(
     start: Start,
     config: Callable[..., AgentConfig],
     etcd_store: MetaStore,
-    monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with Agent(config("db-1")) as first:
@@ -231,8 +230,7 @@ def test_an_agent_joins_with_the_address_of_another(
         assert second.end() == 0
 
     # The addresses of etcd are saved, so the next start works even if no agent answers.
-    monkeypatch.setattr("etcdmeta.agent.agent.ATTEMPT_TIMEOUT_SECONDS", 0.5)
-    with Agent(config("db-2", join=("127.0.0.1:1",))) as again:
+    with Agent(config("db-2", join=("127.0.0.1:1",)), times=AgentTimes(attempt=0.5)) as again:
         assert "no agent answers" in caplog.text
         assert again.node_id == 2
         wait_until(again.fence, "the node is live")
@@ -291,7 +289,7 @@ def test_a_copied_data_directory_does_not_move_a_live_node(
         copy_directory(tmp_path / "db-1", tmp_path / "copy")
         etcd_store.wait_for(lambda snapshot: snapshot.is_live(1))
         generation = etcd_store.read_consistent().generation
-        give_up_after(ATTEMPT_TIMEOUT_SECONDS, monkeypatch)  # by then, other agents with a cache file are ready
+        give_up_after(DEFAULT_TIMES.attempt, monkeypatch)  # by then, other agents with a cache file are ready
         ready: list[bool] = []
         copied_agent = Agent(config("copy", host="db-77:8088"))
         with pytest.raises(NodeAlreadyRunning, match="at db-1:8088; this process is at db-77:8088"):

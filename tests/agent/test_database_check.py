@@ -8,17 +8,14 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.agent import Agent, AgentConfig, database_check
+from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.database_check import DatabaseMonitor
+from etcdmeta.agent.times import AgentTimes
 from etcdmeta.errors import ConfigurationInvalid
 from tests.agent.processes import AgentProcess
 
 TIMEOUT = 60.0
-
-
-@pytest.fixture(autouse=True)
-def _frequent_checks(monkeypatch):
-    monkeypatch.setattr(database_check, "MAX_INTERVAL_SECONDS", 0.02)
+TIMES = AgentTimes(look=0.02)
 
 
 class Ping(BaseHTTPRequestHandler):
@@ -45,7 +42,7 @@ def database():
 def first_problems(check, count=1, ttl=TIMEOUT):
     async def collect():
         states = asyncio.Queue()
-        task = asyncio.create_task(DatabaseMonitor(check, ttl, states.put_nowait).run())
+        task = asyncio.create_task(DatabaseMonitor(check, ttl, states.put_nowait, TIMES).run())
         problems = [(await asyncio.wait_for(states.get(), TIMEOUT)).problem for _ in range(count + 1)]
         task.cancel()
         assert problems[0] == "no answer yet"
@@ -58,7 +55,7 @@ def first_problems(check, count=1, ttl=TIMEOUT):
 def test_database_is_dead_and_its_agent_runs(etcd_cluster, etcd_prefix, tmp_path, delegate):
     def start(name, **options):
         config = AgentConfig(tmp_path / name, f"{name}:8088", "127.0.0.1:0", cluster=etcd_prefix, ttl=3600, **options)
-        return stack.enter_context(Agent(config))
+        return stack.enter_context(Agent(config, times=TIMES))
 
     with ExitStack() as stack, ExitStack() as process:
         first = start("db-1", endpoints=etcd_cluster.endpoints, timeout=TIMEOUT)
@@ -87,7 +84,9 @@ def test_database_that_needs_its_agent_to_start(etcd_cluster, etcd_prefix, tmp_p
     started = threading.Event()
     options = {"endpoints": etcd_cluster.endpoints, "cluster": etcd_prefix, "ttl": 3600, "timeout": TIMEOUT}
     with (
-        Agent(AgentConfig(tmp_path, "db-1:8088", "127.0.0.1:0", database_check=started.wait, **options)) as agent,
+        Agent(
+            AgentConfig(tmp_path, "db-1:8088", "127.0.0.1:0", database_check=started.wait, **options), times=TIMES
+        ) as agent,
         MetaStore.open(f"agent://{agent.address}", cluster=etcd_prefix, timeout=TIMEOUT) as store,
     ):
         store.wait_for(lambda snapshot: snapshot.liveness(1), TIMEOUT)
@@ -153,7 +152,7 @@ def test_stop_during_an_async_check_leaves_no_coroutine_behind():
         await asyncio.Future()
 
     async def stop_at_once():
-        task = asyncio.create_task(DatabaseMonitor(check, TIMEOUT, lambda _: None).run())
+        task = asyncio.create_task(DatabaseMonitor(check, TIMEOUT, lambda _: None, TIMES).run())
         await asyncio.sleep(0)  # until the task waits for the first time
         task.cancel()
 

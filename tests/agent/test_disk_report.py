@@ -1,15 +1,19 @@
 """An agent's report of how full its database's disk is."""
 
+import asyncio
 import errno
 import os
 import threading
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
-from etcdmeta.agent import Agent, AgentConfig, disk_monitor, disk_space
-from etcdmeta.agent.disk_monitor import HANG_SECONDS, SETTLE_SECONDS, DiskMonitor, WatchedDisk
+from etcdmeta.agent import Agent, AgentConfig, disk_space
+from etcdmeta.agent.disk_monitor import SETTLE_SECONDS, DiskMonitor, WatchedDisk
 from etcdmeta.agent.disk_space import FolderWalk, read_space
+from etcdmeta.agent.disk_watch import DiskWatch
+from etcdmeta.agent.times import AgentTimes
 from etcdmeta.commands.leftovers import ReportLeftovers
 from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
@@ -18,12 +22,14 @@ from etcdmeta.node import DatabaseNode
 from tests.agent.disks import BLOCK, SIZE, Disk
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NodeRig
+from tests.rigs.times import patient_times
+from tests.rigs.waiting import wait_until
 
 TIMEOUT = 60.0
 
 
 class Scene:
-    """A monitor without its thread, on a clock of its own. ``published`` has each result that would cost a write."""
+    """A monitor without a watch, on a clock of its own. ``published`` has each result that would cost a write."""
 
     def __init__(self, disk, store, *, has_all_shards=True):
         self.now, self.published, self.store = 0.0, [], store
@@ -62,7 +68,6 @@ def scene(disk, meta_store):
 @pytest.fixture
 def reporting(monkeypatch):
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")
-    monkeypatch.setattr(disk_monitor, "LOOK_EVERY_SECONDS", 0.02)
 
 
 # --- What is worth a write
@@ -126,19 +131,40 @@ def test_a_file_system_without_a_size_is_unknown(disk, scene):
     assert scene.look() is None
 
 
-def test_a_look_that_hangs_is_unknown_until_it_returns(disk, scene, caplog):
-    known, meanwhile = scene.look(), []
+def test_a_look_that_hangs_is_unknown_until_it_returns_and_is_not_repeated(disk, scene, caplog):
+    known, looks, may_return = scene.look(), [], threading.Event()
 
     def hang():
-        for seconds in (HANG_SECONDS, 1, 1):
-            scene.now += seconds
-            meanwhile.append(scene.monitor.usage())
+        looks.append(None)
+        may_return.wait(TIMEOUT)
+
+    async def look_twice():
+        watch = DiskWatch(AgentTimes(look=0.01, disk_hang=0))
+        watch.monitor = scene.monitor
+        first, second = (asyncio.create_task(watch.look()) for _ in range(2))
+        await asyncio.to_thread(wait_until, lambda: looks and scene.monitor.usage() is None, "the hang is noticed")
+        second.cancel()
+        may_return.set()
+        await first
 
     disk.before_look = hang
+    asyncio.run(look_twice())
+    assert (scene.published, len(looks)) == ([known, None, known], 1)
+    assert caplog.messages == [f"the usage of the disk is unknown: cannot measure {disk.folder}: a look at it hangs"]
+
+
+def test_the_watch_outlasts_an_unexpected_error_and_logs_it_once(scene, caplog):
     scene.look()
-    assert meanwhile == [known, None, None]
-    assert scene.published == [known, known]
-    assert caplog.messages == [f"the usage of the disk is unknown: a look at {disk.folder} hangs"]
+    watch = DiskWatch(AgentTimes(disk_hang=TIMEOUT))
+    watch.monitor, watch.check_room = scene.monitor, Mock(side_effect=[KeyError(), KeyError(), None])
+
+    async def look_three_times():
+        for _ in range(3):
+            await watch.look()
+
+    asyncio.run(look_three_times())
+    assert [usage is None for usage in scene.published] == [False, True, False]
+    assert caplog.messages.count("unexpected error while looking at the disk") == 1
 
 
 # --- The database's files
@@ -241,13 +267,12 @@ def test_a_restore_is_answered_with_a_revision_of_the_new_history(scene, monkeyp
 
 
 @pytest.mark.parametrize("delegate", [False, True])
-def test_an_agent_reports_from_its_first_record_on(etcd_cluster, etcd_prefix, disk, reporting, monkeypatch, delegate):
+def test_an_agent_reports_from_its_first_record_on(etcd_cluster, etcd_prefix, disk, reporting, delegate):
     def start(name, **options):
         folder = disk.folder.parent / name
         config = AgentConfig(folder, f"{name}:8088", "127.0.0.1:0", cluster=etcd_prefix, ttl=3600, **options)
-        return stack.enter_context(Agent(config))
+        return stack.enter_context(Agent(config, times=AgentTimes(look=0.02, first_look=TIMEOUT)))
 
-    monkeypatch.setattr("etcdmeta.agent.agent.FIRST_LOOK_TIMEOUT_SECONDS", TIMEOUT)
     size = disk.write("1", 20)
     with ExitStack() as stack:
         first = start("db-1", endpoints=etcd_cluster.endpoints, timeout=TIMEOUT)
@@ -259,10 +284,6 @@ def test_an_agent_reports_from_its_first_record_on(etcd_cluster, etcd_prefix, di
         assert (snapshot.disk_usage(2).fraction, snapshot.disk_usage(2).database_bytes) == (0.52, size)
         disk.used = 910  # with this TTL, only an urgent change is written in time
         first.store.wait_for(lambda snapshot: snapshot.disk_usage(2).fraction == 0.91, TIMEOUT)
-    for thread in threading.enumerate():
-        if thread.name == "etcdmeta-disk-usage":
-            thread.join(TIMEOUT)
-            assert not thread.is_alive()
 
 
 @pytest.mark.parametrize(
@@ -271,11 +292,11 @@ def test_an_agent_reports_from_its_first_record_on(etcd_cluster, etcd_prefix, di
 )
 def test_a_database_node_reports_by_default(etcd_cluster, etcd_prefix, disk, monkeypatch, report, is_named, expected):
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", report)
-    monkeypatch.setattr("etcdmeta.agent.agent.FIRST_LOOK_TIMEOUT_SECONDS", TIMEOUT)
     with ExitStack() as stack:
         site = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, disk.folder.parent))
         config = site.make_node(config={"disk": disk.folder if is_named else None, "weight": 2.5}).config
-        node = stack.enter_context(DatabaseNode(config, MemoryStorage(disk.folder), default_services=False))
+        options = {"default_services": False, "times": patient_times(first_look=TIMEOUT)}
+        node = stack.enter_context(DatabaseNode(config, MemoryStorage(disk.folder), **options))
         site.store.wait_for(lambda snapshot: snapshot.is_live(node.node_id), TIMEOUT)
         snapshot = site.store.snapshot()
     usage = snapshot.disk_usage(node.node_id)

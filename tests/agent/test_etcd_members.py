@@ -16,6 +16,7 @@ import pytest
 from etcdmeta import MetaStore, errors
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.sources import can_use_etcd, follow_members
+from etcdmeta.agent.times import AgentTimes
 from etcdmeta.consensus.etcd import EtcdStrategy, members
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.member import EtcdctlFailed, MemberAddress, MemberProcess
@@ -78,9 +79,7 @@ def saved_members(directory: Path) -> list[str]:
     return json.loads(file.read_text())["members"] if file.exists() else []
 
 
-def test_clients_outlive_all_members_that_they_were_given(
-    etcd_cluster_factory: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_clients_outlive_all_members_that_they_were_given(etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
     etcd = etcd_cluster_factory(1, extra_args=[NO_WAITING])
     old_id = json.loads(etcd.etcdctl("member", "list", "--write-out=json"))["members"][0]["ID"]
     with ExitStack() as stack:
@@ -106,9 +105,8 @@ def test_clients_outlive_all_members_that_they_were_given(
 
         first.stop()
         joined.stop()
-        monkeypatch.setattr("etcdmeta.agent.agent.ATTEMPT_TIMEOUT_SECONDS", 1.0)
         for stopped in (joined, first):  # one at a time, so that each has only its data directory
-            with Agent(stopped.config) as again:
+            with Agent(stopped.config, times=AgentTimes(attempt=1.0)) as again:
                 again.store.wait_live()
                 again.store.create_database(f"restarted{again.node_id}")
 

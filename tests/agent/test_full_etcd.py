@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from etcdmeta.agent import Agent, AgentConfig
-from etcdmeta.agent import agent as agent_module
+from etcdmeta.agent.times import AgentTimes
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.member import EtcdctlFailed
 from etcdmeta.testing.plugin import ClusterFactory
@@ -52,14 +52,14 @@ def names_cause_and_way_out(text: str | None) -> bool:
 @pytest.mark.long
 @pytest.mark.parametrize("delegate", [False, True])
 def test_agents_name_the_cause_and_recover_by_themselves(
-    etcd: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, delegate: bool
+    etcd: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture, delegate: bool
 ) -> None:
-    monkeypatch.setattr(agent_module, "MAX_RETRY_DELAY_SECONDS", 0.5)
     direct = {"endpoints": etcd.endpoints, "user": "ann", "password": PASSWORD}
 
     def create(name: str, source: dict[str, Any]) -> Agent:
         addresses = {"host": f"{name}:8088", "listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0"}
-        return Agent(AgentConfig(data_dir=tmp_path / name, timeout=TIMEOUT, **addresses, **source))
+        config = AgentConfig(data_dir=tmp_path / name, timeout=TIMEOUT, **addresses, **source)
+        return Agent(config, times=AgentTimes(longest_retry_pause=0.5))
 
     def start_in_background(agent: Agent) -> Agent:
         starting = threading.Thread(target=agent.start)

@@ -10,6 +10,7 @@ from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.certificate_expiry import find_expiries
 from etcdmeta.agent.metrics import AgentMetrics
 from etcdmeta.agent.status import AgentInfo
+from etcdmeta.agent.times import AgentTimes
 from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.report import compaction
@@ -50,14 +51,13 @@ def test_series_do_not_grow_with_shards_and_old_data_counts_no_troubles(etcd_sto
 )
 def test_a_disk_that_fills(etcd_cluster, etcd_store, tmp_path, monkeypatch, used, alerts):
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")
-    monkeypatch.setattr("etcdmeta.agent.agent.FIRST_LOOK_TIMEOUT_SECONDS", 60)
     disk = Disk(tmp_path / "shards", monkeypatch)
     if used is None:
         disk.folder.rmdir()
     disk.used = used
     place = {"endpoints": etcd_cluster.endpoints, "cluster": etcd_store.cluster_name, "metrics_listen": "127.0.0.1:0"}
     config = AgentConfig(tmp_path / "agent", "db-1:8088", "127.0.0.1:0", disk=disk.folder, weight=2, ttl=60, **place)
-    with Agent(config) as agent:
+    with Agent(config, times=AgentTimes(first_look=60)) as agent:
         for store in (etcd_store, agent.store):
             store.wait_for(lambda snapshot: snapshot.is_live(1), 60)
         families = text_string_to_metric_families(ask(agent.metrics_port, "GET /metrics").text)

@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 from etcdmeta import MetaStore, admin
+from etcdmeta.agent import Agent
 from etcdmeta.agent.process import StandaloneAgent
+from etcdmeta.agent.times import AgentTimes
 from etcdmeta.cli.runtime.known_agents import KnownAgents
 from etcdmeta.commands.damage import AcceptDamage, EndDamage, ReportDamage
 from etcdmeta.commands.replication import SetGateUse
@@ -227,11 +229,14 @@ def test_lost_copy(secured: SecuredSite) -> None:
     secured.check_healthy()
 
 
+def make_alert_agent(config) -> Agent:
+    return Agent(config, times=AgentTimes(look=0.02))
+
+
 @pytest.mark.long
-def test_database_down(secured: SecuredSite, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("etcdmeta.agent.database_check.MAX_INTERVAL_SECONDS", 0.02)
+def test_database_down(secured: SecuredSite) -> None:
     is_up = True
-    secured.start(2, database_check=lambda: is_up)  # becomes node 1
+    secured.start(2, kind=make_alert_agent, database_check=lambda: is_up)  # becomes node 1
     secured.create(nodes=1)
     with secured.store.changes() as changes:
         is_up = False
@@ -290,11 +295,10 @@ def test_storage_problem(secured: SecuredSite, kind: StorageProblemKind, row: st
 @pytest.mark.long
 def test_disk_above_the_high_watermark(secured: SecuredSite, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")
-    monkeypatch.setattr("etcdmeta.agent.disk_monitor.LOOK_EVERY_SECONDS", 0.02)
     disk = Disk(secured.folder / "shards", monkeypatch)
     disk.used = 0
     disk.write("all shards", 500)
-    secured.start(2, disk=disk.folder)  # becomes node 1
+    secured.start(2, kind=make_alert_agent, disk=disk.folder)  # becomes node 1
     secured.create(nodes=1, replicas=1)
     for week in range(1, 5):
         secured.store.create_shard_group("metrics", "autogen", at=week * 7 * 86_400 * 10**9)

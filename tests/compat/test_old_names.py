@@ -18,6 +18,7 @@ import pytest
 
 from etcdmeta import HistoryEntry, MetaStore, admin, embedded
 from etcdmeta._compat.tables import FIELDS, MEMBERS, MODULES, NAMES
+from etcdmeta.agent.disk_monitor import DiskMonitor, WatchedDisk
 from etcdmeta.api.offered import find_members
 from etcdmeta.backup.file import encode_backup
 from etcdmeta.cache.config import FollowerConfig
@@ -215,3 +216,11 @@ def test_old_ways_to_run_etcd(tmp_path, etcd_binaries):
             assert store.add_node("db-1:8088").id == 1
     finally:
         os.kill(pid, signal.SIGKILL)
+
+
+def test_a_disk_monitor_runs_without_an_agent(store, tmp_path):
+    monitor = DiskMonitor(WatchedDisk(tmp_path, has_all_shards=False), 1, store.latest, lambda: None)
+    monitor.start()
+    monitor.wait_for_first_look(60)
+    monitor.close()
+    assert monitor.usage().total_bytes > 0

@@ -1,17 +1,10 @@
 import logging
-from unittest.mock import patch
 
 import pytest
 
 from etcdmeta.node.storage.shards import PAGE_ROWS
 from tests.rigs.nodes import NodeRig
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _no_busy_owners():
-    """No write waits at an owner here, so a verification need not allow it a whole timeout to arrive."""
-    with patch("etcdmeta.node.sharing.SETTLE_SECONDS", 3.0):
-        yield
+from tests.rigs.times import patient_times
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -25,5 +18,7 @@ def _restore_log_level():
 
 @pytest.fixture
 def cluster(etcd_cluster, etcd_prefix, tmp_path):
-    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, page_rows=PAGE_ROWS) as cluster:
+    # No write waits at an owner here, so a verification need not allow it a whole timeout to arrive.
+    node_times = patient_times(settle=3.0)
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, page_rows=PAGE_ROWS, times=node_times) as cluster:
         yield cluster

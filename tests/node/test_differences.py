@@ -17,7 +17,8 @@ from etcdmeta.node.rows import FIRST_KEY, compute_checksum
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.salvage import salvage
 from tests.rigs.memory_storage import MemoryStorage
-from tests.rigs.nodes import NOW, TIMEOUT, make_points, shared_rig, times
+from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
+from tests.rigs.times import patient_times
 
 pytestmark = pytest.mark.xdist_group("node-differences")
 
@@ -140,8 +141,7 @@ def site(etcd_cluster, tmp_path_factory):
         patch("etcdmeta.node.transfer.RANGE_ROWS", RANGE_ROWS),
         patch("etcdmeta.node.transfer._RANGES_PER_REQUEST", 8),
         patch.object(sharing, "RANGE_ROWS", RANGE_ROWS),
-        patch.object(sharing, "SETTLE_SECONDS", 0),
-        shared_rig(etcd_cluster, tmp_path_factory) as site,
+        shared_rig(etcd_cluster, tmp_path_factory, times=patient_times(settle=0)) as site,
     ):
         site.start_nodes(2, verify_every=None)
         yield site
@@ -208,7 +208,15 @@ def test_a_changed_row_without_a_checksum_does_not_spread(site):
     assert only_here.key in second.storage.rows[shard.id]
 
 
-def test_a_row_that_is_on_its_way_is_no_difference(site, monkeypatch):
+@pytest.fixture
+def settling_site(etcd_cluster, etcd_prefix, tmp_path):
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=patient_times(settle=TIMEOUT)) as site:
+        site.start_nodes(2, verify_every=None)
+        yield site
+
+
+def test_a_row_that_is_on_its_way_is_no_difference(settling_site, monkeypatch):
+    site = settling_site
     shard = site.create_shard(replicas=2, points=3)
     first, second = shard.owners
     late = second.storage.rows[shard.id].popitem()
@@ -219,7 +227,6 @@ def test_a_row_that_is_on_its_way_is_no_difference(site, monkeypatch):
         if next(pauses) == 3:  # as if it had waited at a busy owner
             second.storage.rows[shard.id].update([late])
 
-    monkeypatch.setattr(sharing, "SETTLE_SECONDS", TIMEOUT)
     monkeypatch.setattr(sharing, "asyncio", Mock(sleep=let_it_arrive))
     result = admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT)
     assert (result.is_complete, result.differences) == (True, [])

@@ -18,6 +18,7 @@ from etcdmeta.node import DatabaseNode
 from tests.late import late_watch
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, PAGE_ROWS, TIMEOUT, NodeRig, make_points, times
+from tests.rigs.times import patient_times
 from tests.store.worlds import running_threads, wait_until
 
 
@@ -124,9 +125,8 @@ def test_run_on_an_own_loop_and_again_while_a_read_is_paused(site):
     asyncio.run(run_twice())
 
 
-def test_write_that_is_running_at_the_shutdown_is_finished(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.node._DRAIN_SECONDS", TIMEOUT)
-    (node,) = site.start_nodes(1)
+def test_write_that_is_running_at_the_shutdown_is_finished(site):
+    (node,) = site.start_nodes(1, times=patient_times(drain=TIMEOUT))
     shard = site.create_shard(replicas=1)
 
     def is_refusing():
@@ -238,11 +238,10 @@ def test_node_with_a_taken_port_does_not_join(site):
 
 
 @pytest.mark.long
-def test_port_answers_503_until_the_node_has_joined(site, proxy_factory, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.node._START_WAIT_SECONDS", 0.01)
+def test_port_answers_503_until_the_node_has_joined(site, proxy_factory):
     proxy = proxy_factory(site.endpoints[0])
     proxy.cut()
-    node = site.make_node(config={"endpoints": (proxy.address,), "sync": False})
+    node = site.make_node(config={"endpoints": (proxy.address,), "sync": False}, times=patient_times(start_wait=0.01))
     starting = site.background.submit(node.start)
 
     def ask():

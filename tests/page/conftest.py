@@ -13,6 +13,7 @@ import pytest
 from selenium import webdriver
 
 from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.agent.times import DEFAULT_TIMES, AgentTimes
 from etcdmeta.embedded import Cluster
 from etcdmeta.page import page_routes
 from etcdmeta.store import MetaStore
@@ -21,13 +22,13 @@ from tests.page.viewers import SECONDS, Page, create_groups, open_chromium
 
 @pytest.fixture
 def serve(etcd_cluster: Cluster, etcd_store: MetaStore) -> Iterator[Callable[..., Agent]]:
-    """Starts agents for the cluster of ``etcd_store``. The arguments are those of `AgentConfig`."""
+    """Starts agents for the cluster of ``etcd_store``. The options are those of `AgentConfig`."""
     with ExitStack() as stack:
 
-        def start(**options: Any) -> Agent:
+        def start(times: AgentTimes = DEFAULT_TIMES, **options: Any) -> Agent:
             options = {"endpoints": tuple(etcd_cluster.endpoints), "metrics_listen": "127.0.0.1:0", **options}
             config = AgentConfig(cluster=etcd_store.cluster_name, listen="127.0.0.1:0", timeout=SECONDS, **options)
-            return stack.enter_context(Agent(config, routes=page_routes))
+            return stack.enter_context(Agent(config, routes=page_routes, times=times))
 
         yield start
 

@@ -10,6 +10,7 @@ import pytest
 
 from etcdmeta import admin
 from etcdmeta.agent import Agent
+from etcdmeta.agent.times import AgentTimes
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.copies.copying import Copying, CopyJob
 from etcdmeta.copies.times import CopyTimes
@@ -106,11 +107,17 @@ def test_etcd_loses_its_majority(page, serve, etcd_cluster_factory, monkeypatch)
 @pytest.mark.long
 def test_a_disk_fills(page, serve, etcd_store, tmp_path, monkeypatch):
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")
-    monkeypatch.setattr("etcdmeta.agent.disk_monitor.LOOK_EVERY_SECONDS", 0.02)
     disk = Disk(tmp_path / "shards", monkeypatch)
     disk.used = 0
     disk.write("all shards", 500)
-    agent = serve(data_dir=tmp_path / "db-1", host="db-1:8088", ttl=SECONDS, disk=disk.folder, weight=2.5)
+    agent = serve(
+        data_dir=tmp_path / "db-1",
+        host="db-1:8088",
+        ttl=SECONDS,
+        disk=disk.folder,
+        weight=2.5,
+        times=AgentTimes(look=0.02),
+    )
     serve(data_dir=tmp_path / "db-2", host="db-2:8088", ttl=SECONDS)
     etcd_store.create_database("metrics", replicas=1)
     for week in range(6):

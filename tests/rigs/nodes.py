@@ -16,9 +16,9 @@ from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.node import DatabaseNode, DataPoint
-from etcdmeta.replication import AsyncRouter
 from etcdmeta.replication.tickets import make_destination
 from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
 
 HOUR = 3600 * 10**9
@@ -62,14 +62,13 @@ class Node(DatabaseNode):
 class NodeRig:
     """A cluster, for use in ``with``. Its nodes are so patient that a busy machine causes no mark and no hang."""
 
-    def __init__(self, endpoints, name, folder, *, page_rows=PAGE_ROWS):
+    def __init__(self, endpoints, name, folder, *, page_rows=PAGE_ROWS, times=None):
+        self.times = times or patient_times()
         self.endpoints, self.name, self.folder = tuple(endpoints), name, folder
         self.nodes = []
         self._names = itertools.count()
         self._resources = resources = ExitStack()
         resources.enter_context(patch("etcdmeta.node.storage.shards.PAGE_ROWS", page_rows))
-        resources.enter_context(patch.dict(AsyncRouter.__init__.__kwdefaults__, send_timeout=TIMEOUT))
-        resources.enter_context(patch("etcdmeta.node.storage.hangs.HANG_SECONDS", 4 * TIMEOUT))
         self.store = resources.enter_context(MetaStore.open(endpoints, cluster=name, timeout=TIMEOUT))
         self.store.init_cluster()
         self.background = resources.enter_context(ThreadPoolExecutor(8, "test"))
@@ -102,7 +101,7 @@ class NodeRig:
         return self._add(node.config, storage(node.storage.folder) if storage else node.storage, options)
 
     def _add(self, config, storage, options):
-        node = Node(config, storage, **options)
+        node = Node(config, storage, **{"times": self.times} | options)
         self._resources.callback(node.stop, TIMEOUT)
         self.nodes.append(node)
         return node
@@ -147,9 +146,9 @@ class NodeRig:
         return answer.text
 
 
-def shared_rig(etcd_cluster, tmp_path_factory):
+def shared_rig(etcd_cluster, tmp_path_factory, **options):
     """For a fixture that all tests of a module share, and that therefore cannot use ``etcd_prefix``."""
-    return NodeRig(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("nodes"))
+    return NodeRig(etcd_cluster.endpoints, f"test-{secrets.token_hex(6)}", tmp_path_factory.mktemp("nodes"), **options)
 
 
 class Shard:

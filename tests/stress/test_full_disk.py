@@ -15,13 +15,13 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.node.rows import FIRST_KEY
-from etcdmeta.node.storage import full_disk
 from etcdmeta.node.storage.checked import CheckedStorage
-from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskWatch
+from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskCheck
 from etcdmeta.replication import Gate
 from etcdmeta.replication.gate_file import Floor, GateFile
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, times
+from tests.rigs.times import patient_times
 from tests.rigs.waiting import wait_until
 from tests.stress.full_disks import SimulatedDisk, small_disk
 
@@ -124,7 +124,7 @@ class Reports(list):
     [("blocks", "no space left"), ("inodes", "no inodes left"), ("quota", "no space left on device")],
 )
 def test_full_disk_is_reported_once_and_ends_when_room_lasts(disk, lacks, detail, tmp_path):
-    watch = FullDiskWatch(tmp_path, reports := Reports())
+    watch = FullDiskCheck(tmp_path, reports := Reports())
 
     def look(times, lacking):
         disk.lacks = lacking
@@ -151,8 +151,7 @@ def test_full_disk_is_reported_once_and_ends_when_room_lasts(disk, lacks, detail
 def test_full_node_restarts_gives_its_shards_away_and_deletes_them(
     lacks, etcd_cluster, etcd_prefix, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(full_disk, "LOOK_EVERY_SECONDS", 0.02)
-    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=patient_times(look=0.02)) as site:
         store, (first,) = site.store, site.start_nodes(1)
         moved, empty, dropped = site.create_shard(1, points=25), site.create_shard(1), site.create_shard(1, points=5)
         (target,) = site.start_nodes(1)

@@ -6,14 +6,11 @@ The routers here would wait a minute for a silent owner. So each write that retu
 import asyncio
 import logging
 from contextlib import closing, contextmanager
-from functools import partial
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 
 from etcdmeta import errors
-from etcdmeta.copies.copying import Copying
-from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row
@@ -22,6 +19,7 @@ from etcdmeta.node.storage import hangs
 from etcdmeta.node.storage.shards import LocalShards
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import TIMEOUT, make_points, shared_rig, times
+from tests.rigs.times import patient_times, without_patience
 from tests.store.worlds import wait_until
 
 pytestmark = pytest.mark.xdist_group("hanging-storage")
@@ -29,22 +27,13 @@ pytestmark = pytest.mark.xdist_group("hanging-storage")
 ROW = Row(1, "cpu", "load", 1, "1")
 
 
-@pytest.fixture(autouse=True)
-def _quick_ticks(monkeypatch):
-    monkeypatch.setattr(hangs, "TICK_SECONDS", 0.01)
-    monkeypatch.setattr(hangs, "REFUSAL_SECONDS", 0)
-
-
 # --- In a cluster
 
 
 @pytest.fixture(scope="module")
 def site(etcd_cluster, tmp_path_factory):
-    with (
-        patch("etcdmeta.node.storage.shards.MIN_LOOK_SECONDS", 0.1),
-        patch("etcdmeta.node.node.Copying", partial(Copying, times=CopyTimes(log_pause=0))),
-        shared_rig(etcd_cluster, tmp_path_factory) as site,
-    ):
+    node_times = patient_times(check=0.05, refusal=0, file_search=0.1, log_pause=0)
+    with shared_rig(etcd_cluster, tmp_path_factory, times=node_times) as site:
         site.start_nodes(2, verify_every=None)
         yield site
 
@@ -64,7 +53,7 @@ def hanging(site, node, method, shard=None):
         elif method == "scan":
             site.background.submit(node.request, "GET", f"/shard/read?ticket={shard.ticket(node)}")
         assert reached.wait(TIMEOUT)
-        with patch.object(hangs, "HANG_SECONDS", 0):
+        with without_patience(site.times):
             wait_until(lambda: method in str(node.storage_problems), "the node notices the hang")
         wait_until(lambda: find_hanging_nodes() == [node], "the cluster knows of the hang")
         node.store.read_consistent()
@@ -132,10 +121,12 @@ class Reports:
         self.details.put_nowait(None)
 
 
-def run(storage, scenario):
+def run(storage, scenario, **changes):
+    node_times = patient_times(**{"check": 0.01, "refusal": 0} | changes)
+
     async def run_with_shards():
         reports = Reports()
-        with closing(LocalShards(storage, Mock(), reports=reports)) as shards:
+        with closing(LocalShards(storage, Mock(), reports=reports, times=node_times)) as shards:
             await asyncio.wait_for(scenario(shards, reports.details), TIMEOUT)
 
     asyncio.run(run_with_shards())
@@ -146,7 +137,6 @@ async def read(shards, shard_id):
 
 
 def test_nothing_piles_up_behind_calls_that_hang(storage, monkeypatch):
-    monkeypatch.setattr(hangs, "HANG_SECONDS", 0)
     monkeypatch.setattr(storage_calls, "MAX_THREADS", 2)
 
     async def scenario(shards, _reports):
@@ -159,14 +149,12 @@ def test_nothing_piles_up_behind_calls_that_hang(storage, monkeypatch):
             assert not patient.done()
         await patient
 
-    run(storage, scenario)
+    run(storage, scenario, hang=0)
     assert storage.times(1) == [ROW.time]
 
 
-def test_a_stall_that_ends_soon_fails_no_call(storage, monkeypatch):
+def test_a_stall_that_ends_soon_fails_no_call(storage):
     """All disks may stall at once, and a refused write would mark the one that recovers last."""
-    monkeypatch.setattr(hangs, "HANG_SECONDS", 0)
-    monkeypatch.setattr(hangs, "REFUSAL_SECONDS", TIMEOUT)
 
     async def scenario(shards, reports):
         with storage.hold("scan"):
@@ -174,11 +162,10 @@ def test_a_stall_that_ends_soon_fails_no_call(storage, monkeypatch):
             assert "scan()" in await reports.get()
         await calls
 
-    run(storage, scenario)
+    run(storage, scenario, hang=0, refusal=TIMEOUT)
 
 
 def test_a_page_that_is_always_slow_is_read_and_reported_once(storage, monkeypatch):
-    monkeypatch.setattr(hangs, "HANG_SECONDS", 0.1)
     monkeypatch.setattr(hangs, "_RECENT_CALLS", 0)  # as if many quick scans had followed
 
     async def scenario(shards, reports):
@@ -191,12 +178,10 @@ def test_a_page_that_is_always_slow_is_read_and_reported_once(storage, monkeypat
             assert "merge()" in await reports.get()
         await calls
 
-    run(storage, scenario)
+    run(storage, scenario, hang=0.1)
 
 
-def test_a_long_drop_is_no_hang(storage, monkeypatch):
-    monkeypatch.setattr(hangs, "HANG_SECONDS", 0)
-
+def test_a_long_drop_is_no_hang(storage):
     async def scenario(shards, reports):
         with storage.hold("drop") as reached, storage.hold("merge"):
             calls = [asyncio.create_task(shards.drop(1))]
@@ -205,12 +190,10 @@ def test_a_long_drop_is_no_hang(storage, monkeypatch):
             assert "merge()" in await reports.get()
         await asyncio.gather(*calls)
 
-    run(storage, scenario)
+    run(storage, scenario, hang=0)
 
 
-def test_a_slow_disk_is_not_reported_at_each_call(storage, monkeypatch):
-    monkeypatch.setattr(hangs, "HANG_SECONDS", 0.1)
-
+def test_a_slow_disk_is_not_reported_at_each_call(storage):
     async def scenario(shards, reports):
         with storage.hold("merge"):
             write = asyncio.create_task(shards.merge(1, [ROW]))
@@ -222,4 +205,4 @@ def test_a_slow_disk_is_not_reported_at_each_call(storage, monkeypatch):
             assert "scan()" in await reports.get()  # the merge has begun first, but merges are known to be slow
         await calls
 
-    run(storage, scenario)
+    run(storage, scenario, hang=0.1)

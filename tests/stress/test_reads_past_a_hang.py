@@ -13,8 +13,10 @@ from etcdmeta.model.entities import Shard, ShardGroup, StorageProblemKind
 from etcdmeta.node import Row, shard_reader, slow_owners
 from etcdmeta.node.shard_reader import ShardReader
 from etcdmeta.node.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
+from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.replication import Destination, Router, ShardRead, Ticket
-from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
+from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, NodeRig, make_points, shared_rig, times
+from tests.rigs.times import patient_times
 
 pytestmark = pytest.mark.xdist_group("reads-past-a-hang")
 
@@ -42,19 +44,12 @@ def freezer():
 
 
 @pytest.fixture(scope="module")
-def shared_site(etcd_cluster, tmp_path_factory, freezer):
-    with shared_rig(etcd_cluster, tmp_path_factory) as site:
+def site(etcd_cluster, tmp_path_factory, freezer):
+    """No timeout rescues a read, and no node remembers a stall of an earlier test."""
+    node_times = patient_times(page_timeout=NEVER, read_patience=0.1, slow_owner_memory=0)
+    with shared_rig(etcd_cluster, tmp_path_factory, times=node_times) as site:
         site.start_nodes(2, routes=freezer.make_routes, verify_every=None)
         yield site
-
-
-@pytest.fixture
-def site(shared_site, monkeypatch):
-    """No timeout rescues a read, and no node remembers a stall of an earlier test."""
-    monkeypatch.setattr(shard_reader, "PAGE_TIMEOUT_SECONDS", NEVER)
-    monkeypatch.setattr(slow_owners, "MIN_PATIENCE_SECONDS", 0.1)
-    monkeypatch.setattr(slow_owners, "MEMORY_SECONDS", 0)
-    return shared_site
 
 
 def read_times(site, rows):
@@ -85,12 +80,13 @@ def test_read_passes_a_frozen_node_in_the_middle_of_its_stream(site, freezer):
     freezing.result(TIMEOUT)
 
 
-def test_read_fails_with_all_names_if_every_owner_hangs(site, monkeypatch):
-    shard = site.create_shard(replicas=2, points=1)
-    node, other = shard.owners
-    monkeypatch.setattr(shard_reader, "PAGE_TIMEOUT_SECONDS", 0.2)
-    with node.storage.hold("scan"), other.storage.hold("scan"), pytest.raises(errors.ShardUnavailable) as raised:
-        read_times(site, node.read(shard.database))
+def test_read_fails_with_all_names_if_every_owner_hangs(etcd_cluster, etcd_prefix, tmp_path):
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
+        site.start_nodes(2, verify_every=None, times=patient_times(page_timeout=0.2, read_patience=0.1))
+        shard = site.create_shard(replicas=2, points=1)
+        node, other = shard.owners
+        with node.storage.hold("scan"), other.storage.hold("scan"), pytest.raises(errors.ShardUnavailable) as raised:
+            read_times(site, node.read(shard.database))
     assert all(f"node {owner.node_id}: it gave no answer" in str(raised.value) for owner in shard.owners)
 
 
@@ -117,7 +113,7 @@ class Owners:
         self.works = {1: asyncio.Event(), 2: asyncio.Event()}
         self.requests = Counter()
         self.failing = set()
-        self.slow_owners = SlowOwners()
+        self.slow_owners = SlowOwners(DEFAULT_TIMES)
 
     def read(self):
         shard = Shard(id=1)
@@ -127,7 +123,8 @@ class Owners:
         async def find_owners():
             return owners
 
-        return ShardReader(ShardRead(group, shard, owners), 0, self._read_from, find_owners, self.slow_owners).read()
+        wanted, timeout = ShardRead(group, shard, owners), DEFAULT_TIMES.page_timeout
+        return ShardReader(wanted, 0, self._read_from, find_owners, self.slow_owners, timeout).read()
 
     async def read_times(self):
         return [row.time async for page in self.read() for row in page]

@@ -9,6 +9,7 @@ from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.reference.front import make_routes
 from etcdmeta.replication import AsyncRouter, Router
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig, make_points, times
+from tests.rigs.times import patient_times
 
 HEADER = "X-May-Be-Incomplete"
 
@@ -87,13 +88,12 @@ def test_client_reads_from_the_cache_while_etcd_is_away(site, etcd_cluster, prox
 
 
 @pytest.mark.long
-def test_node_that_started_without_etcd_reads_from_its_cache_file(site, etcd_cluster, proxy_factory, monkeypatch):
+def test_node_that_started_without_etcd_reads_from_its_cache_file(site, etcd_cluster, proxy_factory):
     link = proxy_factory(etcd_cluster.endpoints[0])
     (node,) = site.start_nodes(1, config={"endpoints": (link.address,)})
     shard = site.create_shard(replicas=1, points=3)
     node.stop(TIMEOUT)
     link.cut()
-    monkeypatch.setattr("etcdmeta.agent.agent.ATTEMPT_TIMEOUT_SECONDS", 0.2)
-    with site.make_successor(node) as again:
+    with site.make_successor(node, times=patient_times(attempt=0.2)) as again:
         assert times(again.read(shard.database, consistent=False)) == times(make_points(3))
         link.heal()

@@ -23,8 +23,6 @@ from etcdmeta.node import Row
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.rows import FIRST_KEY
-from etcdmeta.node.storage import calls as storage_calls
-from etcdmeta.node.storage import slices
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication.marks import commit_marks
@@ -32,6 +30,7 @@ from etcdmeta.replication.tickets import make_destination
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
 from tests.rigs.parts import sharing_rig
+from tests.rigs.times import patient_times
 from tests.store.worlds import etcd_world, wait_until
 
 pytestmark = pytest.mark.xdist_group("recovery-yields")
@@ -47,20 +46,18 @@ def make_rows(count, first=0, version=1):
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     monkeypatch.setattr("etcdmeta.node.storage.shards.PAGE_ROWS", PAGE_ROWS)
-    monkeypatch.setattr("etcdmeta.node.storage.hangs.HANG_SECONDS", 4 * TIMEOUT)
     storage = MemoryStorage(tmp_path)
 
-    async def run_with_shards(scenario):
-        with closing(LocalShards(storage, Mock())) as shards:
+    async def run_with_shards(scenario, node_times):
+        with closing(LocalShards(storage, Mock(), times=node_times)) as shards:
             await asyncio.wait_for(scenario(shards, storage), TIMEOUT)
 
-    yield lambda scenario: asyncio.run(run_with_shards(scenario))
+    yield lambda scenario, **changes: asyncio.run(run_with_shards(scenario, patient_times(**changes)))
     assert storage.overlaps == []
 
 
 @pytest.mark.parametrize("shard_of_copy", [1, 2])
-def test_writes_go_before_a_copy(run, monkeypatch, shard_of_copy):
-    monkeypatch.setattr(storage_calls, "MIN_YIELD_SECONDS", TIMEOUT)
+def test_writes_go_before_a_copy(run, shard_of_copy):
     stored = []
 
     async def scenario(shards, storage):
@@ -73,7 +70,7 @@ def test_writes_go_before_a_copy(run, monkeypatch, shard_of_copy):
             *(shards.merge(1, make_rows(1, first=at)) for at in (3, 4)),
         )
 
-    run(scenario)
+    run(scenario, shortest_yield=TIMEOUT, longest_yield=TIMEOUT)
     assert stored[:3] == [1, 2, 3]
 
 
@@ -106,9 +103,7 @@ def test_a_scan_ends_although_writes_append_faster(run, method):
     run(scenario)
 
 
-def test_writes_pass_within_a_slow_comparison(run, monkeypatch):
-    monkeypatch.setattr(slices, "SLICE_SECONDS", 0)
-    monkeypatch.setattr("etcdmeta.node.storage.shards.MAX_COMPARISON_SECONDS", TIMEOUT)
+def test_writes_pass_within_a_slow_comparison(run):
 
     async def scenario(shards, _storage):
         await shards.merge(1, make_rows(59))
@@ -118,12 +113,18 @@ def test_writes_pass_within_a_slow_comparison(run, monkeypatch):
         differing, _ = await asyncio.gather(comparing, shards.merge(1, make_rows(1, first=50, version=2)))
         assert differing == [25, 30]
 
-        monkeypatch.setattr(
-            "etcdmeta.node.storage.shards.MAX_COMPARISON_SECONDS", 0
-        )  # the asker must not wait for too long
+    run(scenario, slice=0, comparison=TIMEOUT)
+
+
+def test_a_comparison_that_runs_out_of_time_counts_the_rest_as_different(run):
+    """The asker must not wait for too long."""
+
+    async def scenario(shards, _storage):
+        await shards.merge(1, make_rows(59))
+        digests = await shards.digest(1, FIRST_KEY, [2] * 64, checks_rows=False)
         assert await shards.find_differences(1, Comparison(FIRST_KEY, digests), checks_rows=False) == [*range(4, 30)]
 
-    run(scenario)
+    run(scenario, comparison=0)
 
 
 # --- Nodes from a storage
@@ -131,7 +132,8 @@ def test_writes_pass_within_a_slow_comparison(run, monkeypatch):
 
 @pytest.fixture(scope="module")
 def site(etcd_cluster, tmp_path_factory):
-    with shared_rig(etcd_cluster, tmp_path_factory) as site:
+    node_times = patient_times(settle=0, longest_busy_pause=0.01)
+    with shared_rig(etcd_cluster, tmp_path_factory, times=node_times) as site:
         site.start_nodes(2, verify_every=None)
         yield site
 
@@ -169,7 +171,6 @@ def test_a_busy_source_only_delays_a_copy(site, monkeypatch):
             raise refusals.pop()
         return export(*arguments)
 
-    monkeypatch.setattr("etcdmeta.node.transfer.BUSY_PAUSE_SECONDS", 0)
     monkeypatch.setattr(GuardedShards, "export_differences", export_unless_busy)
     site.store.begin_copy(shard.id, source.node_id, target.node_id)
     site.store.wait_for(lambda now: now.shard(shard.id).owner(target.node_id).status != "copying")
@@ -181,8 +182,6 @@ def test_a_busy_owner_is_no_finding(site, monkeypatch):
     first, second = shard.owners
     second.storage.rows[shard.id].popitem()
     refusals = [errors.NodeBusy("busy") for _ in range(3)]
-    monkeypatch.setattr("etcdmeta.node.sharing.SETTLE_SECONDS", 0)
-    monkeypatch.setattr("etcdmeta.node.sharing._MAX_BUSY_PAUSE_SECONDS", 0.01)
     monkeypatch.setattr(WriteQueue, "find_refusal", lambda _: refusals.pop() if refusals else None)
     assert admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT).is_complete
     assert (refusals, second.storage.rows[shard.id]) == ([], first.storage.rows[shard.id])

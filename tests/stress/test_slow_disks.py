@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
 from queue import SimpleQueue
-from unittest.mock import patch
 from urllib.request import urlopen
 
 import pytest
@@ -19,8 +18,9 @@ from etcdmeta.node.rows import Row
 from etcdmeta.node.wire import encoding
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.reference.front import make_routes
-from etcdmeta.replication import AsyncRouter
+from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points
+from tests.rigs.times import patient_times
 
 CAN_WAIT = {encoding.CAN_WAIT_HEADER: "1"}
 
@@ -33,8 +33,7 @@ def site(etcd_cluster, etcd_prefix, tmp_path):
 
 def start_impatient_nodes(site, count):
     """With the send timeout of production."""
-    with patch.dict(AsyncRouter.__init__.__kwdefaults__, send_timeout=2.0):
-        return site.start_nodes(count)
+    return site.start_nodes(count, times=patient_times(send_timeout=DEFAULT_SEND_TIMEOUT_SECONDS))
 
 
 def slow_down(node, seconds, merges):
@@ -158,8 +157,7 @@ def test_write_whose_sender_has_left_is_not_stored(site, accepted):
     ("error", "result"),
     [(None, {"is_stored": True}), (errors.PointsRefused("no"), {"reason": "POINTS_REFUSED", "error": "no"})],
 )
-def test_waiting_write_hears_of_the_progress_before_its_result(site, accepted, error, result, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.write_queue.DEFAULT_SEND_TIMEOUT_SECONDS", TIMEOUT)
+def test_waiting_write_hears_of_the_progress_before_its_result(site, accepted, error, result):
     (node,) = site.start_nodes(1)
     shard = site.create_shard(replicas=1, points=1)
     outcomes = SimpleQueue()

@@ -8,6 +8,7 @@ import pytest
 from etcdmeta.model.entities import StorageProblemKind
 from tests.cli.conftest import cli, environ, etcd_cli
 from tests.rigs.nodes import TIMEOUT, NodeRig, make_points, times
+from tests.rigs.times import patient_times, without_patience
 from tests.rigs.waiting import wait_until
 from tests.stress.full_disks import SimulatedDisk
 
@@ -39,15 +40,14 @@ def follow_health(run, finding):
     return commands
 
 
-def test_a_hanging_node_is_named_and_drained_without_its_help(site, run, monkeypatch):
+def test_a_hanging_node_is_named_and_drained_without_its_help(site, run):
     site.start_nodes(3)
     shard = site.create_shard(2, points=25)
     (hanging, partner), (spare,) = shard.owners, shard.others
     with hanging.storage.hold("scan") as reached:
         site.background.submit(list, hanging.read(shard.database))
         assert reached.wait(TIMEOUT)
-        with monkeypatch.context() as impatient:
-            impatient.setattr("etcdmeta.node.storage.hangs.HANG_SECONDS", 0)
+        with without_patience(site.times):
             site.store.wait_for(lambda now: now.storage_hangs(hanging.node_id))
         site.store.wait_for(lambda now: list(now.all_storage_problems()) == [hanging.node_id])
 
@@ -74,8 +74,7 @@ def test_a_running_copy_leaves_a_source_that_hangs(site):
 
 
 def test_a_full_node_is_named_and_emptied(site, run, monkeypatch):
-    monkeypatch.setattr("etcdmeta.node.storage.full_disk.LOOK_EVERY_SECONDS", 0.02)
-    (full,) = site.start_nodes(1)
+    (full,) = site.start_nodes(1, times=patient_times(look=0.02))
     shard = site.create_shard(1, points=25)
     (spare,) = site.start_nodes(1)
     disk = SimulatedDisk(full.storage.folder.parent, monkeypatch)

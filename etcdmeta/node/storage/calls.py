@@ -11,12 +11,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardDamaged, ShardUnavailable
+from etcdmeta.hang_timer import HangTimer
 from etcdmeta.node.storage.full_disk import ProblemReports
-from etcdmeta.node.storage.hangs import Call, HangWatch, WatchedCall
+from etcdmeta.node.storage.hangs import Call, HangWatch
 from etcdmeta.node.storage.threads import StorageThreads
 from etcdmeta.node.storage.turns import Purpose, Turns
+from etcdmeta.node.times import NodeTimes
 from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.node")
@@ -24,7 +25,6 @@ log = logging.getLogger("etcdmeta.node")
 T = TypeVar("T")
 
 MAX_THREADS = 32
-MIN_YIELD_SECONDS = 0.002
 _LOG_INTERVAL_SECONDS = 60.0
 """How often the same kind of failure is logged, whichever shards it concerns."""
 
@@ -32,18 +32,14 @@ _LOG_INTERVAL_SECONDS = 60.0
 class StorageCalls:
     """Belongs to one event loop. ``on_failure`` is called in a thread, for each error that is the node's own."""
 
-    def __init__(self, reports: ProblemReports | None, on_failure: Callable[[], None]) -> None:
+    def __init__(self, reports: ProblemReports | None, on_failure: Callable[[], None], times: NodeTimes) -> None:
         self._on_failure = on_failure
         self._threads = StorageThreads(MAX_THREADS)
         self._turns = Turns(MAX_THREADS)
-        self._hangs = HangWatch(reports, on_stuck=lambda: self._turns.refuse(self._find_refusal))
+        self._hangs = HangWatch(reports, on_stuck=lambda: self._turns.refuse(self._find_refusal), times=times)
         self._running: set[asyncio.Future[Any]] = set()
         self._is_closed = False
-        self._background = Throttle(
-            DEFAULT_TIMES.yield_per_work,
-            shortest=MIN_YIELD_SECONDS,
-            longest=max(MIN_YIELD_SECONDS, DEFAULT_TIMES.longest_yield),
-        )
+        self._background = Throttle(times.yield_per_work, shortest=times.shortest_yield, longest=times.longest_yield)
         """A background call lets writes go first for as long as the rest after the previous one lasts."""
         self._next_log_times: dict[tuple[str, type], float] = {}
         """By the method of the storage and the type of its error."""
@@ -71,14 +67,13 @@ class StorageCalls:
         await self._turns.take(call.shard_id, call.purpose, yield_seconds)
         if self._is_closed:
             raise _stopping()
-        watched = self._start(call, work)
-        await _wait_for(watched)
-        if watched.result.cancelled():
+        timer = self._start(call, work)
+        await _wait_for(call, timer)
+        if timer.work.cancelled():
             raise _stopping()
-        if not watched.result.done():
+        if not timer.work.done():
             raise _hanging(call)
-        result: T = watched.result.result()
-        return result
+        return timer.work.result()
 
     def _require_usable(self, shard_id: int | None) -> None:
         if (refusal := self._find_refusal(shard_id)) is not None:
@@ -95,7 +90,7 @@ class StorageCalls:
             return _hanging(next(iter(stuck.values())))
         return None
 
-    def _start(self, call: Call, work: Callable[[], T]) -> WatchedCall:
+    def _start(self, call: Call, work: Callable[[], T]) -> HangTimer[T]:
         try:
             result = asyncio.wrap_future(self._threads.submit(partial(self._explain_errors, call, work)))
         except RuntimeError as error:
@@ -103,9 +98,9 @@ class StorageCalls:
             remedy = "check its limits for processes and memory"
             raise ShardUnavailable("the node cannot start a thread for its storage", remedy=remedy) from error
         self._running.add(result)
-        watched = self._hangs.watch(call, result)
+        timer = self._hangs.watch(call, result)
         result.add_done_callback(partial(self._on_return, call, time.monotonic()))
-        return watched
+        return timer
 
     def _on_return(self, call: Call, began: float, result: asyncio.Future[Any]) -> None:
         self._running.discard(result)
@@ -142,17 +137,18 @@ class StorageCalls:
         return True
 
 
-async def _wait_for(watched: WatchedCall) -> None:
+async def _wait_for(call: Call, timer: HangTimer[Any]) -> None:
     """A cancellation takes effect only when the call has returned or hangs."""
-    return_or_hang = (watched.result, watched.hung)
-    # The call may only be slow, and would be so at each try. Routers, readers and jobs decide how long they wait.
-    awaited = return_or_hang if watched.call.ends_at_hang else (watched.result,)
     try:
-        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        if call.ends_at_hang:
+            await timer.wait()
+        else:
+            # The call may only be slow, and would be so at each try. Routers, readers and jobs decide how long to wait.
+            await asyncio.wait([timer.work])
     except asyncio.CancelledError:
-        while not any(future.done() for future in return_or_hang):
+        while not timer.is_over:
             with suppress(asyncio.CancelledError):
-                await asyncio.wait(return_or_hang, return_when=asyncio.FIRST_COMPLETED)
+                await timer.wait()
         raise
 
 

@@ -19,7 +19,6 @@ from etcdmeta.model.entities import StorageProblemKind
 
 log = logging.getLogger("etcdmeta.node")
 
-LOOK_EVERY_SECONDS = 1.0
 LOOKS_WITH_ROOM = 5
 """A disk must have room at so many looks in a row, because other writers may take it at once."""
 _MIN_FREE_BYTES = 32 << 20
@@ -33,15 +32,15 @@ _PROBE_BYTES = 64 << 10
 
 
 class ProblemReports(Protocol):
-    """What `FullDiskWatch` needs of an `Agent`."""
+    """What `FullDiskCheck` needs of an `Agent`."""
 
     def report_storage_problem(self, kind: StorageProblemKind, detail: str = "") -> None: ...
 
     def clear_storage_problem(self, kind: StorageProblemKind) -> None: ...
 
 
-class FullDiskWatch:
-    """Looks at the disk of ``folder`` in a thread of its own, because a look may hang. No method waits for that."""
+class FullDiskCheck:
+    """For the disk of ``folder``. The agent's `DiskWatch` calls `look`."""
 
     def __init__(self, folder: Path, reports: ProblemReports) -> None:
         self._folder = folder
@@ -49,13 +48,6 @@ class FullDiskWatch:
         self._is_full = False
         self._looks_with_room = 0
         self._has_storage_failed = threading.Event()
-        self._closed = threading.Event()
-
-    def start(self) -> None:
-        threading.Thread(target=self._run, name="etcdmeta-disk", daemon=True).start()
-
-    def close(self) -> None:
-        self._closed.set()
 
     def note_failure(self) -> None:
         """For any error of the storage, from any thread. The next look finds out whether space was the cause."""
@@ -78,11 +70,6 @@ class FullDiskWatch:
             self._is_full = False
             log.warning("the disk of %s has room again", self._folder)
             self._reports.clear_storage_problem(StorageProblemKind.FULL)
-
-    def _run(self) -> None:
-        while not self._closed.is_set():
-            self.look()
-            self._closed.wait(LOOK_EVERY_SECONDS)
 
     def _find_shortage(self) -> str:
         has_failed = self._has_storage_failed.is_set()

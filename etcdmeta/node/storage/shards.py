@@ -24,13 +24,11 @@ from etcdmeta.node.storage.salvage import Steps, read_valid_page, salvage
 from etcdmeta.node.storage.scan_end import ScanEnd
 from etcdmeta.node.storage.slices import RangeSlices
 from etcdmeta.node.storage.turns import Purpose
+from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 
 PAGE_ROWS = 2000
 LONG_CALL_SECONDS = 300.0
 """The extra time for calls that may work on a whole shard at once: a drop, and a step of a salvage."""
-MAX_COMPARISON_SECONDS = 8.0
-"""The asker gets no answer before a comparison has ended, and gives up after 15 s of silence."""
-MIN_LOOK_SECONDS = 10.0
 _SHARDS_PER_SECOND = 1000
 """With many shards, a listing may take longer, and the search for vanished files pauses for longer."""
 _SLOWEST_BYTES_PER_SECOND = 1_000_000
@@ -51,9 +49,11 @@ class LocalShards:
         *,
         reports: ProblemReports | None = None,
         on_failure: Callable[[], None] = lambda: None,
+        times: NodeTimes = DEFAULT_TIMES,
     ) -> None:
+        self._times = times
         self._checked = CheckedStorage(storage, on_damage)
-        self._calls = StorageCalls(reports, on_failure)
+        self._calls = StorageCalls(reports, on_failure, times)
         self._newest_times: dict[int, int] = {}
         """By shard id, the greatest time of a row that this process has stored."""
         self._stored_at: dict[int, float] = {}
@@ -165,7 +165,7 @@ class LocalShards:
     ) -> list[RowDigest]:
         """See `CheckedStorage.digest`. Creates the shard if it has never had rows."""
         digests: list[RowDigest] = []
-        slices = RangeSlices(len(counts))
+        slices = RangeSlices(len(counts), self._times.slice)
         for part in slices:
             start = digests[-1].last if digests else after
             digest = partial(self._checked.digest, shard_id, start, counts[part], checks_rows=checks_rows)
@@ -176,9 +176,9 @@ class LocalShards:
 
     async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
         """See `CheckedStorage.find_differences`. Ranges for which no time is left count as different."""
-        deadline = time.monotonic() + MAX_COMPARISON_SECONDS
+        deadline = time.monotonic() + self._times.comparison
         differing: list[int] = []
-        slices = RangeSlices(len(comparison.digests))
+        slices = RangeSlices(len(comparison.digests), self._times.slice)
         for part in slices:
             ranges = Comparison(comparison.start_of(part.start), comparison.digests[part])
             find = partial(self._checked.find_differences, shard_id, ranges, checks_rows=checks_rows)
@@ -241,7 +241,7 @@ class LocalShards:
         while True:
             looked_at = time.monotonic()
             await self._check_all(self._checked.find_vanished)
-            await asyncio.sleep(max(MIN_LOOK_SECONDS, self._estimate_listing_seconds()))
+            await asyncio.sleep(max(self._times.file_search, self._estimate_listing_seconds()))
             if self._last_stored_at < looked_at:
                 with suppress(ShardUnavailable):
                     await self._calls.run(Call("fsync", None, Purpose.READ), self._touch_folder)

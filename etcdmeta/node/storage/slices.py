@@ -8,7 +8,6 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-SLICE_SECONDS = 0.1
 _MAX_SLICE_SECONDS = 0.8
 _MIN_RANGES = 4
 _MAX_GROWTH = 16
@@ -17,14 +16,14 @@ _MAX_GROWTH = 16
 class RangeSlices:
     """Yields slices that cover ``count`` ranges, and one empty slice if there are none.
 
-    The first one is small. If the work for each is `timed`, the second one takes about `SLICE_SECONDS`, and each
+    The first one is small. If the work for each is `timed`, the second one takes about ``seconds``, and each
     further one twice as long, up to a limit. So a disk that is slow for any call does not need many of them.
     """
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, seconds: float) -> None:
         self._count = count
         self._size = _MIN_RANGES
-        self._seconds = SLICE_SECONDS
+        self._seconds = seconds
 
     def __iter__(self) -> Iterator[slice]:
         start = 0

@@ -1,0 +1,28 @@
+"""`AgentTimes`: how long an agent waits. Only etcdmeta's own tests pass other values than the defaults."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, kw_only=True)
+class AgentTimes:
+    """All times are in seconds."""
+
+    attempt: float = 5.0
+    """The timeout of one attempt to reach etcd or another agent."""
+
+    longest_retry_pause: float = 5.0
+    """The longest pause before the next attempt."""
+
+    look: float = 1.0
+    """The pause between two looks at the disk, and the longest one between two checks of the database."""
+
+    first_look: float = 1.0
+    """How long the start waits for each of them, so that the first liveness record has their results."""
+
+    disk_hang: float = 10.0
+    """While a look at the disk takes longer, its usage is unknown."""
+
+
+DEFAULT_TIMES = AgentTimes()

@@ -1,0 +1,25 @@
+"""The times of nodes in tests."""
+
+from contextlib import contextmanager
+
+from etcdmeta.node.times import NodeTimes
+from tests.rigs.waiting import TIMEOUT
+
+
+def patient_times(**changes):
+    """With these, a busy machine causes no mark and no hang."""
+    return NodeTimes(**{"send_timeout": TIMEOUT, "hang": 4 * TIMEOUT, "disk_hang": 4 * TIMEOUT} | changes)
+
+
+@contextmanager
+def without_patience(times):
+    """During the block, each running call of a storage hangs, on the nodes that have this object from `patient_times`.
+
+    A test that holds a call could otherwise only choose a limit that a call on a busy machine may exceed as well.
+    """
+    hang = times.hang
+    object.__setattr__(times, "hang", 0)
+    try:
+        yield
+    finally:
+        object.__setattr__(times, "hang", hang)
