@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cli.conftest import cli, environ, etcd_cli
-from tests.leftovers.disks import Site
+from tests.leftovers.steps import leftovers_rig
 from tests.store.worlds import etcd_world
 
 __all__ = ["cli", "environ", "etcd_cli", "site"]
@@ -11,6 +11,5 @@ __all__ = ["cli", "environ", "etcd_cli", "site"]
 
 @pytest.fixture
 def site(etcd_cluster, etcd_prefix, etcd_cli, tmp_path):
-    site = Site(etcd_world(etcd_cluster, etcd_prefix), etcd_cli, tmp_path)
-    yield site
-    site.close()
+    with leftovers_rig(etcd_world(etcd_cluster, etcd_prefix), tmp_path, etcd_cli) as site:
+        yield site

@@ -11,7 +11,7 @@ from etcdmeta.copies.leftover_list import REPORTS_IN_A_ROW
 from etcdmeta.copies.sharing import ShareResult
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import TooStale, UnknownCommand
-from tests.leftovers.disks import fail, hang
+from tests.leftovers.steps import add_shard, fail, hang, lose, start, wait_listed, wait_problem
 from tests.rigs import nodes
 from tests.store.worlds import HOUR, TIMEOUT, wait_until
 
@@ -35,13 +35,13 @@ def refuse_reports(store, monkeypatch):
 
 
 def test_the_owners_get_the_points_first_and_one_shard_holds_up_no_other(site):
-    disk = site.start(grace=0.0)
-    disk.trouble = {1: hang, 2: fail}
+    disk = start(site, grace=0.0)
+    disk.after_share = {1: hang, 2: fail}
     for shard_id in (1, 2, 3):
         site.move(shard_id)
     disk.wait_for(1, 2)
-    assert site.disks[2].points[3] == {"first"}
-    site.wait_problem(2, "no route to the owner")
+    assert site.nodes[2].points[3] == {"first"}
+    wait_problem(site, 2, "no route to the owner")
     (entry,) = [e for e in site.store.history(commands=["report hand-over"]) if e.result["shard_id"] == 3]
     assert entry.summary == "node 1 handed over shard 3: 1 row to node 2"
     assert entry.result["node_id"] == 1
@@ -53,37 +53,37 @@ def test_the_owners_get_the_points_first_and_one_shard_holds_up_no_other(site):
 
 @pytest.mark.long
 def test_a_failed_hand_over_is_tried_again_without_news(site):
-    disk = site.start(grace=0.0)
+    disk = start(site, grace=0.0)
 
     async def withhold():
         return ShareResult(withheld={2: 4})
 
-    disk.trouble[1] = withhold
+    disk.after_share[1] = withhold
     site.move(1)
-    site.wait_problem(1, "4 rows on node 2; `etcdmeta shard verify 1`")
+    wait_problem(site, 1, "4 rows on node 2; `etcdmeta shard verify 1`")
     assert 1 in disk.points
-    disk.trouble.clear()
+    disk.after_share.clear()
     disk.wait_for(2, 3)
-    site.wait_listed()
+    wait_listed(site)
 
 
 def test_after_a_loss_the_points_return_at_once_and_the_files_stay(site):
-    lost, disk = site.add_shard(), site.start(look_every=0.02)
+    lost, disk = add_shard(site), start(site, look_every=0.02)
     assert disk.settled() == {1, 2, 3, lost}
     assert not site.store.snapshot().tables.leftovers
     before = time.time_ns()
     site.move(2)
-    site.lose(lost)
-    record = site.wait_listed(lost, 2)
+    lose(site, lost)
+    record = wait_listed(site, lost, 2)
     assert record.grace == HOUR
     assert all(before + HOUR <= batch.delete_at <= time.time_ns() + HOUR for batch in record.batches)
     give_empty_owner(site.store, lost, 3)
-    wait_until(lambda: site.disks[3].points == {lost: {"first"}}, "the new owner has the points")
+    wait_until(lambda: site.nodes[3].points == {lost: {"first"}}, "the new owner has the points")
     assert disk.settled() == {1, 2, 3, lost}
-    assert disk.shared.count(2) == 0
-    shared = len(disk.shared)
+    assert disk.begun.count(2) == 0
+    shared = len(disk.begun)
     assert disk.settled() == {1, 2, 3, lost}
-    assert len(disk.shared) == shared
+    assert len(disk.begun) == shared
     assert site.store.snapshot().leftovers(1).mod_revision == record.mod_revision
 
 
@@ -99,8 +99,8 @@ def test_owners_that_change_after_the_hand_over_get_the_points_too(site, monkeyp
         return execute(command, **options)
 
     monkeypatch.setattr(site.store, "execute", move_on_when_recorded)
-    site.start(grace=0.0).wait_for(2, 3)
-    assert site.disks[3].points == {1: {"first"}}
+    start(site, grace=0.0).wait_for(2, 3)
+    assert site.nodes[3].points == {1: {"first"}}
 
 
 @pytest.mark.long
@@ -108,7 +108,7 @@ def test_nothing_is_deleted_without_a_current_snapshot(site, monkeypatch):
     def refuse(*_, **__):
         raise TooStale("the snapshot is not proven to be current")
 
-    disk = site.start(grace=0.0, look_every=0.02, can_share=False)
+    disk = start(site, grace=0.0, look_every=0.02, can_share=False)
     drop = disk.drop
 
     async def drop_and_lose_etcd(shard_id):
@@ -127,7 +127,7 @@ def test_nothing_is_deleted_without_a_current_snapshot(site, monkeypatch):
 @pytest.mark.long
 def test_a_database_that_cannot_share_or_report_deletes_as_before(site, monkeypatch):
     refused = refuse_reports(site.store, monkeypatch)
-    disk = site.start(grace=0.0, can_share=False)
+    disk = start(site, grace=0.0, can_share=False)
     site.move(1)
     disk.wait_for(2, 3)
     site.store.delete_shard_group(2)
@@ -138,47 +138,47 @@ def test_a_database_that_cannot_share_or_report_deletes_as_before(site, monkeypa
 
 @pytest.mark.long
 def test_files_of_a_deleted_group_wait_for_the_pruning_or_an_operator(site):
-    disk = site.start(grace=0.0, look_every=0.02)
+    disk = start(site, grace=0.0, look_every=0.02)
     site.store.delete_shard_group(1)
     site.store.delete_shard_group(2)
-    site.wait_listed(1, 2)
+    wait_listed(site, 1, 2)
     assert disk.settled() == {1, 2, 3}
     assert "after pruning" in site.run("cluster", "files").out
     site.run("cluster", "delete-files", "1", "--shard", "2", "--yes")
     disk.wait_for(1, 3)
-    assert site.wait_listed(1).due == ()
-    assert disk.shared == []
+    assert wait_listed(site, 1).due == ()
+    assert disk.begun == []
 
 
 @pytest.mark.long
 def test_only_discard_deletes_files_that_cannot_be_handed_over(site):
-    lost, disk = site.add_shard(), site.start(grace=None)
+    lost, disk = add_shard(site), start(site, grace=None)
     said = site.run("shard", "remove-owner", str(lost), "1", "--force", "--allow-last", "--reason", "x", "--yes").err
     assert f"take their points; to delete them now: `etcdmeta cluster delete-files 1 --shard {lost} --discard`" in said
     site.run("cluster", "delete-files", "--yes")
-    site.wait_problem(lost, "no owner serves the shard")
+    wait_problem(site, lost, "no owner serves the shard")
     assert lost in disk.points
     asked = site.run("cluster", "delete-files", "1", "--discard", code=2)
     assert f"without a hand-over, points that the owners lack of shard {lost} are lost" in asked.err
     site.run("cluster", "delete-files", "1", "--discard", "--yes")
     disk.wait_for(1, 2, 3)
-    record = site.wait_listed()
+    record = wait_listed(site)
     assert (record.due, record.discarded, record.grace) == ((), (), None)
 
 
 @pytest.mark.long
 def test_a_request_does_not_apply_to_later_files(site, monkeypatch):
     """The node cannot remove the request from its record."""
-    disk = site.start(look_every=0.02)
+    disk = start(site, look_every=0.02)
     site.move(1)
-    site.wait_listed(1)
+    wait_listed(site, 1)
     refuse_reports(site.store, monkeypatch)
     drop = disk.drop
     disk.drop = lambda _: fail()
     epoch = site.store.snapshot().position.epoch
     site.store.execute(DeleteLeftovers(node_id=1, epoch=epoch, shard_ids=(1,), discard=True))
     disk.settled()
-    site.disks[2].points[1] = {"second"}
+    site.nodes[2].points[1] = {"second"}
     site.store.begin_copy(1, 2, 1)
     site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(1).serves, TIMEOUT)
     disk.drop = drop
@@ -191,15 +191,15 @@ def test_a_request_does_not_apply_to_later_files(site, monkeypatch):
 
 @pytest.mark.long
 def test_a_dropped_shard_does_not_come_back_with_a_new_owner(site):
-    shard_id = site.add_shard(2)
-    disk = site.start(2, look_every=0.02)
+    shard_id = add_shard(site, 2)
+    disk = start(site, 2, look_every=0.02)
     said = site.run("query", f"DROP SHARD {shard_id}", "--yes").err
     assert f"to delete them now: `etcdmeta cluster delete-files --shard {shard_id}`" in said
     give_empty_owner(site.store, shard_id, 3)
     assert disk.settled() == {shard_id}
     site.run("cluster", "delete-files", "2", "--yes")
     disk.wait_for()
-    assert site.disks[3].points == {}
+    assert site.nodes[3].points == {}
 
 
 @pytest.mark.long
@@ -207,16 +207,16 @@ def test_files_from_before_a_restore_need_a_release_and_no_hand_over(site, monke
     monkeypatch.setattr("etcdmeta.admin.leftovers.PATIENCE_SECONDS", 0.0)
     site.move(1)
     site.store.accept_restore()
-    disk = site.start(look_every=0.02)
+    disk = start(site, look_every=0.02)
     site.store.wait_for(lambda snapshot: snapshot.file_report(1), TIMEOUT)
     site.run("cluster", "release", "--yes")
     assert "nothing changed" in site.run("cluster", "delete-files", "--discard", "--yes").err
     assert "to delete them now: `etcdmeta cluster delete-files 1" in site.run("cluster", "release-files", "--yes").err
-    site.wait_listed(1)
+    wait_listed(site, 1)
     assert [line.split()[1] for line in site.run("cluster", "files").lines if "NODE" in line] == ["HOST", "LEFTOVER"]
     site.run("cluster", "delete-files", "1", "--yes")
     disk.wait_for(2, 3)
-    assert disk.shared == []
+    assert disk.begun == []
 
 
 @pytest.mark.long
@@ -225,7 +225,7 @@ def test_many_moves_cause_few_reports_and_a_drop_is_still_listed(site):
     site.store.drain_node(3)
     more = [site.store.create_shard_group("d", "autogen", hour * HOUR).shards[0].id for hour in range(3, 30)]
     site.store.undrain_node(2)
-    disk = site.start(can_share=False, times=CopyTimes(rest_per_work=0))
+    disk = start(site, can_share=False, times=CopyTimes(rest_per_work=0))
     disk.points |= {shard_id: set() for shard_id in more}
     for shard_id in more:
         looks = disk.looks

@@ -1,7 +1,5 @@
 """The record of a node's leftover files: its size, and the commands that change it."""
 
-from contextlib import closing
-
 import pytest
 
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
@@ -11,7 +9,7 @@ from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.leftover_files_rules import OTHER_PROBLEM, Fate, make_batches
 from etcdmeta.records.codec import encode_record
 from etcdmeta.store.query import StatementExecutor
-from tests.leftovers.disks import Site
+from tests.leftovers.steps import add_shard, leftovers_rig, report
 from tests.store.worlds import NOW, agent_world, local_world
 
 MINUTE = 60 * 10**9
@@ -19,9 +17,8 @@ MINUTE = 60 * 10**9
 
 @pytest.fixture
 def site(tmp_path):
-    site = Site(local_world("test"), None, tmp_path)
-    yield site
-    site.close()
+    with leftovers_rig(local_world("test"), tmp_path) as site:
+        yield site
 
 
 def epoch(site):
@@ -47,7 +44,7 @@ def test_the_size_is_bounded():
 
 def test_requests_apply_only_to_listed_leftovers_and_end_with_them(site):
     site.move(1)
-    site.report(1, 1, 2, 98)  # it owns shard 2 again
+    report(site, 1, 1, 2, 98)  # it owns shard 2 again
     site.store.execute(DeleteLeftovers(node_id=1, epoch=epoch(site), shard_ids=(1, 2, 98, 99), discard=True))
     record = site.store.snapshot().leftovers(1)
     assert (record.due, record.discarded) == ((1, 98), (1,))
@@ -72,7 +69,7 @@ def test_bad_requests(site):
 
 
 def test_the_record_is_removed_with_its_node(site):
-    site.report(3, 99)
+    report(site, 3, 99)
     site.store.remove_node(3)
     tables = site.store.snapshot().tables
     assert (len(tables.leftovers), len(tables.verifications)) == (0, 0)
@@ -80,10 +77,10 @@ def test_the_record_is_removed_with_its_node(site):
 
 @pytest.mark.long
 def test_a_full_list_passes_through_an_agent(tmp_path):
-    with closing(Site(agent_world("test", agents=1), None, tmp_path)) as site:
+    with leftovers_rig(agent_world("test", agents=1), tmp_path) as site:
         dropped = tuple(range(1_000_000, 1_100_000))
-        site.report(1, *dropped, grace=None)
-        site.report(1, 2**63, delete_at=NOW + 1, problem="123")
+        report(site, 1, *dropped, grace=None)
+        report(site, 1, 2**63, delete_at=NOW + 1, problem="123")
         site.store.execute(DeleteLeftovers(node_id=1, epoch=epoch(site), shard_ids=dropped))
         record = site.store.snapshot().leftovers(1)
         last = LeftoverBatch(shards=(2**63,), delete_at=NOW + 1, problem="123")
@@ -96,8 +93,8 @@ def test_drop_shard_through_an_older_agent_says_how_to_discard_the_files(site):
             raise UnknownCommand("unknown command")
         return site.store.execute_all(commands)
 
-    shard_id = site.add_shard()
-    site.report(1)
+    shard_id = add_shard(site)
+    report(site, 1)
     (statement,) = parse_query(f"DROP SHARD {shard_id}", "")
     result = StatementExecutor(site.store, commit=commit).execute(statement)
     assert site.store.snapshot().shard(shard_id).owners == ()

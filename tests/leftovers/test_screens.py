@@ -10,7 +10,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
 from etcdmeta.store import MetaStore
-from tests.copies.storage import delete_liveness, report_live
+from tests.leftovers.steps import report, start, wait_listed
 from tests.store.worlds import HOUR, NOW
 
 BY_DEFAULT = "stay on n1 for the grace period, a day by default; to delete them now: `etcdmeta cluster delete-files`"
@@ -26,8 +26,8 @@ def _impatient(monkeypatch):
 
 def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
     monkeypatch.setattr("etcdmeta.admin.leftovers.PATIENCE_SECONDS", 60.0)
-    report_live(site.world, site.store, 2, 3)
-    delete_liveness(site.world, 2)
+    site.set_live(2, 3)
+    site.set_down(2)
     site.world.commit(Put(keys.liveness(3), encode_record(Liveness(node_id=3, instance=1, since=1, version="0.2.0"))))
     said = site.run("db", "drop", "d", "--yes").err
     assert f"the files of 3 shards {BY_DEFAULT}" in said
@@ -36,7 +36,7 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
 
     def start_the_node_when_awaited(store, *arguments, **options):
         monkeypatch.setattr(MetaStore, "wait_for", wait_for)
-        site.start(can_share=False)
+        start(site, can_share=False)
         return wait_for(store, *arguments, **options)
 
     monkeypatch.setattr(MetaStore, "wait_for", start_the_node_when_awaited)
@@ -45,8 +45,8 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
     assert "warning: down: n2" in result.messages
     assert "warning: an older release runs on n3" in result.messages
     assert "asked node 1 to delete its leftover files of 3 shards" in result.out
-    site.disks[1].wait_for()
-    site.wait_listed()
+    site.nodes[1].wait_for()
+    wait_listed(site)
     result = site.run("cluster", "files")
     assert result.out.split() == ["NODE", "LEFTOVER", "DB.POLICY", "SHARDS", "DELETION"]
     assert result.err.strip() == "no node lists leftover files"
@@ -55,11 +55,11 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
 def test_files_that_wait_for_an_owner_that_is_down_lead_to_its_start_not_to_their_loss(site):
     site.move(1)
     owners = [owner.node_id for owner in site.store.read_consistent().shard(1).owners]
-    report_live(site.world, site.store, *owners)
+    site.set_live(*owners)
     for node_id in owners:
-        delete_liveness(site.world, node_id)
-    site.report(1, 1, delete_at=NOW, problem=f"node {owners[0]} is down")
-    site.report(1, 1, 90, delete_at=NOW)
+        site.set_down(node_id)
+    report(site, 1, 1, delete_at=NOW, problem=f"node {owners[0]} is down")
+    report(site, 1, 1, 90, delete_at=NOW)
     screen = " ".join(site.run("cluster", "files").out.split())
     assert screen.index("start its agent there") < screen.index("to free the space now")
     assert "--discard" not in screen
@@ -70,8 +70,8 @@ def test_files_that_wait_for_an_owner_that_is_down_lead_to_its_start_not_to_thei
 def test_screens_say_which_files_stay_and_why(site, monkeypatch):
     site.move(1)
     site.move(2)
-    site.report(1, 1, delete_at=NOW, problem="node 2 is down")
-    site.report(1, 2, 3, 90, 91, 92, 93, delete_at=NOW)  # it owns shard 3 again
+    report(site, 1, 1, delete_at=NOW, problem="node 2 is down")
+    report(site, 1, 2, 3, 90, 91, 92, 93, delete_at=NOW)  # it owns shard 3 again
     assert site.run("cluster", "files").lines == [
         "NODE  LEFTOVER  DB.POLICY  SHARDS                 DELETION              PROBLEM",
         "  n1  moved     d.autogen  1                      after a hand-over     node 2 is down",
@@ -129,7 +129,7 @@ def test_commands_say_what_they_leave(site):
     )
     assert ON_MACHINE in site.run("node", "remove", "3", "--yes").err
 
-    site.report(1, grace=5 * HOUR)
+    report(site, 1, grace=5 * HOUR)
     said = site.run("node", "drain", "1", "--detach", "--yes").err
     assert (
         "3 shards stay on n1 after the move, for 5 h; to delete them sooner: `etcdmeta cluster delete-files 1`" in said
@@ -137,7 +137,7 @@ def test_commands_say_what_they_leave(site):
     site.store.read_consistent()
     site.store.begin_copy(1, 1, 2)
     assert "of the cancelled copies, the files of shard" in site.run("plan", "abort", "1", "--dry-run").err
-    site.start(2)
+    start(site, 2)
     said = site.run("plan", "apply", "1").err
     assert re.search(r"3 shards stay on n1 for 5 h, until \S+Z; to delete them now: `etcdmeta cluster delete-f", said)
     assert "stay" not in site.run("plan", "apply", "1").err
