@@ -355,59 +355,124 @@ def _describe_no_intact_copy(shard: Shard) -> str:
     return f"no node serves shard {shard.id}"
 
 
+class _Removal(NamedTuple):
+    """The removal of a move's old owner, which serves the shard or will again."""
+
+    snapshot: Snapshot
+    shard: Shard
+    old_node: int
+    is_old_node_up: bool
+    others: list[ShardOwner]
+    """All owners that remain."""
+    active_nodes: list[int]
+    """The nodes of those among them that count as replicas."""
+    replicas: int
+    """What the policy wants."""
+
+    @property
+    def leaves_enough(self) -> bool:
+        return len(self.active_nodes) >= self.replicas
+
+
 def _removal_blocked_reason(
     snapshot: Snapshot, group: ShardGroup, shard: Shard, old_owner: ShardOwner, move: Move
 ) -> str:
-    """Why the old owner, which serves the shard or will again, cannot be removed now. Empty if it can.
-
-    - If the move has a new owner, as many active owners must remain as the policy requires. If the shard had fewer
-      before the move, that is enough: such a shard can be moved, too. Owners that failed in the meantime count as
-      missing, and so do those that are catching up. The move does not wait for an owner that missed writes and is
-      down or keeps failing, because a repair would in turn wait for the move.
-    - If the move has no new owner, as many active owners must remain as the policy requires.
-    - If another node copies the shard from the old owner, the old owner stays until that copy is done. Copies that
-      failed, or whose node is down, do not count.
-    """
+    """Why the old owner, which serves the shard or will again, cannot be removed now. Empty if it can."""
     others = [owner for owner in shard.owners if owner.node_id != old_owner.node_id]
-    active = [owner.node_id for owner in others if owner.is_replica]
-    wanted = snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas
-    is_up = snapshot.is_live(old_owner.node_id) is not False
-    behind = [owner.node_id for owner in others if _will_serve_again(snapshot, owner) and not owner.keeps_failing]
-    if is_up and behind and len(active) < wanted and shard.intact_owners():
-        return f"{_format_nodes(behind)} must catch up with shard {shard.id} first"
+    removal = _Removal(
+        snapshot=snapshot,
+        shard=shard,
+        old_node=old_owner.node_id,
+        is_old_node_up=snapshot.is_live(old_owner.node_id) is not False,
+        others=others,
+        active_nodes=[owner.node_id for owner in others if owner.is_replica],
+        replicas=snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas,
+    )
     if move.to_node:
-        new_owner = shard.owner(move.to_node)
-        if new_owner is not None and new_owner.damage:
-            return f"the new owner, node {move.to_node}, is damaged"
-        if new_owner is None or not new_owner.is_replica:
-            return f"the new owner, node {move.to_node}, is leaving the shard itself"
-        if snapshot.is_live(move.to_node) is False:
-            return describe_down(snapshot, move.to_node, "the new owner")
-        # Another move removes or adds the owners that are leaving or copying.
-        moving = {OwnerStatus.LEAVING, OwnerStatus.COPYING}
-        failed = [o.node_id for o in others if not (o.is_replica or o.status in moving or o.is_catching_up)]
-        wanted = min(wanted, len(active) + (len(failed) if is_up else 0))
-        if len(active) < wanted:
-            return (
-                f"{_format_nodes(failed)} failed at shard {shard.id}: it would have "
-                f"{_format_active_owners(len(active))} instead of {wanted}"
-            )
-    elif len(active) < wanted:
-        return f"shard {shard.id} would have {_format_active_owners(len(active))}, and its policy wants {wanted}"
-    copying = [
-        owner.node_id
-        for owner in others
-        if owner.status == OwnerStatus.COPYING
-        and owner.source == old_owner.node_id
-        and snapshot.is_live(owner.node_id) is not False
-    ]
-    if is_up and copying:
-        copy = "copies" if len(copying) == 1 else "copy"
-        return f"{_format_nodes(copying)} {copy} shard {shard.id} from node {old_owner.node_id}"
-    if is_up and all(snapshot.is_live(node_id) is False for node_id in active):
-        where = "has a database" if any(map(snapshot.database_problem, active)) else "is on a node"
-        return f"no other owner of shard {shard.id} {where} that is up"
+        successor_reason = _new_owner_not_ready(removal, move.to_node)
+    else:
+        successor_reason = _too_few_replicas(removal)
+    if not removal.is_old_node_up:
+        # The other rules keep the old owner because it is still of use, which a node that is down is not.
+        return successor_reason
+    return (
+        _others_are_catching_up(removal)
+        or successor_reason
+        or _others_have_failed(removal)
+        or _old_owner_is_a_source(removal)
+        or _others_are_down(removal)
+    )
+
+
+def _new_owner_not_ready(removal: _Removal, node_id: int) -> str:
+    """One copy replaces the other, so a shard with fewer replicas than its policy wants can be moved, too."""
+    new_owner = removal.shard.owner(node_id)
+    if new_owner is not None and new_owner.damage:
+        return f"the new owner, node {node_id}, is damaged"
+    if new_owner is None or not new_owner.is_replica:
+        return f"the new owner, node {node_id}, is leaving the shard itself"
+    if removal.snapshot.is_live(node_id) is False:
+        return describe_down(removal.snapshot, node_id, "the new owner")
     return ""
+
+
+def _too_few_replicas(removal: _Removal) -> str:
+    if removal.leaves_enough:
+        return ""
+    remaining = _format_active_owners(len(removal.active_nodes))
+    return f"shard {removal.shard.id} would have {remaining}, and its policy wants {removal.replicas}"
+
+
+def _others_are_catching_up(removal: _Removal) -> str:
+    """The move does not wait for an owner that is down or keeps failing, because a repair would wait for the move."""
+    if removal.leaves_enough:
+        return ""
+    if not removal.shard.intact_owners():
+        return ""  # Nobody can catch up without a source.
+    returning = [owner for owner in removal.others if _will_serve_again(removal.snapshot, owner)]
+    awaited = [owner.node_id for owner in returning if not owner.keeps_failing]
+    if not awaited:
+        return ""
+    return f"{_format_nodes(awaited)} must catch up with shard {removal.shard.id} first"
+
+
+def _others_have_failed(removal: _Removal) -> str:
+    if removal.leaves_enough:
+        return ""
+    failed = [owner.node_id for owner in removal.others if _is_out_of_service(owner)]
+    if not failed:
+        return ""
+    active = len(removal.active_nodes)
+    without_failures = min(removal.replicas, active + len(failed))
+    return (
+        f"{_format_nodes(failed)} failed at shard {removal.shard.id}: it would have "
+        f"{_format_active_owners(active)} instead of {without_failures}"
+    )
+
+
+def _is_out_of_service(owner: ShardOwner) -> bool:
+    """Whether the owner is no replica, and neither a move nor a catch-up is about to change that."""
+    is_moving = owner.status in {OwnerStatus.LEAVING, OwnerStatus.COPYING}
+    return not (owner.is_replica or is_moving or owner.is_catching_up)
+
+
+def _old_owner_is_a_source(removal: _Removal) -> str:
+    """The old owner stays until the copies from it are done. Those that failed, or whose node is down, do not count."""
+    copying = [owner for owner in removal.others if owner.status == OwnerStatus.COPYING]
+    from_old_owner = [owner.node_id for owner in copying if owner.source == removal.old_node]
+    targets = [node_id for node_id in from_old_owner if removal.snapshot.is_live(node_id) is not False]
+    if not targets:
+        return ""
+    copy = "copies" if len(targets) == 1 else "copy"
+    return f"{_format_nodes(targets)} {copy} shard {removal.shard.id} from node {removal.old_node}"
+
+
+def _others_are_down(removal: _Removal) -> str:
+    snapshot = removal.snapshot
+    if any(snapshot.is_live(node_id) is not False for node_id in removal.active_nodes):
+        return ""
+    where = "has a database" if any(map(snapshot.database_problem, removal.active_nodes)) else "is on a node"
+    return f"no other owner of shard {removal.shard.id} {where} that is up"
 
 
 def _fell_behind(owner: ShardOwner) -> bool:
