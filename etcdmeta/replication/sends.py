@@ -1,13 +1,4 @@
-"""The sends of a router, and which owners are at fault for those that have no answer yet.
-
-Being slow is no fault, because all owners may be. So nobody is at fault before the other owners have stored the same
-points. From then on the owner is
-
-- *silent* if it has stored nothing for the send timeout, whatever it answers. If the peer has paused, too, that time
-  begins only with the peer's answer, and can be up to twice as long;
-- *far behind* if it is late by the send timeout, and needs `FAR_BEHIND_FACTOR` times as long as its peers for the
-  writes that it stores meanwhile.
-"""
+"""The sends of a router, and what it has seen of each owner's progress. `lateness` judges the owners by that."""
 
 from __future__ import annotations
 
@@ -26,6 +17,7 @@ from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.routing import TimedPoint
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.backlog import Backlog, Entry
+from etcdmeta.replication.lateness import Lateness, LateSend, find_lateness, find_start_of_silence
 from etcdmeta.replication.tickets import Destination
 
 P = TypeVar("P", bound=TimedPoint)
@@ -34,11 +26,6 @@ DEFAULT_SEND_TIMEOUT_SECONDS = 2.0
 DEFAULT_SENDS_PER_NODE = 8
 SILENCE_SECONDS = 10.0
 """How long a node counts as silent without another try."""
-FAR_BEHIND_FACTOR = 10
-_STEADY_PAUSE_SHARE = 0.25
-"""A peer stores steadily if it never pauses for this much of the send timeout."""
-_PAUSE_MARGIN = 1.5
-"""An owner may pause this much longer between two writes than its peer did."""
 MAX_SENDS_PER_NODE = 10_000
 """With so many unanswered sends to a node, new writes are refused."""
 
@@ -75,8 +62,9 @@ class Send(Generic[P]):
     """How often the owner has answered that it is busy. That is not the final answer."""
     is_abandoned: bool = False
     excused_seconds: float = 0.0
+    """How long the router itself was held up since ``behind_since``."""
     excused_until: float = -math.inf
-    """These two take the time in which the router itself was held up off the lag, and off the owner's silence."""
+    """The owner counts as idle only from this time on, because the router itself was held up."""
     progress_when_queued: Progress = field(default_factory=Progress)
 
     @property
@@ -229,24 +217,24 @@ class SendMonitor:
             return
         now = self._monotonic()
         for send in sends:
-            send.excused_seconds += max(0.0, min(seconds, now - send.behind_since))
-            send.excused_until = min(now, max(send.behind_since, self._idle_since(send)) + seconds)
+            lag = max(0.0, now - send.behind_since)
+            send.excused_seconds += min(seconds, lag)
+            blamed_since = max(send.behind_since, self._idle_since(send))
+            send.excused_until = min(now, blamed_since + seconds)
+
+    def find_lateness(self, send: Send[P]) -> Lateness | None:
+        """None if the send has an answer, or if its owner is not at fault."""
+        late = self._describe_if_late(send)
+        return None if late is None else find_lateness(late, self._monotonic(), self.timeout)
 
     def is_overdue(self, send: Send[P]) -> bool:
         """Whether the send has no answer, and its owner is silent or far behind."""
-        return self.is_silent_at(send) or self._is_far_behind(send)
-
-    def is_silent_at(self, send: Send[P]) -> bool:
-        return not send.is_answered and self._monotonic() >= self.silent_from(send)
+        return self.find_lateness(send) is not None
 
     def silent_from(self, send: Send[P]) -> float:
-        """When the owner will count as silent, unless it stores something before."""
-        idle_since = self._idle_since(send)
-        if send.peer_pause < self.timeout * _STEADY_PAUSE_SHARE:
-            # The peer has stored other writes all the time, so the wait in its queue counts, too.
-            return max(send.behind_since, idle_since + self.timeout)
-        patience = min(max(self.timeout, _PAUSE_MARGIN * send.peer_pause), 2 * self.timeout)
-        return max(send.behind_since, idle_since) + patience
+        """When the owner will count as silent, unless it stores something before. Infinite if the send is not late."""
+        late = self._describe_if_late(send)
+        return math.inf if late is None else find_start_of_silence(late, self.timeout)
 
     def is_owner_busy(self, send: Send[P]) -> bool:
         """Whether the owner has said so, or has lately stored other writes while this one was waiting."""
@@ -256,15 +244,20 @@ class SendMonitor:
     def _idle_since(self, send: Send[P]) -> float:
         return max(send.queued_at, self._find_progress(send).at, send.excused_until)
 
-    def _is_far_behind(self, send: Send[P]) -> bool:
-        lag = self._monotonic() - send.behind_since - send.excused_seconds
-        if send.is_answered or lag < self.timeout:
-            return False
-        before, now = send.progress_when_queued, self._find_progress(send)
-        for_this_router = now.peer_seconds - before.peer_seconds
-        # Of the writes of other routers only the number is known, so each is taken to be like this one.
-        for_all_routers = (now.reported - before.reported) * (send.behind_since - send.queued_at)
-        return lag > FAR_BEHIND_FACTOR * max(for_this_router, for_all_routers, send.peer_pause)
+    def _describe_if_late(self, send: Send[P]) -> LateSend | None:
+        is_behind = send.behind_since < math.inf
+        if send.is_answered or not is_behind:
+            return None
+        before, progress = send.progress_when_queued, self._find_progress(send)
+        return LateSend(
+            queued_at=send.queued_at,
+            peer_stored_at=send.behind_since,
+            peer_pause=send.peer_pause,
+            idle_since=self._idle_since(send),
+            excused_seconds=send.excused_seconds,
+            peer_seconds_meanwhile=progress.peer_seconds - before.peer_seconds,
+            writes_meanwhile=progress.reported - before.reported,
+        )
 
     def _find_progress(self, send: Send[P]) -> Progress:
         with self._lock:

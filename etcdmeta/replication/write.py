@@ -22,6 +22,7 @@ from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import AnySeries, MissingGroup, Route
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.groups import check_group_is_allowed, create_groups, is_beyond_retention
+from etcdmeta.replication.lateness import Lateness
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.parts import Part
 from etcdmeta.replication.sends import P, Send, SendMonitor, check_positive
@@ -243,11 +244,14 @@ class Write(Generic[P]):
             return "no answer"
         if isinstance(send.error, errors.StaleRoute) and send.to not in part.checked:
             return ""
-        if self._monitor.is_silent_at(send):
+        lateness = self._monitor.find_lateness(send)
+        if lateness is Lateness.SILENT:
             self._monitor.on_silence(send, self._snapshot)
             return "stores nothing" if send.refusals else "no answer"
+        if lateness is Lateness.FAR_BEHIND:
+            return "far behind"
         if send.error is None:
-            return "far behind" if self._monitor.is_overdue(send) else ""
+            return ""
         return "cannot store" if isinstance(send.error, errors.ShardUnavailable) else type(send.error).__name__
 
     def update_metadata(self) -> None:

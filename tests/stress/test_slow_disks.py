@@ -109,7 +109,7 @@ def test_owner_that_works_for_other_routers_is_not_taken_for_silent(site, accept
 @pytest.mark.long
 def test_owner_that_is_far_slower_than_its_peer_is_marked(site, monkeypatch):
     # On a busy machine the peer is slow, too. tests/replication/test_sends.py checks the real factor.
-    monkeypatch.setattr("etcdmeta.replication.sends.FAR_BEHIND_FACTOR", 0.1)
+    monkeypatch.setattr("etcdmeta.replication.lateness.FAR_BEHIND_FACTOR", 0.1)
     start_impatient_nodes(site, 2)
     shard = site.create_shard(replicas=2, points=1)
     fast, slow = shard.owners
