@@ -6,6 +6,10 @@ from etcdmeta.records.keys import prefix_end
 from etcdmeta.records.transaction import DeleteRange
 from tests.backup.test_recover import cache_of
 from tests.hold.conftest import *  # noqa: F403 - fixtures
+from tests.hold.restores import (
+    running,
+    wait_kept,
+)
 from tests.hold.test_kept_files import lose_changes
 from tests.hold.test_merge import diverge, gated
 
@@ -45,8 +49,8 @@ def test_from_the_backup_to_the_release(site, tmp_path, recovers):
 def test_kept_files_are_given_up(site):
     created = lose_changes(site)
     admin.prepare_release(site.store).run()
-    with site.node(2) as disk:
-        site.wait_kept(2, 1, created)
+    with running(site, 2) as disk:
+        wait_kept(site, 2, 1, created)
         assert {item.node: item.kept for item in admin.kept_files(site.store)} == {1: None, 2: [1, created], 3: None}
         assert admin.prepare_file_release(site.store, shards=[]).run() == []
         change = admin.prepare_file_release(site.store, "n2:1", shards=[created])

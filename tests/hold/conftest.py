@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cli.conftest import cli, environ, etcd_cli
-from tests.hold.restores import Site
+from tests.hold.restores import restorable_rig
 from tests.store.worlds import etcd_world
 
 __all__ = ["cli", "environ", "etcd_cli", "site"]
@@ -11,6 +11,5 @@ __all__ = ["cli", "environ", "etcd_cli", "site"]
 
 @pytest.fixture
 def site(etcd_cluster, etcd_prefix, etcd_cli, tmp_path):
-    world = etcd_world(etcd_cluster, etcd_prefix)
-    yield Site(world, etcd_cli, tmp_path)
-    world.close()
+    with restorable_rig(etcd_world(etcd_cluster, etcd_prefix), tmp_path, etcd_cli) as site:
+        yield site

@@ -10,6 +10,12 @@ from etcdmeta.model.times import MAX_TIME
 from etcdmeta.services.applier import PlanApplier
 from etcdmeta.services.repair import RepairService
 from etcdmeta.services.retention import RetentionService
+from tests.hold.restores import (
+    backup,
+    create_group,
+    replicate,
+    restore,
+)
 from tests.services.applying.plans import finishing_copies, make_draft, running_applier, start_plan
 from tests.services.conftest import new_context
 from tests.store.worlds import NOW, TIMEOUT
@@ -22,8 +28,8 @@ def test_commands_are_refused_until_the_release(site):
     proposed = site.store.propose(make_draft(Move(2, 1, 3)))
     site.store.delete_shard_group(2)
     site.store.alter_policy("d", "autogen", duration="1h")
-    site.backup()
-    site.restore()
+    backup(site)
+    restore(site)
     commands = (
         AdvanceMove(plan_id=running.id, number=0),
         FinishPlan(plan_id=empty.id),
@@ -41,10 +47,10 @@ def test_commands_are_refused_until_the_release(site):
 
 def test_a_plan_continues_after_the_release(site):
     plan = start_plan(site.store, make_draft(Move(1, 1, 2)))
-    site.backup()
-    site.restore()
+    backup(site)
+    restore(site)
     with running_applier(PlanApplier(site.store), plan.id), finishing_copies(site.store):
-        site.write(5)
+        create_group(site, 5)
         assert "held" in site.run("plan", "show", str(plan.id), "-o", "json").json["warnings"][0]
         assert site.store.snapshot().shard(1).owner(2) is None
         site.store.release_cluster()
@@ -53,11 +59,11 @@ def test_a_plan_continues_after_the_release(site):
 
 @pytest.mark.parametrize("service", [RepairService(delay=0), RetentionService()], ids=lambda service: service.name)
 def test_services_wait(site, new_context, service):
-    site.replicate(1, 1, 2)
+    replicate(site, 1, 1, 2)
     site.store.fail_owner(1, 2, "disk")
     site.store.alter_policy("d", "autogen", replicas=2, duration="1h")
-    site.backup()
-    site.restore()
+    backup(site)
+    restore(site)
     context, generation = new_context(site.store, service.name), site.store.snapshot().generation
     assert service.run(context) == ""
     assert site.store.read_consistent().generation == generation

@@ -1,6 +1,6 @@
 """Absence from the metadata is not an order to delete."""
 
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 
 import pytest
 
@@ -15,16 +15,26 @@ from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
 from etcdmeta.store import Fence
 from etcdmeta.testing.stores import serve_agent
-from tests.hold.restores import Site
+from tests.hold.restores import (
+    backup,
+    create_group,
+    keep_only,
+    move,
+    replicate,
+    restorable_rig,
+    restore,
+    running,
+    wait_kept,
+)
 from tests.store.worlds import TIMEOUT, etcd_world
 
 
 def lose_changes(site):
     """After the backup, node 2 gets a new shard, whose id is returned, and the only copy of shard 1."""
-    site.backup()
-    created = site.write(2)[2]
-    site.move(1, 1, 2)
-    site.restore()
+    backup(site)
+    created = create_group(site, 2)[2]
+    move(site, 1, 1, 2)
+    restore(site)
     return created
 
 
@@ -32,19 +42,19 @@ def lose_changes(site):
 def test_files_stay_until_they_are_released(site, kind):
     created = lose_changes(site)
     if "accept" in kind:
-        site.keep_only()  # as in a snapshot of etcd
+        keep_only(site)  # as in a snapshot of etcd
         site.store.accept_restore()
     if "older" in kind:
-        site.keep_only(*["generation_base"] * (kind == "older restore"))
+        keep_only(site, *["generation_base"] * (kind == "older restore"))
     with ExitStack() as stack:
         store = site.store
         if kind == "through an agent":
             store = site.world.open(AgentStrategy([stack.enter_context(serve_agent(store)).address]))
-        with site.node(2, store) as disk:
+        with running(site, 2, store) as disk:
             assert disk.settled() == {1, created}
         assert kept_files(site.store.read_consistent()) == {1: None, 2: (1, created), 3: None}
         site.store.release_cluster()
-        with site.node(2, store):
+        with running(site, 2, store):
             assert disk.settled() == {1, created}
             site.store.release_files(2, [created])
             assert disk.settled() == {1}
@@ -52,33 +62,32 @@ def test_files_stay_until_they_are_released(site, kind):
 
 def test_a_snapshot_of_etcd_is_restored_under_a_running_node(etcd_cluster_factory, tmp_path):
     etcd = etcd_cluster_factory(1)
-    with closing(etcd_world(etcd, "c")) as world:
-        site = Site(world, None, tmp_path)
+    with restorable_rig(etcd_world(etcd, "c"), tmp_path) as site:
         etcd.snapshot(tmp_path / "etcd.db")
-        site.move(1, 1, 2)
-        with site.node(2) as disk:
+        move(site, 1, 1, 2)
+        with running(site, 2) as disk:
             etcd.restore(tmp_path / "etcd.db")
             site.store.wait_for(lambda snapshot: snapshot.has_unaccepted_restore, TIMEOUT)
             assert disk.settled() == {1}
             site.store.accept_restore()
-            site.wait_kept(2, 1)
+            wait_kept(site, 2, 1)
             assert disk.settled() == {1}
 
 
 @pytest.mark.parametrize("agent", ["current", "older"])
 def test_space_is_freed_as_usual(site, agent, monkeypatch):
-    site.backup()
-    lost = site.write(2)[1]
-    site.restore()
+    backup(site)
+    lost = create_group(site, 2)[1]
+    restore(site)
     if agent == "older":
 
         def refuse(*_):
             raise UnknownCommand("unknown command 'report files'")
 
         monkeypatch.setattr(ReportFiles, "prepare", refuse)
-    with site.node(1) as disk:
+    with running(site, 1) as disk:
         site.store.create_database("new")
-        new = site.write(0, "new")[1]
+        new = create_group(site, 0, "new")[1]
         assert disk.settled() == {1, 2, lost, new}
         site.store.drop_database("new")
         assert disk.settled() == {1, 2, lost}, "a shard that was created since, even while the cluster is held"
@@ -91,27 +100,27 @@ def test_space_is_freed_as_usual(site, agent, monkeypatch):
 @pytest.mark.parametrize("is_running", [True, False])
 def test_what_is_removed_during_the_hold_is_kept(site, is_running):
     """The services of an older agent do not know the hold."""
-    site.backup()
-    site.restore()
-    with ExitStack() as running:
-        disk = running.enter_context(site.node(1))
-        site.wait_kept(1)
+    backup(site)
+    restore(site)
+    with ExitStack() as stack:
+        disk = stack.enter_context(running(site, 1))
+        wait_kept(site, 1)
         if not is_running:
-            running.close()
-        site.replicate(1, 1, 2)
+            stack.close()
+        replicate(site, 1, 1, 2)
         site.store.remove_owner(1, 1)
         if is_running:
-            site.wait_kept(1, 1)
+            wait_kept(site, 1, 1)
         site.store.release_cluster()
-    with site.node(1):
+    with running(site, 1):
         assert disk.settled() == {1, 2}
 
 
 def test_files_stay_kept_while_their_disk_is_away(site):
     created = lose_changes(site)
-    site.disks[2].points[10**9] = set()  # beyond the margin of ids
-    with site.node(2) as disk:
-        site.wait_kept(2, 1, created, 10**9)
+    site.nodes[2].points[10**9] = set()  # beyond the margin of ids
+    with running(site, 2) as disk:
+        wait_kept(site, 2, 1, created, 10**9)
         points, disk.points = disk.points, {}
         site.store.release_cluster()
         disk.settled()
@@ -121,42 +130,42 @@ def test_files_stay_kept_while_their_disk_is_away(site):
 
 @pytest.mark.parametrize("through_agent", [False, True])
 def test_the_ids_of_files_are_skipped_after_a_second_restore_of_one_backup(site, through_agent):
-    site.backup()
-    site.restore()
-    lost = site.write(2)
-    site.restore()
-    site.disks[3].points[2**63] = set()
+    backup(site)
+    restore(site)
+    lost = create_group(site, 2)
+    restore(site)
+    site.nodes[3].points[2**63] = set()
     with ExitStack() as stack:
         store = site.store
         if through_agent:
             store = site.world.open(AgentStrategy([stack.enter_context(serve_agent(store)).address]))
-        stack.enter_context(site.node(3, store))
-        site.wait_kept(3, lost[3], 2**63)
-    assert min(site.write(3).values()) == lost[3] + ID_MARGIN + 1
+        stack.enter_context(running(site, 3, store))
+        wait_kept(site, 3, lost[3], 2**63)
+    assert min(create_group(site, 3).values()) == lost[3] + ID_MARGIN + 1
 
 
 def test_a_late_node_keeps_files_whose_ids_were_used_again(site):
-    site.backup()
-    site.restore()
-    lost = site.write(2)[2]
-    site.restore()
+    backup(site)
+    restore(site)
+    lost = create_group(site, 2)[2]
+    restore(site)
     site.store.create_database("new", group_duration="1h")
-    assert lost in site.write(0, "new").values()
+    assert lost in create_group(site, 0, "new").values()
     site.store.drop_database("new")
-    with site.node(2) as disk:
+    with running(site, 2) as disk:
         assert lost in disk.settled()
 
 
 def test_a_release_applies_to_one_restore(site):
     created = lose_changes(site)
-    with site.node(2, grace=None):
-        site.wait_kept(2, 1, created)
+    with running(site, 2, grace=None):
+        wait_kept(site, 2, 1, created)
     with pytest.raises(NotFound):
         site.store.release_files(2, [1, 2])
     site.store.release_files(2, [1])
     epoch = site.store.snapshot().cluster.epoch
     site.store.accept_restore()
-    with site.node(2) as disk:
+    with running(site, 2) as disk:
         assert disk.settled() == {1, created}
     for command in (ReleaseCluster(epoch=epoch), ReleaseFiles(node_id=2, epoch=epoch, shard_ids=(1,))):
         with pytest.raises(Refused, match="restored in the meantime"):
@@ -166,18 +175,18 @@ def test_a_release_applies_to_one_restore(site):
 def test_a_restored_copy_does_not_replace_kept_files(site):
     site.store.begin_copy(1, 1, 2)
     created = lose_changes(site)
-    with site.node(2) as disk:
+    with running(site, 2) as disk:
         site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(2).status != "copying", TIMEOUT)
         assert disk.points[1] == {"first"}
         assert "would replace files" in site.store.snapshot().shard(1).owner(2).reason
         site.run("shard", "set-status", "1", "1", "failed", "--force", "--reason", "has no files", "--yes")
         site.run("shard", "set-status", "1", "2", "active", "--force", "--reason", "has the files", "--yes")
-        site.wait_kept(2, created)
+        wait_kept(site, 2, created)
 
 
 @pytest.mark.parametrize("case", ["another cluster", "removed"])
 def test_only_a_member_deletes(site, case):
-    site.disks[2].points[1] = set()
+    site.nodes[2].points[1] = set()
     store = site.store
     if case == "removed":
         site.run("node", "remove", "2", "--yes")
@@ -185,15 +194,15 @@ def test_only_a_member_deletes(site, case):
         site.world.rename(site.world.cluster + "-other")
         store = site.world.open()
         store.add_node("other:1")
-    with site.node(2, store) as disk:
+    with running(site, 2, store) as disk:
         assert disk.settled() == {1}
 
 
 def test_deleting_needs_the_fence(site):
-    site.disks[2].points[1] = set()
+    site.nodes[2].points[1] = set()
     key, fences = keys.liveness(2), [None]
     revision = site.world.commit(Put(key, encode_record(Liveness(node_id=2, instance=1, since=1)))).header.revision
-    with site.node(2, fence=lambda: fences[-1]) as disk:
+    with running(site, 2, fence=lambda: fences[-1]) as disk:
         assert disk.settled() == {1}
         fences.append(Fence(key, revision - 1, "an earlier instance"))
         assert disk.settled() == {1}

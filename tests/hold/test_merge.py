@@ -9,9 +9,16 @@ from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.copies.merging import merge_copies
 from etcdmeta.errors import StaleRoute, WaitTimedOut
 from etcdmeta.model.files_after_restore_rules import is_merging
-from etcdmeta.replication.gate import Gate
 from etcdmeta.replication.tickets import MERGE_TOKEN, make_destination
 from etcdmeta.testing.stores import serve_agent
+from tests.hold.restores import (
+    backup,
+    create_group,
+    move,
+    replicate,
+    restore,
+    wait_kept,
+)
 from tests.services.support import delete_liveness, report_live
 from tests.store.worlds import TIMEOUT, wait_until
 
@@ -22,22 +29,24 @@ ALL = {"first", "on 1", "on 2", "on 3"}
 def gated(site, *node_ids, store=None):
     with ExitStack() as stack:
         for node_id in node_ids:
-            gate = Gate(store or site.store, node_id, site.folder / f"gate-{node_id}")
-            site.disks[node_id].gate = stack.enter_context(gate)
-            stack.enter_context(site.node(node_id, store, gate=gate, look_every=60.0))
+            node = site.nodes[node_id]
+            node.store = store or site.store
+            node.open_gate()
+            stack.callback(node.gate.close)
+            stack.enter_context(node.running(look_every=60.0))
         yield
 
 
 def diverge(site):
     """The restored metadata has shard 1 on the nodes 1 and 2, and shard 2 on node 1, which has deleted it since."""
-    site.replicate(1, 1, 2)
-    site.backup()
-    site.replicate(1, 1, 3)
-    site.move(2, 1, 3)
-    for node_id, disk in site.disks.items():
+    replicate(site, 1, 1, 2)
+    backup(site)
+    replicate(site, 1, 1, 3)
+    move(site, 2, 1, 3)
+    for node_id, disk in site.nodes.items():
         disk.points[1].add(f"on {node_id}")
-    site.restore()
-    return site.disks[1], site.disks[2], site.disks[3]
+    restore(site)
+    return site.nodes[1], site.nodes[2], site.nodes[3]
 
 
 def test_merge_through_an_agent(site):
@@ -57,14 +66,14 @@ def test_merge_through_an_agent(site):
 
 
 def test_files_of_a_lost_shard_are_not_merged_into_a_new_one_with_its_id(site):
-    site.backup()
-    site.restore()
-    reused = site.write(2)[1]
-    site.disks[2].points = {reused: {"of a lost shard"}, reused + 50: set()}
+    backup(site)
+    restore(site)
+    reused = create_group(site, 2)[1]
+    site.nodes[2].points = {reused: {"of a lost shard"}, reused + 50: set()}
     with gated(site, 1, 2, 3):
-        site.wait_kept(2, reused, reused + 50)
+        wait_kept(site, 2, reused, reused + 50)
         assert merge_copies(site.store, timeout=TIMEOUT).is_complete
-    assert site.disks[1].points[reused] == {"first"}
+    assert site.nodes[1].points[reused] == {"first"}
 
 
 def test_a_silent_node_is_named_and_merged_after_the_release(site):
@@ -82,8 +91,8 @@ def test_a_silent_node_is_named_and_merged_after_the_release(site):
 
 def test_failed_steps_are_repeated(site):
     one, two, three = diverge(site)
-    three.error = OSError("disk\nerror")
     with gated(site, 1, 2, 3):
+        three.error = OSError("disk\nerror")
         status = merge_copies(site.store)
         assert (status.done, status.total, status.is_complete) == (2, 5, False)
         assert status.problems[2] == "could not merge shard 1 from n3: OSError: disk error"

@@ -7,16 +7,21 @@ from etcdmeta.page.documents import read_state
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
+from tests.hold.restores import (
+    create_group,
+    running,
+    wait_kept,
+)
 from tests.hold.test_kept_files import lose_changes
 
 
 def test_from_the_restore_to_the_release(site):
     assert site.run("cluster", "files", "-o", "json").items == []
     created = lose_changes(site)
-    site.disks[1].points = {2: set()}
-    with site.node(1), site.node(2):
-        site.wait_kept(1)
-        site.wait_kept(2, 1, created)
+    site.nodes[1].points = {2: set()}
+    with running(site, 1), running(site, 2):
+        wait_kept(site, 1)
+        wait_kept(site, 2, 1, created)
     assert [line.split() for line in site.run("cluster", "files").lines[:4]] == [
         ["NODE", "HOST", "KEPT", "UNLISTED", "UNMERGED", "SHARDS"],
         ["n1", "n1:1", "0", "0", "0", "-"],
@@ -53,7 +58,7 @@ def test_from_the_restore_to_the_release(site):
     site.run("cluster", "release-files", "--shard", "1", "--shard", "2", "--yes", code=3)
     assert f"2 shards: 1, {created}" in site.run("cluster", "release-files", "--dry-run").messages
     site.run("cluster", "release-files", "n2", "--shard", str(created), "--yes")
-    site.wait_kept(2, 1)
+    wait_kept(site, 2, 1)
     site.run("cluster", "release-files", "--yes")
     assert "restore" not in site.run("health").messages
     assert "nothing changed" in site.run("cluster", "release-files").messages
@@ -61,13 +66,13 @@ def test_from_the_restore_to_the_release(site):
 
 def test_removing_a_node_names_the_files_that_it_keeps(site):
     created = lose_changes(site)
-    with site.node(2):
-        site.wait_kept(2, 1, created)
+    with running(site, 2):
+        wait_kept(site, 2, 1, created)
     warning = f"only copy of points of 2 shards: 1, {created}"
     assert warning in site.run("node", "remove", "2", code=2).messages
     assert "node 3 has not reported its files" in site.run("node", "remove", "3", code=2).messages
     site.store.release_cluster()
-    site.write(3)
+    create_group(site, 3)
     assert warning in site.run("node", "replace", "2", "3", code=2).messages
     site.store.release_files(2, [1, created])
     assert "restore" not in site.run("node", "remove", "2", code=2).messages

@@ -47,7 +47,7 @@ class Node(ShardTransfer):
 
         # What a test can break
         self.error = None
-        """It raises this instead of storing or exporting."""
+        """It raises this instead of storing or exporting, until its next start."""
         self.hangs = False
         """Copies from this node never end."""
         self.before_share = None
