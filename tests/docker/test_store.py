@@ -116,8 +116,8 @@ def write(store: MetaStore, names: list[str]) -> None:
     ("fault", "target"),
     [
         ("kill", "watched"),
-        ("pause", "watched"),
-        pytest.param("stop", "leader", marks=pytest.mark.long),
+        pytest.param("pause", "watched", marks=[pytest.mark.long, pytest.mark.soak]),
+        pytest.param("stop", "leader", marks=[pytest.mark.long, pytest.mark.soak]),
         pytest.param("network", "leader", marks=pytest.mark.long),
     ],
 )

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tomllib
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -130,6 +131,7 @@ def test_comparison_of_output(expected: str, printed: str, fits: bool) -> None:
 # --- commands
 
 
+@pytest.mark.long
 def test_each_command_has_an_example_that_runs(command_line: CommandLine) -> None:
     for line in example_commands():
         if parse(line)[0] not in NOT_RUN:
@@ -173,7 +175,7 @@ def test_help_puts_the_title_of_a_section_into_quotes() -> None:
 
 
 def test_help_does_not_break_options() -> None:
-    assert re.findall(r".*(?:[a-z]-|\[default:)$", reference.write_reference(), re.MULTILINE) == []
+    assert re.findall(r".*(?:[a-z]-|\[default:)$", page("commands").read_text(), re.MULTILINE) == []
 
 
 def find_command_lines() -> list[str]:
@@ -222,13 +224,18 @@ def test_named_files_exist() -> None:
             assert "://" in link or (path.parent / link).exists(), f"{path.name}: {link}"
 
 
+@cache
+def find_anchors(path: Path) -> set[str]:
+    text = path.read_text()
+    headings = re.findall(r"^#+ (.*)", text, re.MULTILINE)
+    anchors = {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
+    return anchors | set(re.findall(r'<a id="([^"]+)">', text))
+
+
 def test_links_lead_to_a_heading() -> None:
     for path in PAGES:
         for name, anchor in re.findall(r"\]\(([^):#]*)#([^)]+)\)", path.read_text()):
-            text = (path.parent / name if name else path).read_text()
-            headings = re.findall(r"^#+ (.*)", text, re.MULTILINE)
-            anchors = {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
-            assert anchor in anchors or f'<a id="{anchor}">' in text, f"{path.name}: {name}#{anchor}"
+            assert anchor in find_anchors(path.parent / name if name else path), f"{path.name}: {name}#{anchor}"
 
 
 def test_the_readme_leads_to_every_page() -> None:
@@ -244,8 +251,9 @@ def test_the_architecture_page_names_what_exists() -> None:
     code = "".join(file.read_text() for file in package.rglob("*.py"))
     for name in files:
         assert (package / name).exists(), name
+    defined = set(re.findall(r"\n(?:class )?(\w+)", code))
     for name in re.findall(r"`([A-Z]\w+)(?:\.\w+)?`", text):
-        assert re.search(rf"^(?:class )?{name}\b", code, re.MULTILINE), name
+        assert name in defined
     for method in re.findall(r"`[A-Z]\w+\.(\w+)`", text):
         assert f"def {method}(" in code, method
 
@@ -255,7 +263,7 @@ def test_invariants_and_failure_modes_in_the_code_are_in_the_protocol() -> None:
     for file in [*(ROOT / "etcdmeta").rglob("*.py"), *(ROOT / "tests").rglob("*.py")]:
         if "/pb/" not in str(file):
             text = file.read_text()
-            mentioned = set(re.findall(r"\b(?:invariants?|failure modes?) ([IF]\d+)\b", text))
+            mentioned = set(re.findall(r"(?:invariants?|failure modes?) ([IF]\d+)\b", text))
             assert mentioned <= defined, f"{file}: {mentioned - defined}"
 
 

@@ -14,6 +14,7 @@ from http.client import HTTPConnection
 from importlib import resources
 from pathlib import Path
 
+import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from etcdmeta import errors, point_hash
@@ -176,6 +177,7 @@ def test_it_catches_up_after_a_mark_and_after_a_lost_disk(etcd_store, stack, sta
     assert numbers(node.rows(shard_id)) == {1, 2, 3}
 
 
+@pytest.mark.long
 def test_after_a_restore_it_keeps_and_merges_files(etcd_store, start_agent, start_node):
     store, owner = etcd_store, start_node(start_agent())
     store.create_database("metrics")
