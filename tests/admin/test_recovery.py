@@ -6,10 +6,7 @@ from etcdmeta.records.keys import prefix_end
 from etcdmeta.records.transaction import DeleteRange
 from tests.backup.test_recover import cache_of
 from tests.hold.conftest import *  # noqa: F403 - fixtures
-from tests.hold.restores import (
-    running,
-    wait_kept,
-)
+from tests.hold.restores import running, wait_kept
 from tests.hold.test_kept_files import lose_changes
 from tests.hold.test_merge import diverge, gated
 

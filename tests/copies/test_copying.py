@@ -25,36 +25,39 @@ from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Delete, Put
-from etcdmeta.store import Fence, MetaStore, SystemClock
+from etcdmeta.store import Fence, SystemClock
 from etcdmeta.testing.transfers import DirectoryTransfer
-from tests.copies.storage import (
-    TIMEOUT,
+from tests.copies.shard_files import (
     CopyGate,
-    StorageNodes,
     copying_node,
+    folder_of,
+    has_same_files,
+    make_transfer,
     replace_liveness,
+    rig_with_files,
     write_shard_files,
 )
-from tests.store.worlds import World, new_deadline, wait_until
+from tests.rigs.waiting import TIMEOUT
+from tests.store.worlds import World, etcd_world, new_deadline, wait_until
 
 
 def test_copy_and_serve(world: World, tmp_path: Path) -> None:
     """With each kind of store: without etcd, on etcd, and through an agent."""
-    place = StorageNodes(world.open(), tmp_path, shards=3)
+    place = rig_with_files(world, tmp_path, shards=3)
     with copying_node(place, 2):
         for shard_id in place.shards:
             place.store.begin_copy(shard_id, 1, 2)
         for shard_id in place.shards:
             place.wait_status(2, OwnerStatus.ACTIVE, shard_id)
-            assert place.has_same_files(2, shard_id)
+            assert has_same_files(place, 2, shard_id)
     assert not place.store.snapshot().tables.progress
 
 
 def test_limit_of_concurrent_copies(local: World, tmp_path: Path) -> None:
-    place, gate = StorageNodes(local.open(), tmp_path, shards=5), CopyGate()
+    place, gate = rig_with_files(local, tmp_path, shards=5), CopyGate()
     for shard_id in place.shards:
         place.store.begin_copy(shard_id, 1, 2)
-    with copying_node(place, 2, DirectoryTransfer(place.folder_of(2), place.folder_of, gate), at_once=2):
+    with copying_node(place, 2, make_transfer(place, 2, gate=gate), at_once=2):
         wait_until(lambda: len(gate.jobs) == 2, "two copies run")
         gate.open.set()
         for shard_id in place.shards:
@@ -65,7 +68,7 @@ def test_limit_of_concurrent_copies(local: World, tmp_path: Path) -> None:
 def test_copy_requested_during_a_search_is_found_by_the_next_one(
     local: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = StorageNodes(local.open(), tmp_path)
+    place = rig_with_files(local, tmp_path)
     requested_copies = RequestedCopies(place.store, 2)
     place.store.internal.tap(requested_copies.on_publication)
 
@@ -82,8 +85,8 @@ def test_copy_requested_during_a_search_is_found_by_the_next_one(
 
 def test_progress_is_visible(world: World, tmp_path: Path) -> None:
     """The first report is written immediately."""
-    place, gate = StorageNodes(world.open(), tmp_path), CopyGate()
-    replace_liveness(world, place, 1)
+    place, gate = rig_with_files(world, tmp_path), CopyGate()
+    replace_liveness(place, 1)
 
     class Slow(DirectoryTransfer):
         async def copy(self, job: CopyJob) -> None:
@@ -91,7 +94,7 @@ def test_progress_is_visible(world: World, tmp_path: Path) -> None:
             gate.reached.set()
             await asyncio.to_thread(gate.open.wait, TIMEOUT)
 
-    with copying_node(place, 2, Slow(place.folder_of(2), place.folder_of)):
+    with copying_node(place, 2, make_transfer(place, 2, Slow)):
         place.store.begin_copy(1, 1, 2)
         assert gate.reached.wait(TIMEOUT)
         progress = place.store.wait_for(lambda s: (p := s.progress(1, 2)) and p.bytes_done and p, TIMEOUT)
@@ -101,7 +104,7 @@ def test_progress_is_visible(world: World, tmp_path: Path) -> None:
 
 
 def test_report_interval(local: World, tmp_path: Path) -> None:
-    place, seconds = StorageNodes(local.open(), tmp_path), [0.0]
+    place, seconds = rig_with_files(local, tmp_path), [0.0]
     place.store.begin_copy(1, 1, 2)
     requested = find_requested_copy(place.store.snapshot(), 2, 1)
     assert requested is not None
@@ -136,24 +139,24 @@ def progress_key(world: World, node_id: int, shard_id: int = 1) -> bytes:
 
 def test_copy_without_a_progress_record(world: World, tmp_path: Path) -> None:
     """Only the owner's status counts. The missing record is created again, because limits count these records."""
-    place, gate = StorageNodes(world.open(), tmp_path), CopyGate()
-    replace_liveness(world, place, 1)
+    place, gate = rig_with_files(world, tmp_path), CopyGate()
+    replace_liveness(place, 1)
     place.store.begin_copy(1, 1, 2)
     world.commit(Delete(progress_key(world, 2)))
     place.store.wait_for(lambda snapshot: not snapshot.tables.progress, TIMEOUT)
-    with copying_node(place, 2, DirectoryTransfer(place.folder_of(2), place.folder_of, gate)):
+    with copying_node(place, 2, make_transfer(place, 2, gate=gate)):
         assert gate.reached.wait(TIMEOUT)
         place.store.wait_for(lambda snapshot: snapshot.progress(1, 2), TIMEOUT)
         gate.open.set()
         place.wait_status(2, OwnerStatus.ACTIVE)
-    assert place.has_same_files(2)
+    assert has_same_files(place, 2)
     assert not place.store.snapshot().tables.progress
     assert place.store.snapshot().shard(1).last_attempt == 1
 
 
 def test_deleted_progress_record_is_created_again_while_copying(world: World, tmp_path: Path) -> None:
-    place = StorageNodes(world.open(), tmp_path, nodes=2)
-    replace_liveness(world, place, 1)
+    place = rig_with_files(world, tmp_path, nodes=2)
+    replace_liveness(place, 1)
     place.store.begin_copy(1, 1, 2)
     place.store.wait_for(lambda snapshot: snapshot.progress(1, 2), TIMEOUT)
     requested = find_requested_copy(place.store.snapshot(), 2, 1)
@@ -175,7 +178,7 @@ def test_concurrent_cancellation_leaves_no_progress_record(
     local: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy is cancelled between the check and the creation of the new record."""
-    place, other = StorageNodes(local.open(), tmp_path, nodes=2), local.open()
+    place, other = rig_with_files(local, tmp_path, nodes=2), local.open()
     place.store.begin_copy(1, 1, 2)
     local.commit(Delete(progress_key(local, 2)))
     place.store.wait_for(lambda snapshot: not snapshot.tables.progress, TIMEOUT)
@@ -196,7 +199,7 @@ def test_concurrent_cancellation_leaves_no_progress_record(
 
 def test_concurrent_reports_are_one_write(local: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Many concurrent reports cause one write."""
-    place, reports = StorageNodes(local.open(), tmp_path, nodes=2), []
+    place, reports = rig_with_files(local, tmp_path, nodes=2), []
     write = ProgressReporter.write
     monkeypatch.setattr(ProgressReporter, "write", lambda self, *report: reports.append(report) or write(self, *report))
 
@@ -205,7 +208,7 @@ def test_concurrent_reports_are_one_write(local: World, tmp_path: Path, monkeypa
             await asyncio.gather(*(job.report(n, 100) for n in range(100)))
             await super().copy(job)
 
-    with copying_node(place, 2, ManyReports(place.folder_of(2), place.folder_of), monotonic=lambda: 7.0):
+    with copying_node(place, 2, make_transfer(place, 2, ManyReports), monotonic=lambda: 7.0):
         place.store.begin_copy(1, 1, 2)
         place.wait_status(2, OwnerStatus.ACTIVE)
     assert reports == [(0, 100)]
@@ -221,8 +224,8 @@ def test_transfer_that_cancels_itself_has_failed(local: World, tmp_path: Path, r
         async def copy(self, job: CopyJob) -> None:
             raise reason
 
-    place = StorageNodes(local.open(), tmp_path)
-    with copying_node(place, 2, CancelsItself(place.folder_of(2), place.folder_of)):
+    place = rig_with_files(local, tmp_path)
+    with copying_node(place, 2, make_transfer(place, 2, CancelsItself)):
         place.store.begin_copy(1, 1, 2)
         owner = place.wait_status(2, OwnerStatus.FAILED)
     assert owner is not None
@@ -230,7 +233,7 @@ def test_transfer_that_cancels_itself_has_failed(local: World, tmp_path: Path, r
 
 
 def test_commits_compare_the_liveness(local: World, tmp_path: Path) -> None:
-    place, fences = StorageNodes(local.open(), tmp_path), [None]
+    place, fences = rig_with_files(local, tmp_path), [None]
     fence_requests = threading.Semaphore(0)
 
     def fence() -> Fence | None:
@@ -243,10 +246,10 @@ def test_commits_compare_the_liveness(local: World, tmp_path: Path) -> None:
             assert fence_requests.acquire(timeout=TIMEOUT)
         local.commit(Put(keys.liveness(2), encode_record(Liveness(node_id=2, instance=1, since=1))))
         row = place.store.wait_for(lambda snapshot: snapshot.tables.liveness.get(2), TIMEOUT)
-        assert place.owner(place.store.snapshot(), 2).status == OwnerStatus.COPYING  # type: ignore[union-attr]
+        assert place.store.snapshot().shard(1).owner(2).status == OwnerStatus.COPYING  # type: ignore[union-attr]
         fences[0] = Fence(keys.liveness(2), row[2] - 1, "an earlier liveness")  # type: ignore[call-overload]
         wait_for_next_check(fence_requests)
-        assert place.owner(place.store.snapshot(), 2).status == OwnerStatus.COPYING  # type: ignore[union-attr]
+        assert place.store.snapshot().shard(1).owner(2).status == OwnerStatus.COPYING  # type: ignore[union-attr]
         fences[0] = Fence(keys.liveness(2), row[2], "its liveness")  # type: ignore[call-overload]
         place.wait_status(2, OwnerStatus.ACTIVE)
 
@@ -256,8 +259,8 @@ def test_failed_copy_has_a_reason(local: World, tmp_path: Path) -> None:
         async def copy(self, job: CopyJob) -> None:
             raise OSError("disk\nfull " + 3000 * "x")
 
-    place = StorageNodes(local.open(), tmp_path)
-    with copying_node(place, 2, Broken(place.folder_of(2), place.folder_of)):
+    place = rig_with_files(local, tmp_path)
+    with copying_node(place, 2, make_transfer(place, 2, Broken)):
         place.store.begin_copy(1, 1, 2)
         owner = place.wait_status(2, OwnerStatus.FAILED)
     assert owner is not None
@@ -271,7 +274,7 @@ def test_failed_copy_has_a_reason(local: World, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("reason", ["copy cancelled", "group deleted", "database dropped"])
 def test_copy_ends_when_it_is_no_longer_requested(local: World, tmp_path: Path, reason: str) -> None:
-    place, ended = StorageNodes(local.open(), tmp_path), threading.Event()
+    place, ended = rig_with_files(local, tmp_path), threading.Event()
     started = threading.Event()
 
     class Endless(DirectoryTransfer):
@@ -282,7 +285,7 @@ def test_copy_ends_when_it_is_no_longer_requested(local: World, tmp_path: Path, 
             finally:
                 ended.set()
 
-    with copying_node(place, 2, Endless(place.folder_of(2), place.folder_of)):
+    with copying_node(place, 2, make_transfer(place, 2, Endless)):
         place.store.begin_copy(1, 1, 2)
         assert started.wait(TIMEOUT)
         if reason == "copy cancelled":
@@ -296,7 +299,7 @@ def test_copy_ends_when_it_is_no_longer_requested(local: World, tmp_path: Path, 
 
 def test_result_of_an_earlier_attempt_is_ignored(local: World, tmp_path: Path) -> None:
     """The first attempt ignores its cancellation, and ends after the second one was requested."""
-    place, gate = StorageNodes(local.open(), tmp_path), CopyGate()
+    place, gate = rig_with_files(local, tmp_path), CopyGate()
     attempts: list[int] = []
 
     class IgnoresCancellation(DirectoryTransfer):
@@ -309,7 +312,7 @@ def test_result_of_an_earlier_attempt_is_ignored(local: World, tmp_path: Path) -
                 except asyncio.CancelledError:
                     continue
 
-    with copying_node(place, 2, IgnoresCancellation(place.folder_of(2), place.folder_of), at_once=1):
+    with copying_node(place, 2, make_transfer(place, 2, IgnoresCancellation), at_once=1):
         place.store.begin_copy(1, 1, 2)
         assert gate.reached.wait(TIMEOUT)
         place.store.cancel_copy(1, 2)
@@ -323,7 +326,7 @@ def test_result_of_an_earlier_attempt_is_ignored(local: World, tmp_path: Path) -
 
 def test_new_attempt_waits_for_the_end_of_the_previous_one(local: World, tmp_path: Path) -> None:
     """Two copies may run at the same time, but not two attempts for one shard."""
-    place, gate = StorageNodes(local.open(), tmp_path, shards=2), CopyGate()
+    place, gate = rig_with_files(local, tmp_path, shards=2), CopyGate()
     running: list[int] = []
     numbers_running: list[int] = []
 
@@ -340,7 +343,7 @@ def test_new_attempt_waits_for_the_end_of_the_previous_one(local: World, tmp_pat
                 await asyncio.to_thread(gate.open.wait, TIMEOUT)
                 running.remove(job.attempt)
 
-    with copying_node(place, 2, Slow(place.folder_of(2), place.folder_of), at_once=2):
+    with copying_node(place, 2, make_transfer(place, 2, Slow), at_once=2):
         place.store.begin_copy(1, 1, 2)
         assert gate.reached.wait(TIMEOUT)
         place.store.cancel_copy(1, 2)
@@ -353,8 +356,8 @@ def test_new_attempt_waits_for_the_end_of_the_previous_one(local: World, tmp_pat
 
 
 def test_draining_node_cancels_its_copies(local: World, tmp_path: Path) -> None:
-    place, gate = StorageNodes(local.open(), tmp_path), CopyGate()
-    with copying_node(place, 2, DirectoryTransfer(place.folder_of(2), place.folder_of, gate)):
+    place, gate = rig_with_files(local, tmp_path), CopyGate()
+    with copying_node(place, 2, make_transfer(place, 2, gate=gate)):
         place.store.begin_copy(1, 1, 2)
         assert gate.reached.wait(TIMEOUT)
         place.store.drain_node(2)
@@ -366,9 +369,10 @@ def test_draining_node_cancels_its_copies(local: World, tmp_path: Path) -> None:
 
 
 def test_copy_continues_after_a_crash(
-    etcd_cluster: Cluster, etcd_prefix: str, etcd_store: MetaStore, tmp_path: Path
+    etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    place = StorageNodes(etcd_store, tmp_path)
+    place = rig_with_files(etcd_world(etcd_cluster, etcd_prefix), tmp_path)
+    request.addfinalizer(place.close)
     place.store.begin_copy(1, 1, 2)
     arguments = [",".join(etcd_cluster.endpoints), etcd_prefix, "2", str(tmp_path)]
     command = [sys.executable, "-m", "tests.copies.copy_process", *arguments]
@@ -378,8 +382,8 @@ def test_copy_continues_after_a_crash(
             assert process.stdout.readline() == "copying\n"
         finally:
             process.kill()
-    assert (place.folder_of(2) / ".1.partial").is_dir()
-    owner = place.owner(place.store.read_consistent(), 2)
+    assert (folder_of(place, 2) / ".1.partial").is_dir()
+    owner = place.store.read_consistent().shard(1).owner(2)
     assert owner is not None
     assert owner.status == OwnerStatus.COPYING
 
@@ -387,15 +391,15 @@ def test_copy_continues_after_a_crash(
         finished = place.wait_status(2, OwnerStatus.ACTIVE)
     assert finished is not None
     assert finished.attempt == 1
-    assert place.has_same_files(2)
-    assert not (place.folder_of(2) / ".1.partial").exists()
+    assert has_same_files(place, 2)
+    assert not (folder_of(place, 2) / ".1.partial").exists()
 
 
 # --- Deleting files
 
 
 def test_files_are_deleted_after_the_grace_period(local: World, tmp_path: Path) -> None:
-    place, seconds = StorageNodes(local.open(), tmp_path, shards=2, replicas=2), [0.0]
+    place, seconds = rig_with_files(local, tmp_path, shards=2, replicas=2), [0.0]
     dropped: list[int] = []
     checks = threading.Semaphore(0)
 
@@ -410,7 +414,7 @@ def test_files_are_deleted_after_the_grace_period(local: World, tmp_path: Path) 
 
     place.store.begin_copy(1, 1, 3)
     place.store.finish_copy(1, 3, 1)
-    transfer = RecordingTransfer(place.folder_of(2), place.folder_of)
+    transfer = make_transfer(place, 2, RecordingTransfer)
     with copying_node(place, 2, transfer, grace=60.0, look_every=0.02, monotonic=lambda: seconds[0]):
         wait_for_next_check(checks)
         place.store.remove_owner(1, 2)
@@ -420,8 +424,8 @@ def test_files_are_deleted_after_the_grace_period(local: World, tmp_path: Path) 
         assert dropped == []
         seconds[0] = 120.0
         wait_until(lambda: dropped == [1], "the files are deleted")
-    assert not (place.folder_of(2) / "1").exists()
-    assert (place.folder_of(2) / "2").is_dir()
+    assert not (folder_of(place, 2) / "1").exists()
+    assert (folder_of(place, 2) / "2").is_dir()
 
 
 def wait_for_next_check(checks: threading.Semaphore) -> None:
@@ -432,8 +436,8 @@ def wait_for_next_check(checks: threading.Semaphore) -> None:
 
 
 def test_copy_waits_for_the_deletion_of_old_files(local: World, tmp_path: Path) -> None:
-    place, gate = StorageNodes(local.open(), tmp_path), CopyGate()
-    write_shard_files(place.folder_of(2) / "1")
+    place, gate = rig_with_files(local, tmp_path), CopyGate()
+    write_shard_files(folder_of(place, 2) / "1")
     order: list[str] = []
 
     class Slow(DirectoryTransfer):
@@ -447,19 +451,19 @@ def test_copy_waits_for_the_deletion_of_old_files(local: World, tmp_path: Path) 
             order.append("copied")
             await super().copy(job)
 
-    with copying_node(place, 2, Slow(place.folder_of(2), place.folder_of), grace=0.0, look_every=0.02):
+    with copying_node(place, 2, make_transfer(place, 2, Slow), grace=0.0, look_every=0.02):
         assert gate.reached.wait(TIMEOUT)
         place.store.begin_copy(1, 1, 2)
         place.store.begin_copy(1, 1, 3)  # wakes up the node
         gate.open.set()
         place.wait_status(2, OwnerStatus.ACTIVE)
     assert order == ["dropped", "copied"]
-    assert place.has_same_files(2)
+    assert has_same_files(place, 2)
 
 
 @pytest.mark.parametrize("case", ["owned again", "unreadable record", "new epoch"])
 def test_files_stay_if_ownership_is_uncertain(local: World, tmp_path: Path, case: str) -> None:
-    place, seconds = StorageNodes(local.open(), tmp_path), [0.0]
+    place, seconds = rig_with_files(local, tmp_path), [0.0]
     unowned = UnownedShards(place.store, 2, 60.0, lambda: seconds[0])
     assert unowned.find_expired([1, 99]) == []
     seconds[0] = 60.0

@@ -14,7 +14,8 @@ from etcdmeta.records import keys
 from etcdmeta.store import Fence
 from etcdmeta.testing import local_store
 from etcdmeta.testing.stores import serve_agent
-from tests.copies.storage import TIMEOUT, StorageNodes, copying_node, replace_liveness
+from tests.copies.shard_files import copying_node, has_same_files, replace_liveness, rig_with_files
+from tests.rigs.waiting import TIMEOUT
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,7 +39,7 @@ class AgentLiveness:
 
 
 def test_replaced_instance_cannot_finish_a_copy(local: World, tmp_path: Path) -> None:
-    place, liveness = StorageNodes(local.open(), tmp_path), AgentLiveness()
+    place, liveness = rig_with_files(local, tmp_path), AgentLiveness()
     facts = AgentInfo(version="test", node_id=2, heartbeat=Mock(key=liveness))
     with (
         serve_agent(place.store, facts=facts) as agent,
@@ -48,22 +49,22 @@ def test_replaced_instance_cannot_finish_a_copy(local: World, tmp_path: Path) ->
     ):
         place.store.begin_copy(1, 1, 2)
         liveness.wait_until_asked(2)  # the copy is complete, but the node is not live yet
-        first = replace_liveness(local, place, 1)
-        replace_liveness(local, place, 2)  # another instance replaces the first one
+        first = replace_liveness(place, 1)
+        replace_liveness(place, 2)  # another instance replaces the first one
         liveness.created = first
         while liveness.asked.acquire(blocking=False):
             pass
         liveness.wait_until_asked(3)
-        owner = place.owner(place.store.read_consistent(), 2)
+        owner = place.store.read_consistent().shard(1).owner(2)
         assert owner is not None
         assert owner.status == OwnerStatus.COPYING
-        liveness.created = replace_liveness(local, place, 1)
+        liveness.created = replace_liveness(place, 1)
         place.wait_status(2, OwnerStatus.ACTIVE)
-    assert place.has_same_files(2)
+    assert has_same_files(place, 2)
 
 
 def test_no_fence_from_the_agent_of_another_node(local: World, tmp_path: Path) -> None:
-    place, liveness = StorageNodes(local.open(), tmp_path), AgentLiveness()
+    place, liveness = rig_with_files(local, tmp_path), AgentLiveness()
     facts = AgentInfo(version="test", node_id=2, heartbeat=Mock(key=liveness))
     with serve_agent(place.store, facts=facts) as agent, local_store() as other:
         fence = AgentFence(place.store, 2, agent.address)

@@ -10,8 +10,8 @@ from etcdmeta.commands.shard import BeginCopy
 from etcdmeta.model.plans import Move, PlanLimits, PlanState
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.services.applier import PlanApplier, RetryPolicy
-from etcdmeta.testing.transfers import DirectoryTransfer
-from tests.copies.storage import TIMEOUT, CopyGate, StorageNodes, copying_node, delete_liveness, report_live
+from tests.copies.shard_files import CopyGate, copying_node, has_same_files, make_transfer, rig_with_files
+from tests.rigs.waiting import TIMEOUT
 from tests.services.applying.plans import SnapshotHistory, make_draft, running_applier, start_plan
 from tests.store.worlds import World, wait_until
 
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
 def test_copy_continues_from_another_source(local: World, tmp_path: Path) -> None:
     """The source changes in one transaction, so the copy is always seen as running."""
-    place, gate = StorageNodes(local.open(), tmp_path, replicas=2), CopyGate()
-    report_live(local, place.store, 1, 2)
-    with copying_node(place, 3, DirectoryTransfer(place.folder_of(3), place.folder_of, gate)):
+    place, gate = rig_with_files(local, tmp_path, replicas=2), CopyGate()
+    place.set_live(1, 2)
+    with copying_node(place, 3, make_transfer(place, 3, gate=gate)):
         place.store.begin_copy(1, 1, 3)
         history = SnapshotHistory(place.store)
         assert gate.reached.wait(TIMEOUT)
-        delete_liveness(local, 1)
+        place.set_down(1)
         wait_until(lambda: len(gate.jobs) == 2, "another attempt")
         gate.open.set()
         owner = place.wait_status(3, OwnerStatus.ACTIVE)
@@ -38,9 +38,9 @@ def test_copy_continues_from_another_source(local: World, tmp_path: Path) -> Non
     assert (first.source.node_id, first.source.agent, first.attempt) == (1, "a1:1", 1)
     assert (second.source.node_id, second.source.agent, second.attempt) == (2, "a2:1", 2)
     assert owner.attempt == 2
-    assert place.has_same_files(3)
+    assert has_same_files(place, 3)
     history.close()
-    statuses = [str(place.owner(snapshot, 3).status) for snapshot in history.snapshots]  # type: ignore[union-attr]
+    statuses = [str(snapshot.shard(1).owner(3).status) for snapshot in history.snapshots]  # type: ignore[union-attr]
     assert [status for status, next_ in zip(statuses, [*statuses[1:], ""], strict=True) if status != next_] == [
         "copying",
         "active",
@@ -56,17 +56,18 @@ class NoRetry(RetryPolicy):
 
 def test_plan_retries_immediately_if_the_source_is_down(local: World, tmp_path: Path) -> None:
     """The new attempt starts immediately. After other failures, there is a delay."""
-    store, gate = local.open(), CopyGate()
-    place = StorageNodes(store, tmp_path, replicas=2)
-    report_live(local, store, 1, 2)
+    gate = CopyGate()
+    place = rig_with_files(local, tmp_path, replicas=2)
+    store = place.store
+    place.set_live(1, 2)
     plan = start_plan(store, make_draft(Move(1, 2, 3, 1)))
     applier = PlanApplier(store, retries=NoRetry())
     with (
-        copying_node(place, 3, DirectoryTransfer(place.folder_of(3), place.folder_of, gate)),
+        copying_node(place, 3, make_transfer(place, 3, gate=gate)),
         running_applier(applier, plan.id),
     ):
         assert gate.reached.wait(TIMEOUT)
-        delete_liveness(local, 1)
+        place.set_down(1)
         wait_until(lambda: len(gate.jobs) == 2, "another attempt")
         gate.open.set()
         place.wait_status(3, OwnerStatus.ACTIVE)
@@ -91,17 +92,18 @@ class SlowStore:
 @pytest.mark.parametrize("limits", [PlanLimits(per_target=2, per_source=2), PlanLimits(per_target=9, at_once=2)])
 def test_limits_hold_when_a_source_goes_down(local: World, tmp_path: Path, limits: PlanLimits) -> None:
     """Six shards are copied to node 3, first from node 1, and after it went down from node 2."""
-    store, limit, gate = local.open(), 2, CopyGate()
-    place = StorageNodes(store, tmp_path, shards=6, replicas=2)
-    report_live(local, store, 1, 2)
+    limit, gate = 2, CopyGate()
+    place = rig_with_files(local, tmp_path, shards=6, replicas=2)
+    store = place.store
+    place.set_live(1, 2)
     plan = start_plan(store, make_draft(*[Move(shard, 2, 3, 1) for shard in place.shards]), limits=limits)
     history = SnapshotHistory(store)
-    place.store = SlowStore(store, limit)  # type: ignore[assignment]
+    place.nodes[3].store = SlowStore(store, limit)  # type: ignore[assignment]
     applier = PlanApplier(store, retries=RetryPolicy(first_delay=0.01))
-    transfer = DirectoryTransfer(place.folder_of(3), place.folder_of, gate)
+    transfer = make_transfer(place, 3, gate=gate)
     with copying_node(place, 3, transfer, at_once=9), running_applier(applier, plan.id):
         wait_until(lambda: len(gate.jobs) == limit, "as many copies as may run")
-        delete_liveness(local, 1)
+        place.set_down(1)
         wait_until(lambda: len([job for job in gate.jobs if job.source.node_id == 2]) >= limit, "from the other one")
         gate.open.set()
         store.wait_for(lambda snapshot: snapshot.plan(plan.id).state == PlanState.DONE, TIMEOUT)

@@ -10,7 +10,7 @@ import pytest
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication import Gate
 from etcdmeta.testing.transfers import DirectoryTransfer
-from tests.copies.storage import StorageNodes, copying_node
+from tests.copies.shard_files import copying_node, make_transfer, rig_with_files
 
 
 @pytest.mark.parametrize(
@@ -24,17 +24,17 @@ from tests.copies.storage import StorageNodes, copying_node
         pytest.param(repr, (), False, id="no gates"),
     ],
 )
-def test_ignored_ticket_is_logged(meta_store, tmp_path, caplog, use_job, gated_nodes, is_reported):
+def test_ignored_ticket_is_logged(local, tmp_path, caplog, use_job, gated_nodes, is_reported):
     class MyTransfer(DirectoryTransfer):
         async def copy(self, job):
             use_job(job)
             await super().copy(job)
 
-    place = StorageNodes(meta_store, tmp_path)
+    place = rig_with_files(local, tmp_path)
     with ExitStack() as stack:
-        gates = {node: stack.enter_context(Gate(meta_store, node, tmp_path / f"gate-{node}")) for node in gated_nodes}
-        with copying_node(place, 2, MyTransfer(place.folder_of(2), place.folder_of), gate=gates.get(2)):
-            meta_store.begin_copy(1, 1, 2)
+        gates = {node: stack.enter_context(Gate(place.store, node, tmp_path / f"gate-{node}")) for node in gated_nodes}
+        with copying_node(place, 2, make_transfer(place, 2, MyTransfer), gate=gates.get(2)):
+            place.store.begin_copy(1, 1, 2)
             place.wait_status(2, OwnerStatus.ACTIVE)
     logged = [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
     assert [message.partition(",")[0] for message in logged] == ["MyTransfer.copy did not use job.ticket"] * is_reported

@@ -10,12 +10,7 @@ from etcdmeta.model.times import MAX_TIME
 from etcdmeta.services.applier import PlanApplier
 from etcdmeta.services.repair import RepairService
 from etcdmeta.services.retention import RetentionService
-from tests.hold.restores import (
-    backup,
-    create_group,
-    replicate,
-    restore,
-)
+from tests.hold.restores import backup, create_group, replicate, restore
 from tests.services.applying.plans import finishing_copies, make_draft, running_applier, start_plan
 from tests.services.conftest import new_context
 from tests.store.worlds import NOW, TIMEOUT

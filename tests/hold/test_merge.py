@@ -11,14 +11,7 @@ from etcdmeta.errors import StaleRoute, WaitTimedOut
 from etcdmeta.model.files_after_restore_rules import is_merging
 from etcdmeta.replication.tickets import MERGE_TOKEN, make_destination
 from etcdmeta.testing.stores import serve_agent
-from tests.hold.restores import (
-    backup,
-    create_group,
-    move,
-    replicate,
-    restore,
-    wait_kept,
-)
+from tests.hold.restores import backup, create_group, move, replicate, restore, wait_kept
 from tests.services.support import delete_liveness, report_live
 from tests.store.worlds import TIMEOUT, wait_until
 

@@ -7,11 +7,7 @@ from etcdmeta.page.documents import read_state
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put
-from tests.hold.restores import (
-    create_group,
-    running,
-    wait_kept,
-)
+from tests.hold.restores import create_group, running, wait_kept
 from tests.hold.test_kept_files import lose_changes
 
 
