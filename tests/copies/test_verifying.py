@@ -6,19 +6,17 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from etcdmeta import MetaStore, errors
+from etcdmeta import errors
 from etcdmeta.admin.verification import verify_shards
 from etcdmeta.commands.hold import HoldCluster
 from etcdmeta.commands.verification import RequestVerification
-from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.copies import verifying
 from etcdmeta.model.durations import DAY, HOUR, MINUTE
 from etcdmeta.model.verification_results import findings_of, last_verified
 from etcdmeta.report.verification import Difference
-from etcdmeta.testing.stores import serve_agent
 from tests.rigs.parts import sharing_rig
 from tests.rigs.waiting import TIMEOUT, wait_until
-from tests.store.worlds import World, etcd_world
+from tests.store.worlds import etcd_world, etcd_world_behind_agent
 
 long = pytest.mark.long
 
@@ -230,20 +228,16 @@ def test_many_shards_take_several_requests_through_an_agent(etcd_cluster, etcd_p
     monkeypatch.setattr("etcdmeta.admin.verification.MAX_REQUESTED_SHARDS", 2)
     monkeypatch.setattr(verifying, "MAX_ANSWERED_PROBLEMS", 1)
     monkeypatch.setattr(verifying, "MAX_ANSWERED_DIFFERENCES", 0)
-    with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix, timeout=TIMEOUT) as store:
-        store.init_cluster()
-        with serve_agent(store) as agent:
-            world = World("etcd", etcd_prefix, lambda: AgentStrategy([agent.address]), etcd_cluster.compact)
-            with sharing_rig(world, tmp_path) as cluster:
-                shards = [cluster.create_shard(hours) for hours in range(5)]
-                one, _ = cluster.start(verify_every=None)
+    with sharing_rig(etcd_world_behind_agent(etcd_cluster, etcd_prefix), tmp_path) as cluster:
+        shards = [cluster.create_shard(hours) for hours in range(5)]
+        one, _ = cluster.start(verify_every=None)
 
-                async def fail(job):
-                    if job.shard_id in shards[:2]:
-                        raise errors.Unavailable("no answer")
+        async def fail(job):
+            if job.shard_id in shards[:2]:
+                raise errors.Unavailable("no answer")
 
-                one.before_share, one.points[shards[4]] = fail, {1, 2}
-                result = verify(cluster)
+        one.before_share, one.points[shards[4]] = fail, {1, 2}
+        result = verify(cluster)
     assert result.verified == shards[2:]
     assert result.problems == {
         shards[0]: "node 1: no answer",

@@ -1,18 +1,16 @@
-"""A database whose nodes run in this process and keep their points in memory, so that a test can hold any step."""
+"""The rig of parts with routers, which remembers the points that they have acknowledged."""
 
 import asyncio
 import itertools
 import threading
-from collections import defaultdict
-from contextlib import ExitStack
 from typing import NamedTuple
 
 from etcdmeta import AsyncMetaStore, MetaStore
-from etcdmeta.copies.copying import Copying, ShardTransfer
-from etcdmeta.replication import AsyncRouter, Gate, Router
+from etcdmeta.replication import AsyncRouter, Router
 from etcdmeta.services.applier import PlanApplier
+from tests.rigs.parts import PartsRig
+from tests.rigs.waiting import TIMEOUT
 
-TIMEOUT = 60.0
 NOW = 1_795_392_000 * 10**9
 WEEK = 7 * 86400 * 10**9
 
@@ -24,55 +22,6 @@ class Point(NamedTuple):
     @property
     def tags(self):
         return {}
-
-
-class Node(ShardTransfer):
-    """``error``: what it raises instead of storing or exporting."""
-
-    def __init__(self, database, node_id):
-        self.database, self.id = database, node_id
-        self.store = database.open()
-        self.points = defaultdict(set)
-        self.error = None
-        self.copying = None
-        self.gate = None
-        self.path = database.folder / f"gate-{node_id}"
-        self.open_gate()
-
-    def open_gate(self, **options):
-        if self.gate:
-            self.gate.close()
-        self.gate = self.database.resources.enter_context(Gate(self.store, self.id, self.path, **options))
-
-    def start(self, **options):
-        self.error = None
-        self.copying = Copying(self.store, self.id, self, gate=self.gate, **options)
-        self.copying.start()
-        self.database.resources.callback(self.copying.stop)
-
-    def crash(self):
-        self.error = ConnectionRefusedError()
-        if self.copying:
-            self.copying.stop()
-
-    def receive(self, ticket, points):
-        if self.error:
-            raise self.error
-        with self.gate.admit(str(ticket)) as shard_id:
-            self.points[shard_id].update(points)
-
-    async def copy(self, job):
-        source = self.database.nodes[job.source.node_id]
-        async with source.gate.export(job.ticket) as shard_id:
-            exported = set(source.points[shard_id])
-        await asyncio.to_thread(self.database.after_export)
-        self.points[shard_id].update(exported)
-
-    async def drop(self, shard_id):
-        del self.points[shard_id]
-
-    async def shards(self):
-        return list(self.points)
 
 
 class BlockingAsyncRouter:
@@ -97,22 +46,27 @@ class BlockingAsyncRouter:
         return lambda *args, **more: asyncio.run_coroutine_threadsafe(method(*args, **more), self.loop).result()
 
 
-class Database:
-    def __init__(self, endpoints, cluster, folder, *, is_async=False):
-        self.endpoints, self.cluster, self.folder, self.is_async = endpoints, cluster, folder, is_async
-        self.resources = ExitStack()
-        self.store = self.open()
-        self.nodes, self.hosts = {}, {}
+class Database(PartsRig):
+    """Each node has a gate, and a store of its own, so that their caches can differ."""
+
+    def __init__(self, world, folder, *, is_async=False):
+        super().__init__(world, folder, gates=True)
+        self.is_async = is_async
+        self.hosts = {}
         self.acknowledged = []
-        self.after_export = lambda: None
         self.numbers = itertools.count()
         self.router = self.make_router()
 
     def open(self, endpoints=None, **options):
-        store = MetaStore.open(
-            endpoints or self.endpoints, cluster=self.cluster, timeout=TIMEOUT, sync=False, **options
-        )
+        """Another store. ``endpoints``: another way to the same etcd, such as a proxy."""
+        if endpoints is None:
+            return self.world.open(timeout=TIMEOUT, **options)
+        store = MetaStore.open(endpoints, cluster=self.world.cluster, timeout=TIMEOUT, sync=False, **options)
         return self.resources.enter_context(store)
+
+    def attach(self, record, store=None):
+        node = self.hosts[record.host] = super().attach(record, store or self.open())
+        return node
 
     def make_router(self, store=None, send=None, **options):
         arguments, options = (store or self.store, send or self.send), {"send_timeout": TIMEOUT, **options}
@@ -139,11 +93,6 @@ class Database:
         self.write()
         return self.nodes.values()
 
-    def add_node(self):
-        record = self.store.add_node(f"db-{len(self.nodes) + 1}:8088")
-        self.nodes[record.id] = self.hosts[record.host] = Node(self, record.id)
-        return self.nodes[record.id]
-
     def send(self, to, points):
         self.hosts[to.host].receive(to.ticket, points)
 
@@ -162,14 +111,6 @@ class Database:
         PlanApplier(self.store).run(until_settled=plan.id)
         assert self.store.read_consistent().plan(plan.id).state == "done"
 
-    def statuses(self, shard_id=1):
-        owners = self.store.read_consistent().shard(shard_id).owners
-        return {o.node_id: "catching up" if o.is_catching_up else str(o.status) for o in owners}
-
-    def wait_until_all_serve(self):
-        self.store.read_consistent()
-        self.store.wait_for(lambda now: all(owner.serves for _, _, owner in now.shards_of(None)))
-
     def ticket(self, node_id):
         shard = self.router.shards_between("metrics", "", NOW, NOW + 1)[0]
         return shard.owners[0].ticket._replace(node_id=node_id)
@@ -180,4 +121,5 @@ class Database:
         for route, points in self.store.read_consistent().route_all("metrics", "", self.acknowledged):
             assert route.shard.serving_owners()
             for owner in route.shard.serving_owners():
-                assert set(points) <= self.nodes[owner.node_id].points[route.shard.id], (route.shard.id, owner)
+                stored = self.nodes[owner.node_id].points.get(route.shard.id, set())
+                assert set(points) <= stored, (route.shard.id, owner)

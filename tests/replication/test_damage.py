@@ -142,6 +142,6 @@ def test_a_node_with_lost_files_starts_beside_a_damaged_owner(db, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Snapshot, "is_live", lambda _, node_id: node_id != 2)
         db.store.execute(ReportDamage(shard_id=1, node_id=1, reason="a bad row"))
-    wiped.path.unlink()
+    wiped.gate_file.unlink()
     wiped.open_gate(shard_files="lost")
     assert db.statuses() == {1: "active", 2: "failed"}

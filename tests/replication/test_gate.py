@@ -11,6 +11,7 @@ from etcdmeta import errors
 from etcdmeta.replication import Gate
 from etcdmeta.store.cache_file import save_snapshot
 from tests.replication.database import NOW, Database
+from tests.store.worlds import etcd_world
 
 
 def enter(admission):
@@ -136,7 +137,7 @@ def test_source_of_a_copy_answers_reads_although_it_cannot_write_its_file(db, mo
 def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, etcd_cluster, proxy_factory):
     (node,) = db.create(nodes=1, replicas=1)
     old = db.ticket(1)
-    save_snapshot(tmp_path / "cache", db.cluster, db.store.snapshot(), age=0)
+    save_snapshot(tmp_path / "cache", db.world.cluster, db.store.snapshot(), age=0)
     db.store.begin_copy(1, 1, db.add_node().id)
     if event == "export":
         enter(node.gate.export(db.ticket(1)))
@@ -147,7 +148,7 @@ def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, etcd_cl
         node.store.remove_owner(1, 1)
         enter(node.gate.drop(1))
     elif event == "lost file":
-        node.path.unlink()
+        node.gate_file.unlink()
         node.open_gate(shard_files="intact")
     elif event == "new epoch":
         node.store.accept_restore()
@@ -166,16 +167,16 @@ def test_floor_survives_a_restart_with_an_old_cache(db, event, tmp_path, etcd_cl
 
 def test_lost_file_needs_a_decision(db):
     one, two = db.create(nodes=2, replicas=2)
-    intact = two.path.read_bytes()
+    intact = two.gate_file.read_bytes()
     for content in (b"", intact[:-9], intact.replace(b'"generation": ', b'"generation": 1'), None):
-        two.path.unlink() if content is None else two.path.write_bytes(content)
+        two.gate_file.unlink() if content is None else two.gate_file.write_bytes(content)
         with pytest.raises(errors.GateFileLost, match="owns 1 shard"):
             two.open_gate()
     two.points.clear()
-    two.path.write_bytes(intact)
+    two.gate_file.write_bytes(intact)
     with pytest.raises(errors.ConfigurationInvalid, match="delete"):
         two.open_gate(shard_files="lost")
-    two.path.unlink()
+    two.gate_file.unlink()
     two.open_gate(shard_files="lost")
     assert db.statuses() == {1: "active", 2: "catching up"}
     two.start()
@@ -184,7 +185,7 @@ def test_lost_file_needs_a_decision(db):
 
     two.crash()
     db.write()
-    one.path.unlink()
+    one.gate_file.unlink()
     one.open_gate(shard_files="lost")
     assert db.statuses() == {1: "failed", 2: "catching up"}
 
@@ -205,14 +206,14 @@ def test_first_start_of_an_existing_database(db, tmp_path):
 def test_file_belongs_to_one_gate(db, meta_store, tmp_path):
     one, _ = db.create(nodes=2, replicas=2)
     with pytest.raises(errors.NodeAlreadyRunning):
-        Gate(db.store, 1, one.path)
+        Gate(db.store, 1, one.gate_file)
     with one.gate.admit(db.ticket(1)):
         one.gate.close()
         with pytest.raises(errors.NodeAlreadyRunning):  # its exports would not wait for this write
-            Gate(db.store, 1, one.path)
+            Gate(db.store, 1, one.gate_file)
     for error, arguments in [
-        (errors.NodeIdentityRefused, (db.store, 2, one.path)),
-        (errors.WrongCluster, (meta_store, 1, one.path)),
+        (errors.NodeIdentityRefused, (db.store, 2, one.gate_file)),
+        (errors.WrongCluster, (meta_store, 1, one.gate_file)),
         (errors.NodeNotFound, (db.store, 9, tmp_path / "new")),
         (errors.ConfigurationInvalid, (db.store, 1, tmp_path / "no" / "folder")),
     ]:
@@ -222,8 +223,7 @@ def test_file_belongs_to_one_gate(db, meta_store, tmp_path):
 
 def test_no_points_until_a_restore_is_accepted(etcd_cluster_factory, tmp_path):
     etcd = etcd_cluster_factory(1)
-    db = Database(etcd.endpoints, "restored", tmp_path)
-    with db.resources:
+    with Database(etcd_world(etcd, "restored"), tmp_path) as db:
         (node,) = db.create(nodes=1, replicas=1)
         etcd.snapshot(tmp_path / "backup")
         db.store.begin_copy(1, 1, db.store.add_node("lost:1").id)

@@ -9,7 +9,7 @@ from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
 from etcdmeta.copies.copying import Copying
 from etcdmeta.placement import plan_decommission, plan_rebalance
-from tests.replication.database import NOW, TIMEOUT, WEEK, Node
+from tests.replication.database import NOW, TIMEOUT, WEEK
 from tests.store.worlds import wait_until
 
 both_ways = pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
@@ -79,15 +79,21 @@ def test_drain_after_a_node_missed_writes(db, drained):
     db.check()
 
 
-def test_database_is_dead_and_its_agent_runs(db, tmp_path):
+def test_database_is_dead_and_its_agent_runs(db, etcd_cluster, tmp_path):
     def start_with_agent(host):
         def check():
             return host not in db.hosts or db.hosts[host].error is None
 
-        options = {"cluster": db.cluster, "timeout": TIMEOUT, "ttl": 3600, "services": (), "database_check": check}
-        config = AgentConfig(tmp_path / host[:4], host, "127.0.0.1:0", endpoints=db.endpoints, **options)
+        options = {
+            "cluster": db.world.cluster,
+            "timeout": TIMEOUT,
+            "ttl": 3600,
+            "services": (),
+            "database_check": check,
+        }
+        config = AgentConfig(tmp_path / host[:4], host, "127.0.0.1:0", endpoints=etcd_cluster.endpoints, **options)
         node_id = db.resources.enter_context(Agent(config)).node_id
-        db.nodes[node_id] = db.hosts[host] = Node(db, node_id)
+        db.attach(db.store.read_consistent().node(node_id))
 
     start_with_agent("db-1:8088")
     start_with_agent("db-2:8088")
@@ -199,7 +205,7 @@ def test_drain_without_agents_says_only_what_is_in_its_way(db, caplog):
     for drain in (lambda: admin.drain(db.store, 2), admin.prepare_drain(db.store, 2).run):
         with pytest.raises(errors.NodeOwnsShards, match=r"no other node can take over.*add.*stays draining") as raised:
             drain()
-        assert f"`etcdmeta --cluster {db.cluster} node undrain 2`" in str(raised.value)
+        assert f"`etcdmeta --cluster {db.world.cluster} node undrain 2`" in str(raised.value)
         assert "shard explain" not in str(raised.value)
     with pytest.raises(errors.NodeOwnsShards, match="lower the policy's replicas") as raised:
         admin.prepare_remove(store=db.store, node=2)

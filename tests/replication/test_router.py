@@ -42,7 +42,7 @@ def test_silent_owner_is_marked_and_not_awaited_again(db, monkeypatch):
         if to.node_id == 2:
             calls.append(to.ticket.shard_id)
             end.wait(TIMEOUT)
-        db.nodes[to.node_id].points[to.ticket.shard_id].update(points)
+        db.nodes[to.node_id].points.setdefault(to.ticket.shard_id, set()).update(points)
 
     router = db.make_router(send=send, send_timeout=1)
     db.resources.callback(end.set)
@@ -55,7 +55,7 @@ def test_silent_owner_is_marked_and_not_awaited_again(db, monkeypatch):
 
 def test_owner_without_a_lease_is_read_last_and_marked_only_if_it_fails(db):
     db.create(nodes=2, replicas=2)
-    db.store.execute(JoinNode(host="db-2:8088", identity_hash=bytes(32), cluster_id=1, epoch=1))
+    db.store.execute(JoinNode(host="n2:1", identity_hash=bytes(32), cluster_id=1, epoch=1))
     assert [o.node_id for o in db.router.shards_between("metrics", "", NOW, NOW + 1)[0].owners] == [1, 2]
     db.write()
     assert db.statuses() == ALL_ACTIVE
@@ -158,7 +158,7 @@ def test_another_node_at_the_address_does_not_count(db):
     one, two = db.create(nodes=2, replicas=2)
     lagging = db.lagging_router()
     db.store.update_node(2, host="new:8088")
-    db.hosts |= {"db-2:8088": one, "new:8088": two}
+    db.hosts |= {"n2:1": one, "new:8088": two}
     db.write(lagging)
     assert db.statuses() == ALL_ACTIVE
     db.hosts["new:8088"] = one

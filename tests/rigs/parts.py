@@ -195,11 +195,11 @@ class PartsRig:
             self.world.close()
 
     def add_node(self):
-        return self.attach(self.store.add_node(f"n{len(self.nodes) + 1}:1"), self.store)
+        return self.attach(self.store.add_node(f"n{len(self.nodes) + 1}:1"))
 
-    def attach(self, record, store):
-        """Makes the `Node` for a node that is in the metadata already."""
-        node = self.nodes[record.id] = Node(self, record.id, store)
+    def attach(self, record, store=None):
+        """Makes the `Node` for a node that is in the metadata already. By default it uses the rig's store."""
+        node = self.nodes[record.id] = Node(self, record.id, store or self.store)
         if self._has_gates:
             node.open_gate()
         return node

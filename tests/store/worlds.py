@@ -162,6 +162,23 @@ def etcd_world(etcd: Cluster, cluster: str) -> World:
     return World("etcd", cluster, lambda: EtcdStrategy(etcd.endpoints), etcd.compact)
 
 
+def etcd_world_behind_agent(etcd: Cluster, cluster: str) -> World:
+    """Metadata in a real etcd, which the stores reach only through an agent."""
+    with ExitStack() as stack:
+        store = stack.enter_context(MetaStore.open(etcd.endpoints, cluster=cluster, timeout=TIMEOUT))
+        store.init_cluster()
+        address = stack.enter_context(serve_agent(store)).address
+        running = stack.pop_all()
+    return World(
+        "agent",
+        cluster,
+        lambda: AgentStrategy([address]),
+        etcd.compact,
+        lambda: EtcdStrategy(etcd.endpoints),
+        exit_stack=running,
+    )
+
+
 def agent_world(cluster: str, agents: int = 2) -> World:
     """Metadata in this process. The stores read and write them through agents.
 
