@@ -19,6 +19,7 @@ from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node import DatabaseNode
+from etcdmeta.node.storage.full_disk import FullDiskCheck
 from tests.agent.disks import BLOCK, SIZE, Disk
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NodeRig
@@ -206,6 +207,23 @@ def test_many_files_take_several_looks_and_are_not_walked_again_without_a_reason
     assert scene.look(after=0).used_bytes == disk.used * BLOCK  # the walk rests, but the usage does not wait for it
     disk.used -= 100
     assert scene.look(after=100).database_bytes == size
+
+
+def test_a_disk_is_found_full_in_the_middle_of_a_walk(disk, scene, monkeypatch):
+    monkeypatch.setattr(disk_space, "_FILES_PER_STEP", 1)
+    for number in range(5):
+        disk.write(str(number), 1)
+    watch, reports = DiskWatch(AgentTimes(disk_hang=TIMEOUT)), Mock()
+    watch.monitor, watch.check_room = scene.monitor, FullDiskCheck(disk.folder, reports).look
+
+    async def look_while_it_fills():
+        await watch.look()
+        disk.used = disk.size
+        await watch.look()
+
+    asyncio.run(look_while_it_fills())
+    reports.report_storage_problem.assert_called_once_with("full", "no space left")
+    assert (scene.monitor.usage().fraction, scene.monitor.usage().database_bytes) == (1, None)
 
 
 def test_files_that_cannot_be_read_leave_only_their_size_unknown(scene, monkeypatch, caplog):
