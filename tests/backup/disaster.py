@@ -23,7 +23,9 @@ def wait_until(condition):
     return result
 
 
-class Site(ExitStack):
+class Disaster(ExitStack):
+    """The end of ``with`` stops its agents, and closes its stores."""
+
     def __init__(self, etcd, directory):
         super().__init__()
         self.etcd, self.directory = etcd, directory
@@ -47,8 +49,10 @@ class Site(ExitStack):
     def stop_agent(self, number):
         self.agents.pop(number).stop()
 
-    def open_store(self):
-        return MetaStore.open(self.etcd.endpoints, timeout=TIMEOUT)
+    def open_store(self, agent=None, **options):
+        """It reaches etcd directly, or through ``agent``."""
+        endpoints = f"agent://{agent.address}" if agent else self.etcd.endpoints
+        return self.enter_context(MetaStore.open(endpoints, timeout=TIMEOUT, reconnect_delay=0.1, **options))
 
     def cli(self, *words, code=0):
         environ = {"HOME": str(self.directory), "ETCDMETA_ENDPOINTS": ",".join(self.etcd.endpoints)}

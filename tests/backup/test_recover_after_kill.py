@@ -7,7 +7,7 @@ import pytest
 from etcdmeta.store.cache_file import changes_file_of, load_snapshot
 from tests.agent.client import wait_until
 from tests.agent.processes import AgentProcess
-from tests.backup.disaster import Site
+from tests.backup.disaster import Disaster
 from tests.benchmarks.dataset import DATABASE, make_cluster, start_of
 
 GROUPS = 3000
@@ -18,7 +18,7 @@ GROUPS = 3000
 def test_the_files_of_a_killed_agent_have_the_groups_of_its_first_minute(etcd_cluster_factory, tmp_path):
     etcd, cache = etcd_cluster_factory(1), tmp_path / "agent" / "picture.cache"
     make_cluster(list(etcd.endpoints), "default", GROUPS)
-    site = Site(etcd, tmp_path)
+    site = Disaster(etcd, tmp_path)
     etcd_arguments = "--endpoints", ",".join(etcd.endpoints), "--services", "none"
     node_arguments = "--data-dir", str(cache.parent), "--host", "db:8088", "--listen", "127.0.0.1:0"
     with AgentProcess(tmp_path, *etcd_arguments, *node_arguments) as agent, site.open_store() as store:

@@ -7,14 +7,14 @@ import pytest
 from etcdmeta.backup.create import write_backup
 from etcdmeta.backup.restore import restore_backup
 from etcdmeta.model.epochs import ID_MARGIN
-from tests.backup.disaster import Site, wait_until
+from tests.backup.disaster import Disaster, wait_until
 from tests.backup.sample_cluster import DAY, NOW, visible_lists
 
 
 @pytest.fixture
 def site(etcd_cluster_factory, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with Site(etcd_cluster_factory(1), tmp_path) as site:
+    with Disaster(etcd_cluster_factory(1), tmp_path) as site:
         store = site.start_agent(1).store
         store.create_database("metrics")
         store.create_user("ann", "secret")

@@ -13,7 +13,7 @@ from etcdmeta.demo.census import count_points, read_shard_file
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.writer import Writer
 from etcdmeta.model.epochs import KnownHistory
-from tests.backup.disaster import TIMEOUT, Site, wait_until
+from tests.backup.disaster import TIMEOUT, Disaster, wait_until
 from tests.backup.sample_cluster import DAY
 from tests.docs.pages import ROOT
 
@@ -48,7 +48,7 @@ def read_points(node):
 def disaster(etcd_cluster_factory, tmp_path, monkeypatch):
     """After the backup a node joins, a shard's only copy moves to it, and a group is created."""
     monkeypatch.chdir(tmp_path)
-    site = Site(etcd_cluster_factory(1), tmp_path)
+    site = Disaster(etcd_cluster_factory(1), tmp_path)
     options = ("--endpoints", site.etcd.endpoints[0], "--grace", "0.5")
     with reference_nodes(3, tmp_path) as nodes:
         first, second, late = nodes
