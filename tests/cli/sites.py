@@ -90,7 +90,7 @@ class Transfer(ShardTransfer):
         return ()
 
 
-class Site:
+class OperatedSite:
     """Machines ``db-N`` with real agents, and the operator's terminal."""
 
     def __init__(self, cli: Cli, etcd: Cluster, folder: Path, settings: dict[str, str]) -> None:
@@ -174,13 +174,13 @@ class Site:
             assert (screen.code, "Next" in screen.out) == (0, False), screen.out + screen.err
 
 
-class SecuredSite(Site):
+class SecuredSite(OperatedSite):
     """The etcd, the users, the roles and the certificates of the production guide.
 
     One more agent, which has no node, serves the status page and the metrics.
     """
 
-    def __init__(self, cli: Cli, installed: guide.Site, folder: Path) -> None:
+    def __init__(self, cli: Cli, installed: guide.InstalledSite, folder: Path) -> None:
         super().__init__(cli, installed.etcd, folder, installed.client_settings())
         self.installed = installed
         settings = installed.client_settings(guide.ETCD_USER)
@@ -278,8 +278,8 @@ def _nodes_are_not_new(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def site(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> Iterator[Site]:
-    with closing(Site(cli, etcd_cluster, tmp_path, {"cluster": etcd_prefix})) as site:
+def site(cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> Iterator[OperatedSite]:
+    with closing(OperatedSite(cli, etcd_cluster, tmp_path, {"cluster": etcd_prefix})) as site:
         yield site
 
 
@@ -304,7 +304,7 @@ def secured(secure: Callable[..., SecuredSite]) -> SecuredSite:
     return secure()
 
 
-def miss_writes(site: Site) -> None:
+def miss_writes(site: OperatedSite) -> None:
     """Node 2 misses writes of shard 1 that node 1 has stored."""
     site.store.execute(SetGateUse(node_id=2, uses_gate=True))
     site.store.execute(MarkMissedWrites(node_id=2, marks=((1, 0, 1),), reason="no answer"))

@@ -27,7 +27,7 @@ SCREENS = ["shard status", "shard explain 1", "node list", "node show 1"]
 
 
 @dataclass
-class Site:
+class CuttableAgent:
     """A cluster with one shard, and an agent whose link to etcd can be cut."""
 
     store: MetaStore
@@ -50,7 +50,7 @@ def wait_for_answer(store: MetaStore, _timeout: float) -> None:
 
 
 @pytest.fixture
-def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[CuttableAgent]:
     monkeypatch.setattr("etcdmeta.cli.runtime.known_agents.wait_for_agent_data", wait_for_answer)
     monkeypatch.setattr("etcdmeta.cli.runtime.source_warning._GRACE_SECONDS", 0.0)
     monkeypatch.setattr("etcdmeta.cli.runtime.session._REFRESH_SECONDS", 0.05)
@@ -61,7 +61,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
         store.create_database("metrics", replicas=1)
         store.create_shard_group("metrics", "autogen", at=SystemClock().now())
         env = {"ETCDMETA_ENDPOINTS": f"agent://{agent.address}", "ETCDMETA_CLUSTER": "prod"}
-        yield Site(store, link, env | {"ETCDMETA_TIMEOUT": "30m", "PAGER": ""})
+        yield CuttableAgent(store, link, env | {"ETCDMETA_TIMEOUT": "30m", "PAGER": ""})
 
 
 @dataclass
@@ -101,7 +101,7 @@ def words(text: str) -> str:
 
 
 @pytest.mark.parametrize("screen", SCREENS)
-def test_a_screen_says_it_once(cli: Cli, site: Site, screen: str) -> None:
+def test_a_screen_says_it_once(cli: Cli, site: CuttableAgent, screen: str) -> None:
     site.cut_off()
     shown = cli(*screen.split(), env=site.env, terminal=True)
     before_history = words(shown.out).partition("The history is incomplete")[0]  # which has a reason of its own
@@ -116,13 +116,13 @@ def test_a_screen_says_it_once(cli: Cli, site: Site, screen: str) -> None:
     assert as_json.messages.count(CAUSE) == sum("the data shown is" in text for text in as_json.json["warnings"]) == 1
 
 
-def test_an_error_does_not_hide_the_warning(cli: Cli, site: Site) -> None:
+def test_an_error_does_not_hide_the_warning(cli: Cli, site: CuttableAgent) -> None:
     site.cut_off()
     result = cli("node", "show", "2", env=site.env, terminal=True)
     assert (result.code, result.messages.count(CAUSE)) == (3, 1)
 
 
-def test_old_nodes_are_not_ok(cli: Cli, site: Site) -> None:
+def test_old_nodes_are_not_ok(cli: Cli, site: CuttableAgent) -> None:
     site.cut_off()
     assert cli("node", "list", "--exit-code", env=site.env).code == 12
 
@@ -130,7 +130,7 @@ def test_old_nodes_are_not_ok(cli: Cli, site: Site) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("stream", [StringIO, Terminal], ids=["pipe", "terminal"])
 @pytest.mark.parametrize("command", ["shard status --watch", "node list --watch --exit-code"])
-def test_a_watched_screen_follows_the_outage(site: Site, command: str, stream: type[StringIO]) -> None:
+def test_a_watched_screen_follows_the_outage(site: CuttableAgent, command: str, stream: type[StringIO]) -> None:
     with running(command, site.env, stream) as watch:
         watch.wait_for("n1")
         site.cut_off()
@@ -146,7 +146,7 @@ def test_a_watched_screen_follows_the_outage(site: Site, command: str, stream: t
     assert stream is StringIO or "warning" not in watch.err.getvalue(), "it would garble the screen"
 
 
-def test_watched_nodes_as_json(site: Site) -> None:
+def test_watched_nodes_as_json(site: CuttableAgent) -> None:
     with running("node list --watch --exit-code -o jsonl", site.env) as watch:
         watch.wait_for('"current": true')
         site.cut_off()
@@ -157,7 +157,7 @@ def test_watched_nodes_as_json(site: Site) -> None:
     assert (last["action"], last["current"], last["node"]["lag"]) == ("changed", False, None)
 
 
-def test_a_wait_says_that_it_is_cut_off(site: Site) -> None:
+def test_a_wait_says_that_it_is_cut_off(site: CuttableAgent) -> None:
     site.store.fail_owner(1, 1, "lost", force=True)
     with running("shard wait 1 -v", site.env) as wait:
         wait.wait_for_note(", revision ")
@@ -166,7 +166,7 @@ def test_a_wait_says_that_it_is_cut_off(site: Site) -> None:
         assert wait.end() == 124
 
 
-def test_watch_reports_each_outage_and_fails_if_it_ends_in_one(site: Site) -> None:
+def test_watch_reports_each_outage_and_fails_if_it_ends_in_one(site: CuttableAgent) -> None:
     with running("watch", site.env) as watch:
         watch.wait_for_note("watching cluster")
         site.cut_off()

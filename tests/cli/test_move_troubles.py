@@ -13,13 +13,13 @@ from etcdmeta.errors import NodeNotFound, NodeRemoved
 from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.report.plan_review import describe_short_downtimes, describe_stalled_copy
-from tests.cli.sites import TIMEOUT, SecuredSite, Site, _nodes_are_not_new, secure, secured, site
+from tests.cli.sites import TIMEOUT, OperatedSite, SecuredSite, _nodes_are_not_new, secure, secured, site
 from tests.store.worlds import wait_until
 
 __all__ = ["_nodes_are_not_new", "secure", "secured", "site"]
 
 
-def owners(site: Site, shard_id: int = 1) -> set[int]:
+def owners(site: OperatedSite, shard_id: int = 1) -> set[int]:
     return {owner.node_id for owner in site.store.read_consistent().shard(shard_id).owners}
 
 
@@ -34,7 +34,7 @@ def test_shard_without_owners(secured: SecuredSite) -> None:
     secured.check_healthy()
 
 
-def test_forced_removal_names_the_lost_data_and_assigns_empty_owners(site: Site) -> None:
+def test_forced_removal_names_the_lost_data_and_assigns_empty_owners(site: OperatedSite) -> None:
     (node,) = site.create(nodes=2, replicas=1)
     site.stop(node)
     removed = site.run(f"etcdmeta node remove {node} --force --allow-last --reason mistake")
@@ -43,7 +43,7 @@ def test_forced_removal_names_the_lost_data_and_assigns_empty_owners(site: Site)
 
 
 @pytest.mark.parametrize("verb", ["drain", "remove"])
-def test_overlapping_drains_use_the_free_nodes(site: Site, verb: str) -> None:
+def test_overlapping_drains_use_the_free_nodes(site: OperatedSite, verb: str) -> None:
     """Both owners of a shard leave, and so does the first target."""
     site.create(nodes=2)
     for number in (3, 4, 5):
@@ -99,7 +99,7 @@ def test_nobody_can_copy(secured: SecuredSite, give_up: bool, monkeypatch: pytes
     secured.check_healthy()
 
 
-def test_node_that_has_just_gone_down(site: Site) -> None:
+def test_node_that_has_just_gone_down(site: OperatedSite) -> None:
     source, node = site.create(nodes=2)
     site.start(3, services=("downtime",))
     site.stop(node)
@@ -113,7 +113,7 @@ def test_node_that_has_just_gone_down(site: Site) -> None:
 
 
 @pytest.mark.parametrize("through_agent", [False, True])
-def test_no_agent_runs_the_service_plans(site: Site, through_agent: bool) -> None:
+def test_no_agent_runs_the_service_plans(site: OperatedSite, through_agent: bool) -> None:
     site.create(nodes=1, replicas=1)
     site.start(2)
     site.transfer.hanging.add((1, 1))

@@ -35,8 +35,8 @@ from tests.cli.sites import (
     CAUSES,
     ROWS,
     TIMEOUT,
+    OperatedSite,
     SecuredSite,
-    Site,
     _nodes_are_not_new,
     miss_writes,
     secure,
@@ -200,7 +200,7 @@ def test_etcd_is_full(secure) -> None:
     assert site.run("etcdmeta db create logs --replicas 2").code == 0
 
 
-def test_a_dead_node_does_not_catch_up(site: Site) -> None:
+def test_a_dead_node_does_not_catch_up(site: OperatedSite) -> None:
     site.create(nodes=2)
     miss_writes(site)
     assert "1 shard catching up" in site.run("etcdmeta health").out
@@ -209,7 +209,7 @@ def test_a_dead_node_does_not_catch_up(site: Site) -> None:
     assert (summary["reasons"], summary["shardsCatchingUp"]) == (["down: n2"], 0)
 
 
-def test_ok_names_the_databases_that_nobody_checks(site: Site) -> None:
+def test_ok_names_the_databases_that_nobody_checks(site: OperatedSite) -> None:
     site.start(2, kind=partial(StandaloneAgent, routes=page_routes))  # becomes node 1
     site.create(nodes=1)
     warning = "nobody checks whether a database runs on n1:"
@@ -401,7 +401,7 @@ def test_last_complete_copy_is_gone(secured: SecuredSite) -> None:
     assert "may be missing: n2 was forced to active" in secured.run_in_script("shard", "explain", "1").out
 
 
-def test_forced_removal_names_the_emptied_shards(site: Site) -> None:
+def test_forced_removal_names_the_emptied_shards(site: OperatedSite) -> None:
     (node,) = site.create(nodes=2, replicas=1)
     site.stop(node)
     removed = site.follow(site.run(f"etcdmeta node show {node}"), "--allow-last")
@@ -412,7 +412,7 @@ def test_forced_removal_names_the_emptied_shards(site: Site) -> None:
 
 
 @pytest.mark.parametrize(("write", "read"), [("export", "import"), ("backup", "restore")])
-def test_files_keep_catching_up_and_data_losses(site: Site, write: str, read: str) -> None:
+def test_files_keep_catching_up_and_data_losses(site: OperatedSite, write: str, read: str) -> None:
     for host in ("db-1:8088", "db-2:8088"):
         site.store.add_node(host)
     site.create(nodes=0)

@@ -57,7 +57,7 @@ class Watch:
 
 
 @dataclass
-class Site:
+class CuttableStore:
     store: MetaStore
     """Reaches etcd through ``link`` and ``proxy``."""
     remote: MetaStore
@@ -93,7 +93,7 @@ def site(etcd, etcd_prefix):
         agent = stack.enter_context(serve_agent(store))
         remote = stack.enter_context(MetaStore(AgentStrategy(agent.address), **options))
         remote.wait_live()
-        yield Site(store, remote, link, proxy, pool)
+        yield CuttableStore(store, remote, link, proxy, pool)
 
 
 # --- Deadlines

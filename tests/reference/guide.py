@@ -1,6 +1,6 @@
 """An etcd and machines that are set up with the commands of the production guide. Only paths and addresses differ.
 
-- `start_etcd` gives only etcd, with TLS and authentication. Its `Site` has the settings for clients.
+- `start_etcd` gives only etcd, with TLS and authentication. Its `InstalledSite` has the settings for clients.
 - `install_site` also gives the machines of the nodes.
 
 All hosts are 127.0.0.1, because the guide's names do not resolve. Each certificate has that address beside its name.
@@ -51,7 +51,9 @@ def _replace_all(text: str, replacements: Mapping[str, str]) -> str:
 class Machine:
     """One machine of the guide. ``etc`` is its /etc/etcdmeta, and ``page`` the address of the agent's HTTP port."""
 
-    def __init__(self, site: Site, node: ReferenceNode, number: int, http_port: int, database_port: int) -> None:
+    def __init__(
+        self, site: InstalledSite, node: ReferenceNode, number: int, http_port: int, database_port: int
+    ) -> None:
         self.site = site
         self.node = node
         self.name = f"db-{number}.db.example"
@@ -123,7 +125,7 @@ class Machine:
         return self.site.client(self.etc / "agent.pem", self.etc / "agent.key")
 
 
-class Site:
+class InstalledSite:
     """The authority, the etcd and the machines of one cluster. ``etcd.etcdctl`` acts as etcd's root."""
 
     etcd: Cluster
@@ -233,12 +235,12 @@ class Site:
         return "".join(machine.node.log.read_text() for machine in self.machines if machine.node.log.exists())
 
 
-def start_etcd(folder: Path, factory: ClusterFactory, members: int = 1, **options: Any) -> Site:
+def start_etcd(folder: Path, factory: ClusterFactory, members: int = 1, **options: Any) -> InstalledSite:
     """An etcd that is secured as in the guide, in a site without machines. The cluster prod does not exist yet.
 
     ``factory`` is the fixture ``etcd_cluster_factory``. ``options`` are those of `Cluster`, such as ``quota_bytes``.
     """
-    site = Site(folder)
+    site = InstalledSite(folder)
     site.create_authority()
     site.install_etcd(factory, members, **options)
     return site
@@ -247,7 +249,7 @@ def start_etcd(folder: Path, factory: ClusterFactory, members: int = 1, **option
 @contextmanager
 def install_site(
     folder: Path, factory: ClusterFactory, count: int, *, members: int = 1, bare_agents: bool = False, **options: Any
-) -> Iterator[Site]:
+) -> Iterator[InstalledSite]:
     """`start_etcd`, and ``count`` machines with reference nodes, or with bare agents. They are not started yet.
 
     Fails after the block if a log has a password or a traceback.

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from etcdmeta.agent.config import DEFAULT_SERVICES
-from tests.reference.guide import SECONDS, Site, ask, install_site
+from tests.reference.guide import SECONDS, InstalledSite, ask, install_site
 from tests.store.worlds import wait_until
 
 
-def read_gauge(site: Site, name: str) -> list[float]:
+def read_gauge(site: InstalledSite, name: str) -> list[float]:
     """The values of all services at all agents."""
     texts = (ask(machine.as_client(), machine.page, "/metrics").text for machine in site.machines)
     return [float(value) for text in texts for value in re.findall(rf"(?m)^etcdmeta_{name}{{.*}} (.*)", text)]
