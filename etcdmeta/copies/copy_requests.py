@@ -79,6 +79,14 @@ class RequestedCopies:
         with self._lock:
             must_scan_all, self._must_scan_all = self._must_scan_all, False
             changed_groups, self._changed_groups = self._changed_groups, set()
+        try:
+            return self._find(must_scan_all, changed_groups)
+        except Exception:
+            with self._lock:
+                self._must_scan_all = True  # the changes were taken, and not followed
+            raise
+
+    def _find(self, must_scan_all: bool, changed_groups: set[int]) -> list[RequestedCopy]:
         snapshot = self._store.latest()  # after taking the changes, so that it contains all of them
         if must_scan_all:
             shards = [shard for _, shard, _ in snapshot.shards_of(self._node_id, self._status)]

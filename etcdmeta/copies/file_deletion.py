@@ -12,33 +12,28 @@ import time
 from collections.abc import Callable, Collection, Hashable, Mapping
 from typing import NamedTuple
 
-from etcdmeta.copies.file_inventory import (
-    RETRY_SECONDS,
-    FileInventory,
-    Findings,
-    NodeFiles,
-    find_unowned,
-    read_as_member,
-)
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.file_inventory import FileInventory, Findings, find_unowned
 from etcdmeta.copies.hand_over import HandOver
+from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.leftover_list import LeftoverList
 from etcdmeta.copies.leftover_news import LeftoverNews, News
 from etcdmeta.copies.shard_tasks import ShardTasks
-from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed
-from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.errors import EtcdMetaError, StoreClosed
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.leftover_files_rules import Fate, Origin, find_leftovers, find_released
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store import MetaStore
+from etcdmeta.store.listeners import Publication
+from etcdmeta.throttle import Throttle
 
 log = logging.getLogger(__name__)
 
 HAND_OVERS_AT_ONCE = 3
 _LOOKS_PER_HAND_OVER = 5
 """A hand-over that keeps failing is tried again after at most so many regular looks."""
-_COST_OF_FAILED_LOOK = 0.1
 _FOREVER_SECONDS = 100 * 365 * 86_400
 """The record calls a longer grace period endless, because its end might not fit into 64 bits."""
 
@@ -57,88 +52,84 @@ class _Decision(NamedTuple):
     to_share_now: Mapping[int, Hashable] = {}
 
 
-class _Wait(NamedTuple):
-    """The arguments of `LeftoverNews.wait`."""
-
-    cost: float
-    seconds: float
-    longest: float
-
-
-class FileDeletion:
+class FileDeletion(NodeJob):
     """Looks at the files every ``look_every`` seconds, and soon after a change that concerns them.
 
     With a ``grace`` of None, it deletes only what an operator asks for.
     """
 
-    def __init__(
-        self, files: NodeFiles, grace: float | None, look_every: float, monotonic: Callable[[], float]
-    ) -> None:
+    NAME = "looking for files to delete"
+    EXPECTED_ERRORS = Exception  # the transfer may raise anything
+
+    def __init__(self, context: JobContext, inventory: FileInventory, grace: float | None, look_every: float) -> None:
+        super().__init__(context)
         grace = math.inf if grace is None else grace
-        self.inventory = FileInventory(files)
-        self._files = files
+        self._inventory = inventory
         self._look_every = look_every
-        self._unowned = UnownedShards(files.store, files.node_id, grace, monotonic)
-        self._list = LeftoverList(files, _to_nanoseconds(grace), look_every)
-        self._news = news = LeftoverNews(files.node_id, files.times.rest_per_work)
-        self._hand_over = None if files.sharing is None else HandOver(files, files.sharing, news.wake)
-        self._deletions = ShardTasks(self._delete, 1, look_every, news.wake)
-        longest_pause = _LOOKS_PER_HAND_OVER * look_every
-        self._hand_overs = ShardTasks(self._hand_over_and_delete, HAND_OVERS_AT_ONCE, longest_pause, news.wake)
+        self._throttle = Throttle(context.times.rest_per_work)
+        self._unowned = UnownedShards(context.store, context.node_id, grace, context.monotonic)
+        self._list = LeftoverList(context, _to_nanoseconds(grace), look_every)
+        self._news = LeftoverNews(context.node_id)
+        self._hand_over = None if context.sharing is None else HandOver(context, context.sharing, self.wake)
+        self._deletions = ShardTasks(
+            "deleting the files",
+            self._delete,
+            self.wake,
+            first_pause=context.times.first_retry,
+            longest_pause=look_every,
+        )
+        self._hand_overs = ShardTasks(
+            "the hand-over",
+            self._hand_over_and_delete,
+            self.wake,
+            first_pause=context.times.first_retry,
+            longest_pause=_LOOKS_PER_HAND_OVER * look_every,
+            at_once=HAND_OVERS_AT_ONCE,
+        )
+        self._last_news = News()
         self._decision = _Decision()
-        self._failed_looks = 0
-        self._last_problem = ""
 
-    async def run(self) -> None:
-        """Run until cancelled. Raises `StoreClosed`."""
-        try:
-            with self._news.following(self._files.store):
-                while True:
-                    await self._look_and_wait()
-        finally:
-            await asyncio.gather(self._deletions.close(), self._hand_overs.close())
+    def notice(self, publication: Publication) -> Urgency:
+        return self._news.note(publication)
 
-    async def _look_and_wait(self) -> None:
-        news = self._news.take()
-        try:
-            wait = await self._look(news)
-        except StoreClosed:
-            raise
-        except Exception as error:  # noqa: BLE001 - the transfer may raise anything
-            self._postpone(error)
-            self._news.put_back(news)
-            self._failed_looks += 1
-            seconds = backoff_delay(self._failed_looks, 1, first=RETRY_SECONDS, maximum=self._look_every)
-            wait = _Wait(_COST_OF_FAILED_LOOK, seconds, self._find_interval(is_reported=False))
-        else:
-            self._failed_looks, self._last_problem = 0, ""
-        await self._news.wait(*wait)
+    async def step(self) -> Sleep:
+        """Starts what is due, and lists the leftovers."""
+        self._throttle.begin_work()
+        news = self._last_news = self._news.take()
+        seen = self._context.store.latest()
+        record = seen.leftovers(self._context.node_id)
+        if news.is_by_operator:
+            self._list.allow_reports()
+        findings = await self._inventory.take()
+        self._decision = await asyncio.to_thread(self._decide, findings, record, news)
+        next_retry = self._start_tasks()
+        rest = self._throttle.end_work()
+        if self._decision.epoch == seen.position.epoch:
+            await asyncio.to_thread(self._list.store, self._decision.epoch, record, self._find_fates())
+        interval = self._find_interval(is_reported=findings.is_reported)
+        return Sleep(min(next_retry, interval), rest=min(rest, interval))
+
+    def on_failure(self) -> None:
+        self._postpone()
+        self._news.put_back(self._last_news)
+
+    def find_longest_pause(self) -> float:
+        return self._find_interval(is_reported=False)
+
+    async def close(self) -> None:
+        await asyncio.gather(self._deletions.close(), self._hand_overs.close())
 
     def _find_interval(self, *, is_reported: bool) -> float:
         """While the cluster is held, an operator waits for the node's report."""
-        is_awaited = self._files.store.latest().is_held and not is_reported
-        return min(RETRY_SECONDS, self._look_every) if is_awaited else self._look_every
-
-    async def _look(self, news: News) -> _Wait:
-        """Start what is due, and list the leftovers."""
-        seen, started = self._files.store.latest(), time.monotonic()
-        record = seen.leftovers(self._files.node_id)
-        if news.is_by_operator:
-            self._list.allow_reports()
-        findings = await self.inventory.take()
-        self._decision = await asyncio.to_thread(self._decide, findings, record, news)
-        next_retry = self._start_tasks()
-        cost = time.monotonic() - started
-        if self._decision.epoch == seen.position.epoch:
-            await asyncio.to_thread(self._list.store, self._decision.epoch, record, self._find_fates())
-        return _Wait(cost, next_retry, self._find_interval(is_reported=findings.is_reported))
+        is_awaited = self._context.store.latest().is_held and not is_reported
+        return min(self._context.times.check, self._look_every) if is_awaited else self._look_every
 
     def _decide(self, findings: Findings, record: Leftovers | None, news: News) -> _Decision:
         """``record`` must have been read before the look, so that each shard in it was a leftover by then."""
-        node_id = self._files.node_id
+        node_id = self._context.node_id
         self._unowned.forget(news.gained)
         expired = self._unowned.find_expired(findings.unowned)
-        snapshot = self._files.store.latest()
+        snapshot = self._context.store.latest()
         if not (snapshot.position.epoch == self._unowned.epoch == findings.epoch) or snapshot.unreadable:
             return _Decision()
         origins = find_leftovers(snapshot, node_id, [*findings.unowned, *findings.deleted])
@@ -164,18 +155,9 @@ class FileDeletion:
         problems = {} if self._hand_over is None else self._hand_over.problems
         return {i: Fate(self._unowned.delete_at(i), problems.get(i, "")) for i in self._decision.origins}
 
-    def _postpone(self, error: Exception) -> None:
+    def _postpone(self) -> None:
         self._deletions.postpone()
         self._hand_overs.postpone()
-        problem = error.message if isinstance(error, EtcdMetaError) else repr(error)
-        if problem == self._last_problem:
-            return
-        self._last_problem = problem
-        if isinstance(error, EtcdMetaError):
-            level = logging.WARNING if isinstance(error, Refused) else logging.INFO
-            log.log(level, "no files are deleted for now: %s", problem)
-        else:
-            log.error("looking at the files failed and will be tried again", exc_info=error)
 
     # --- One shard
 
@@ -185,29 +167,30 @@ class FileDeletion:
         try:
             handed_over = await self._hand_over.give(shard_id)
         except asyncio.CancelledError:
-            self._news.wake()
+            self.wake()
             raise
         if handed_over is not None:
             await self._delete(shard_id, handed_over)
 
     async def _delete(self, shard_id: int, handed_over: Shard | None = None) -> None:
-        files, decision = self._files, self._decision
+        context, decision = self._context, self._decision
         if shard_id not in decision.due:
             return
-        with files.reserve(shard_id) as is_reserved:
+        with context.reservations.hold(shard_id) as is_reserved:
             if not is_reserved:
                 return
             try:
                 # Check again for each shard, because deleting the previous ones may have taken a long time.
-                snapshot = await asyncio.to_thread(read_as_member, files.store, files.node_id, files.fence)
+                snapshot = await asyncio.to_thread(context.read_as_member)
             except StoreClosed:
                 raise
             except EtcdMetaError as error:
-                self._postpone(error)
+                log.info("no files are deleted for now: %s", error.message)
+                self._postpone()
                 return
-            if _may_delete(snapshot, files.node_id, shard_id, decision, handed_over):
-                log.info("deleting the files of shard %d, which node %d no longer owns", shard_id, files.node_id)
-                await files.drop(shard_id)
+            if _may_delete(snapshot, context.node_id, shard_id, decision, handed_over):
+                log.info("deleting the files of shard %d, which node %d no longer owns", shard_id, context.node_id)
+                await context.drop(shard_id)
 
 
 def _may_delete(snapshot: Snapshot, node_id: int, shard_id: int, decision: _Decision, handed: Shard | None) -> bool:

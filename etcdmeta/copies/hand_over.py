@@ -7,9 +7,10 @@ import logging
 from collections.abc import Callable, Collection, Hashable, Mapping
 
 from etcdmeta.commands.leftovers import ReportHandOver
-from etcdmeta.copies.file_inventory import NodeFiles
+from etcdmeta.copies.cancellation import cancel_once
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.sharing import ShareOutcome, ShareResult, Sharing
-from etcdmeta.errors import EtcdMetaError, StoreClosed
+from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.entities import DataLoss, Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
@@ -20,9 +21,9 @@ log = logging.getLogger(__name__)
 class HandOver:
     """``problems``: by shard id, why the last attempt has failed. ``on_problem`` is called when one is new."""
 
-    def __init__(self, files: NodeFiles, sharing: Sharing, on_problem: Callable[[], None]) -> None:
+    def __init__(self, context: JobContext, sharing: Sharing, on_problem: Callable[[], None]) -> None:
         self.problems: dict[int, str] = {}
-        self._files = files
+        self._context = context
         self._sharing = sharing
         self._on_problem = on_problem
         self._running: dict[int, asyncio.Task[ShareOutcome]] = {}
@@ -48,12 +49,12 @@ class HandOver:
         self.problems = {i: problem for i, problem in self.problems.items() if i in chosen}
         self._answered_losses = {i: loss for i, loss in self._answered_losses.items() if i in shard_ids}
         for shard_id, task in self._running.items():
-            if shard_id not in chosen and not task.cancelling():
-                task.cancel()
+            if shard_id not in chosen:
+                cancel_once(task)
 
     async def give(self, shard_id: int) -> Shard | None:
         """Returns the shard as it was before, if its owners have all rows now. Otherwise None."""
-        found = find_live_shard(self._files.store.latest(), shard_id)
+        found = find_live_shard(self._context.store.latest(), shard_id)
         if found is None:
             return None
         _, shard = found
@@ -80,14 +81,12 @@ class HandOver:
             self._on_problem()
 
     def _tell_history(self, shard_id: int, sent: Mapping[int, int]) -> None:
-        files, pairs = self._files, tuple((node_id, rows) for node_id, rows in sorted(sent.items()) if rows)
+        context, pairs = self._context, tuple((node_id, rows) for node_id, rows in sorted(sent.items()) if rows)
         if not pairs:
             return
-        try:
-            command = ReportHandOver(shard_id=shard_id, node_id=files.node_id, sent=pairs)
-            log.warning("%s", files.store.execute(command, fence=files.fence()).summary)
-        except StoreClosed:
-            raise
-        except EtcdMetaError as error:
+        outcome = context.commits.try_once(ReportHandOver(shard_id=shard_id, node_id=context.node_id, sent=pairs))
+        if isinstance(outcome, EtcdMetaError):
             rows = sum(sent.values())
-            log.warning("handed over %d rows of shard %d, but cannot record that: %s", rows, shard_id, error.message)
+            log.warning("handed over %d rows of shard %d, but cannot record that: %s", rows, shard_id, outcome.message)
+        else:
+            log.warning("%s", outcome.summary)

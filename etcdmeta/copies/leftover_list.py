@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from etcdmeta.commands.leftovers import ReportLeftovers
-from etcdmeta.copies.file_inventory import NodeFiles
-from etcdmeta.errors import EtcdMetaError, StoreClosed
+from etcdmeta.copies.context import JobContext
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.leftover_files_rules import Fate, make_batches
-
-log = logging.getLogger(__name__)
 
 REPORTS_IN_A_ROW = 8
 """After these, there is one report in each interval, so that a long drain does not flood the ledger."""
@@ -30,13 +26,12 @@ class Requests(NamedTuple):
 class LeftoverList:
     """``grace`` is in nanoseconds, ``interval`` in seconds. Not thread-safe."""
 
-    def __init__(self, files: NodeFiles, grace: int | None, interval: float) -> None:
-        self._files = files
+    def __init__(self, context: JobContext, grace: int | None, interval: float) -> None:
+        self._context = context
         self._grace = grace
         self._interval = interval
         self._reports_left = float(REPORTS_IN_A_ROW)
         self._counted_at = time.monotonic()
-        self._last_problem = ""
         self._requested: set[int] = set()
         self._outdated: set[int] = set()
         """Shards whose requests were meant for earlier files. They are not listed until the record has lost those."""
@@ -59,23 +54,14 @@ class LeftoverList:
 
     def store(self, epoch: int, record: Leftovers | None, fates: Mapping[int, Fate]) -> None:
         """Replace ``record`` if the list has changed. Raises only `StoreClosed`: the next look tries again."""
-        files = self._files
+        context = self._context
         batches = make_batches({i: fate for i, fate in fates.items() if i not in self._outdated}, self._requested)
         is_current = not batches if record is None else (record.batches, record.grace) == (batches, self._grace)
         if is_current or not self._may_report():
             return
-        record = record or Leftovers(node_id=files.node_id, epoch=epoch)
+        record = record or Leftovers(node_id=context.node_id, epoch=epoch)
         command = ReportLeftovers.of(record.model_copy(update={"batches": batches, "grace": self._grace}))
-        try:
-            files.store.execute(command, fence=files.fence())
-        except StoreClosed:
-            raise
-        except EtcdMetaError as error:
-            if error.message != self._last_problem:
-                log.info("cannot list the leftover files of node %d: %s", files.node_id, error.message)
-            self._last_problem = error.message
-        else:
-            self._last_problem = ""
+        context.commits.try_once(command)
 
     def _may_report(self) -> bool:
         now = time.monotonic()

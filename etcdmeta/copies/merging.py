@@ -11,24 +11,29 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from etcdmeta.commands.hold import HoldCluster, ReportMerge, RequestMerge
-from etcdmeta.copies.file_inventory import RETRY_SECONDS, FileInventory, NodeFiles
-from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed, WaitTimedOut
+from etcdmeta.copies.cancellation import cancel_all
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.file_inventory import FileInventory, is_restore_news
+from etcdmeta.copies.job import NodeJob, Sleep, Urgency
+from etcdmeta.copies.transfer_calls import merge_shard
+from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.files_after_restore_record import FileReport, MergeState
 from etcdmeta.model.files_after_restore_rules import MergeStatus, MergeStep, is_merging, merge_status, merge_steps
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.marks import format_reason
 from etcdmeta.store import MetaStore
+from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
 
-REPORT_SECONDS = 5.0
-"""A node that has steps to do reports at this interval, also if none has ended."""
 PATIENCE_SECONDS = 30.0
 MAX_STEPS_IN_COMMAND = 50_000
 """With ids of any size, such a command stays below the 4 MiB that an agent accepts."""
-_CHECK_SECONDS = 0.2
+_POLL_SECONDS = 0.2
+"""How often the operator's side reads the reports."""
 
 
 # --- The operator's side
@@ -77,7 +82,7 @@ def merge_copies(
                 f"only {status.done} of {status.total} copies are merged so far",
                 remedy="the nodes continue; `etcdmeta cluster merge` waits for them again",
             )
-        time.sleep(_CHECK_SECONDS)
+        time.sleep(_POLL_SECONDS)
 
 
 def require_mergeable(snapshot: Snapshot) -> int:
@@ -99,46 +104,43 @@ def require_mergeable(snapshot: Snapshot) -> int:
 # --- The node's side
 
 
-class ShardMerger:
-    """Does the steps whose target is this node, ``at_once`` at a time, while the cluster is held.
+class ShardMerger(NodeJob):
+    """Does the steps of the merge whose target is this node, ``at_once`` at a time, while the cluster is held."""
 
-    ``merge`` does one step, and returns why it failed, or "".
-    """
+    NAME = "merging"
+    EXPECTED_ERRORS = Exception  # the transfer may raise anything
 
-    def __init__(
-        self, files: NodeFiles, inventory: FileInventory, merge: Callable[[MergeStep], Awaitable[str]], at_once: int
-    ) -> None:
-        self._files = files
+    def __init__(self, context: JobContext, inventory: FileInventory, at_once: int) -> None:
+        super().__init__(context)
         self._inventory = inventory
-        self._merge = merge
         self._at_once = at_once
+        self._idle_at: object = None
+        """The state of the cluster in which the node had nothing to do."""
+        context.reservations.on_release(self.wake)
 
-    async def run(self) -> None:
-        """Run until cancelled. Raises `StoreClosed`."""
-        files, idle_at = self._files, None
-        while True:
-            snapshot = files.store.latest()
-            report, pause = snapshot.file_report(files.node_id), _CHECK_SECONDS
-            if report is None or not report.merge or not snapshot.is_held:
-                await files.wait_for_news(snapshot, None)
-                continue
-            # Finding the steps reads all shards, so it is not repeated for each heartbeat of the cluster.
-            state = (snapshot.generation, set(snapshot.tables.liveness))
-            try:
-                if report.merge == MergeState.REQUESTED:
-                    if (await self._inventory.take()).is_reported:
-                        await self._report(report.epoch, {})
-                elif state != idle_at:
-                    if steps := await asyncio.to_thread(self._find_steps, snapshot, report):
-                        await self._do_steps(report.epoch, steps)
-                    else:
-                        idle_at = state
-            except StoreClosed:
-                raise
-            except Exception as error:
-                log.warning("merging will be tried again: %s", error, exc_info=not isinstance(error, EtcdMetaError))
-                pause = RETRY_SECONDS
-            await files.wait_for_news(snapshot, pause)
+    def notice(self, publication: Publication) -> Urgency:
+        changes, node_id = publication.changes, self._context.node_id
+        if not changes:
+            return Urgency.USUAL  # anything may have changed
+        return Urgency.AT_ONCE if any(is_restore_news(change, node_id) for change in changes) else Urgency.NONE
+
+    async def step(self) -> Sleep:
+        snapshot = self._context.store.latest()
+        report = snapshot.file_report(self._context.node_id)
+        if report is None or not report.merge or not snapshot.is_held:
+            return Sleep()
+        # Finding the steps reads all shards, so it is not repeated for each heartbeat of the cluster.
+        state = (snapshot.generation, set(snapshot.tables.liveness))
+        if report.merge == MergeState.REQUESTED:
+            if (await self._inventory.take()).is_reported:
+                await self._report(report.epoch, {})
+        elif state != self._idle_at:
+            if steps := await asyncio.to_thread(self._find_steps, snapshot, report):
+                await self._do_steps(report.epoch, steps)
+            else:
+                self._idle_at = state
+        check = self._context.times.check
+        return Sleep(check, rest=check)
 
     def _find_steps(self, snapshot: Snapshot, report: FileReport) -> deque[MergeStep]:
         ended = report.merged | report.failed
@@ -146,55 +148,58 @@ class ShardMerger:
         return deque(step for step in steps if is_merging(snapshot, step.source))
 
     async def _do_steps(self, epoch: int, steps: deque[MergeStep]) -> None:
+        """Reports at regular intervals, also if no step has ended, so that the operator hears from the node."""
         results: dict[MergeStep, str] = {}
         workers = [asyncio.ensure_future(self._work(epoch, steps, results)) for _ in range(self._at_once)]
         try:
             while True:
-                done, running = await asyncio.wait(workers, timeout=REPORT_SECONDS)
+                done, running = await asyncio.wait(workers, timeout=self._context.times.progress)
                 await self._report(epoch, {step: results.pop(step) for step in list(results)})
                 for worker in done:
                     worker.result()
                 if not running:
                     return
         finally:
-            for worker in workers:
-                worker.cancel()
-            await asyncio.gather(*workers, return_exceptions=True)
+            await cancel_all(workers)
 
     async def _work(self, epoch: int, steps: deque[MergeStep], results: dict[MergeStep, str]) -> None:
         while steps:
             step = steps.popleft()
             while self._is_wanted(epoch, step):
-                with self._files.reserve(step.shard_id) as is_reserved:
+                with self._context.reservations.hold(step.shard_id) as is_reserved:
                     if is_reserved:
                         await self._do_step(epoch, step, results)
                         break
-                await asyncio.sleep(_CHECK_SECONDS / 10)
+                await self.wait_for_news(self._context.times.check)
 
     async def _do_step(self, epoch: int, step: MergeStep, results: dict[MergeStep, str]) -> None:
         task = asyncio.ensure_future(self._merge(step))
         try:
             while not task.done() and self._is_wanted(epoch, step):
-                await asyncio.wait([task], timeout=_CHECK_SECONDS)
+                await asyncio.wait([task], timeout=self._context.times.check)
             if task.done():
                 results[step] = "the transfer was cancelled" if task.cancelled() else task.result()
         finally:
             task.cancel()
             await asyncio.wait([task])
 
+    async def _merge(self, step: MergeStep) -> str:
+        """Returns why that failed, or ""."""
+        try:
+            await merge_shard(self._context, step)
+        except Exception as error:  # noqa: BLE001 - the transfer may raise anything
+            log.warning("merging shard %d from node %d failed: %s", step.shard_id, step.source, format_reason(error))
+            return format_reason(error)
+        return ""
+
     def _is_wanted(self, epoch: int, step: MergeStep) -> bool:
-        snapshot = self._files.store.latest()
+        snapshot = self._context.store.latest()
         return snapshot.is_held and snapshot.position.epoch == epoch and snapshot.is_live(step.source) is not False
 
     async def _report(self, epoch: int, results: Mapping[MergeStep, str]) -> None:
-        files = self._files
-
-        def commit() -> None:
-            for command in merge_reports(files.node_id, epoch, results):
-                # A report of 100,000 shards can take longer than the default timeout of a store.
-                files.store.execute(command, fence=files.fence(), timeout=PATIENCE_SECONDS)
-
-        await asyncio.to_thread(commit)
+        for command in merge_reports(self._context.node_id, epoch, results):
+            # A report of 100,000 shards can take longer than the default timeout of a store.
+            await asyncio.to_thread(self._context.commits.execute, command, timeout=PATIENCE_SECONDS)
 
 
 def merge_reports(node_id: int, epoch: int, results: Mapping[MergeStep, str]) -> Iterator[ReportMerge]:

@@ -5,46 +5,58 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from etcdmeta.copies.cancellation import cancel_all
+from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.errors import StoreClosed
-from etcdmeta.model.backoff import backoff_delay
 
 log = logging.getLogger(__name__)
 
-_FIRST_PAUSE_SECONDS = 1.0
 _SECONDS_PER_SHARD = 0.1
 """If many shards fail, the pauses get so long that they cause at most about ten attempts in a second."""
 
 
-class _Attempt(NamedTuple):
-    number: int
-    circumstances: Hashable
-    retry_at: float
+class _Running(NamedTuple):
+    task: asyncio.Task[None]
+    began_at: float
 
 
 class ShardTasks:
     """Use it in one event loop.
 
     ``work`` has no result: if a shard is still wanted after it, the work has failed. ``on_idle`` is called when the
-    last task has ended. ``max_pause`` is in seconds.
+    last task has ended. ``name`` says in the log what the work is.
+
+    ``stall``: the waiting shards wait so many seconds for each running task. Then `want` starts one more, although
+    ``at_once`` are running, because they may hang for ever.
     """
 
     def __init__(
-        self, work: Callable[[int], Awaitable[None]], at_once: int, max_pause: float, on_idle: Callable[[], None]
+        self,
+        name: str,
+        work: Callable[[int], Awaitable[None]],
+        on_idle: Callable[[], None],
+        *,
+        first_pause: float,
+        longest_pause: float,
+        at_once: int = 1,
+        stall: float = math.inf,
     ) -> None:
+        self._name = name
         self._work = work
-        self._at_once = at_once
-        self._max_pause = max_pause
         self._on_idle = on_idle
+        self._longest_pause = longest_pause
+        self._at_once = at_once
+        self._stall = stall
         self._wanted: Mapping[int, Hashable] = {}
         self._waiting: deque[int] = deque()
-        self._running: dict[int, asyncio.Task[None]] = {}
-        self._attempts: dict[int, _Attempt] = {}
+        self._running: dict[int, _Running] = {}
+        self._retries: Retries[int] = Retries(first_pause, longest_pause)
 
     def __contains__(self, shard_id: int) -> bool:
         """Whether the work for the shard is running."""
@@ -55,19 +67,21 @@ class ShardTasks:
 
         The values describe the circumstances of each shard. If they have changed, it is tried again at once.
         """
-        now = asyncio.get_running_loop().time()
+
+        def still_counts(shard_id: int, retry: Retry) -> bool:
+            if shard_id in shards:
+                return retry.circumstances == shards[shard_id]
+            return shard_id in self._running
+
+        now = time.monotonic()
         self._wanted = shards
-        self._attempts = {
-            shard_id: attempt
-            for shard_id, attempt in self._attempts.items()
-            if shard_id in shards and attempt.circumstances == shards[shard_id]
-        }
+        self._retries.keep_only(still_counts)
         # New shards come first, so that those which always fail cannot hold them up.
-        ready = [shard_id for shard_id in shards if shard_id not in self._attempts]
-        ready += sorted((i for i, a in self._attempts.items() if a.retry_at <= now), key=self._retry_time)
+        ready = [shard_id for shard_id in shards if self._retries.get(shard_id) is None]
+        ready += self._retries.find_due(now)
         self._waiting = deque(shard_id for shard_id in ready if shard_id not in self._running)
         self._start_tasks()
-        return min((a.retry_at - now for a in self._attempts.values() if a.retry_at > now), default=math.inf)
+        return self._retries.seconds_to_next(now)
 
     def postpone(self) -> None:
         """Start no more tasks until the next call of `want`."""
@@ -76,19 +90,20 @@ class ShardTasks:
     async def close(self) -> None:
         """Cancel the tasks, and wait for them."""
         self.postpone()
-        tasks = list(self._running.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-    def _retry_time(self, shard_id: int) -> float:
-        return self._attempts[shard_id].retry_at
+        await cancel_all([running.task for running in self._running.values()])
 
     def _start_tasks(self) -> None:
-        while self._waiting and len(self._running) < self._at_once:
+        while self._waiting and self._has_room():
             shard_id = self._waiting.popleft()
-            task = self._running[shard_id] = asyncio.ensure_future(self._work(shard_id))
+            task = asyncio.ensure_future(self._work(shard_id))
+            self._running[shard_id] = _Running(task, time.monotonic())
             task.add_done_callback(partial(self._on_ended, shard_id, self._wanted[shard_id]))
+
+    def _has_room(self) -> bool:
+        if len(self._running) < self._at_once:
+            return True
+        last_start = max(running.began_at for running in self._running.values())
+        return time.monotonic() - last_start >= self._stall * len(self._running)
 
     def _on_ended(self, shard_id: int, circumstances: Hashable, task: asyncio.Task[None]) -> None:
         del self._running[shard_id]
@@ -96,12 +111,9 @@ class ShardTasks:
         if isinstance(error, StoreClosed):
             self.postpone()
         elif error is not None:
-            log.error("deleting the files of shard %d failed and will be tried again", shard_id, exc_info=error)
-        number = self._attempts[shard_id].number + 1 if shard_id in self._attempts else 1
-        longest = max(self._max_pause, _SECONDS_PER_SHARD * len(self._attempts))
-        first = min(_FIRST_PAUSE_SECONDS, self._max_pause)
-        pause = backoff_delay(number, random.uniform(0.5, 1.0), first=first, maximum=longest)
-        self._attempts[shard_id] = _Attempt(number, circumstances, task.get_loop().time() + pause)
+            log.error("%s of shard %d failed and will be tried again", self._name, shard_id, exc_info=error)
+        self._retries.longest = max(self._longest_pause, _SECONDS_PER_SHARD * len(self._retries))
+        self._retries.note_failure(shard_id, time.monotonic(), circumstances)
         self._start_tasks()
         if not self._running:
             self._on_idle()

@@ -11,11 +11,17 @@ MAX_RETRY_DELAY_SECONDS = 10.0
 class CopyTimes:
     """All times are in seconds. A field that ends with ``per_work`` is a multiple of the time that a job has worked."""
 
-    check: float = 1.0
-    """How often a job looks at what changes without news from the metadata, such as the clock, which may jump."""
+    check: float = 0.5
+    """How often a job looks at what changes without news from the metadata: the gate, and the clock, which may jump."""
+
+    first_retry: float = 0.5
+    """The pause after a first failure. It about doubles with each further one."""
+
+    longest_retry: float = 60.0
+    """The longest pause before a shard is copied or salvaged again, which can cost much and fail in the same way."""
 
     longest_commit_pause: float = MAX_RETRY_DELAY_SECONDS
-    """The longest pause before a commit is repeated, so that a job continues soon after etcd has returned."""
+    """The longest pause before a commit or a step is repeated, so that a job continues soon after etcd has returned."""
 
     progress: float = 5.0
     """The least time between two reports of the same work's progress, because each report reaches every cache."""
@@ -36,7 +42,7 @@ class CopyTimes:
     """The longest of these pauses, so that the other node does not give up the connection."""
 
     rest_per_work: float = 10.0
-    """The rest after a look at all files. However many shards move, looking takes about a tenth of the time."""
+    """The rest after a look at all files or all damaged shards, so that looking takes a tenth of the time."""
 
 
 DEFAULT_TIMES = CopyTimes()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterable
-from contextlib import suppress
 
+from etcdmeta.copies.job import Urgency
 from etcdmeta.copies.verification_schedule import VerificationSchedule
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import PolicyChildRow
@@ -29,34 +29,30 @@ _RELEVANT_KINDS = _KINDS_WITH_OBSTACLES | {
 class VerificationNews:
     """Applies each snapshot in turn, so that a short damage is not missed. Only changed groups are read.
 
-    ``snapshot`` is the one that ``schedule`` reflects. Create it in the loop, and give `on_publication` to the store.
+    ``snapshot`` is the one that ``schedule`` reflects. Both exist after `load`.
     """
 
     snapshot: Snapshot
     schedule: VerificationSchedule
 
-    def __init__(self, node_id: int, period: int | None, clock: Clock) -> None:
+    def __init__(self, node_id: int, period: int | None, clock: Clock, first_retry: float) -> None:
         self._node_id = node_id
+        self._first_retry = first_retry
         self._period = period
         self._clock = clock
-        self._loop = asyncio.get_running_loop()
-        self._arrived = asyncio.Event()
         self._publications: deque[Publication] = deque()
 
-    def on_publication(self, publication: Publication) -> None:
-        """Called by the store's thread for each new snapshot (`StoreInternals.tap`)."""
+    def note(self, publication: Publication) -> Urgency:
+        """Keeps the publication for `apply`, if it can concern the schedule. Any thread may call this."""
         if _may_skip_changes(publication) or _find_kinds(publication) & _RELEVANT_KINDS:
             self._publications.append(publication)
-            with suppress(RuntimeError):  # the loop has just been closed
-                self._loop.call_soon_threadsafe(self._arrived.set)
-
-    def wake(self) -> None:
-        """Ends the current or the next `wait`."""
-        self._arrived.set()
+            return Urgency.USUAL
+        return Urgency.NONE
 
     async def load(self, snapshot: Snapshot) -> None:
         """Begins with a new schedule, as after a start of the node."""
-        schedule, now = VerificationSchedule(self._node_id, self._period), self._clock.now()
+        schedule = VerificationSchedule(self._node_id, self._period, self._first_retry)
+        now = self._clock.now()
         record = find_current_record(snapshot, self._node_id)
         for number, row in enumerate(snapshot.tables.groups.values(), start=1):
             schedule.load_group(row, record, now)
@@ -64,14 +60,6 @@ class VerificationNews:
                 await asyncio.sleep(0)
         schedule.note_starts({self._node_id}, now)
         self.snapshot, self.schedule = snapshot, schedule
-
-    async def wait(self, seconds: float) -> None:
-        """Waits for news, at most for ``seconds``, and applies all that have arrived."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._arrived.wait()
-        self._arrived.clear()
-        await self.apply()
 
     async def apply(self) -> None:
         while self._publications:

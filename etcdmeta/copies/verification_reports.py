@@ -3,36 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
-import random
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.verification import ReportFinding, ReportVerified
-from etcdmeta.copies.file_inventory import NodeFiles
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.verification_news import VerificationNews
 from etcdmeta.copies.verification_schedule import Cause
-from etcdmeta.errors import EtcdMetaError, InvalidInput, NotFound, ReadOnly, Refused, StoreClosed
-from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.errors import EtcdMetaError, InvalidInput
 from etcdmeta.model.durations import HOUR, MINUTE
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.verification_record import MAX_RECORDED_FINDINGS, Finding
 from etcdmeta.model.verification_results import find_current_record, summarise_times
-from etcdmeta.store.operations import Clock
 
 log = logging.getLogger(__name__)
 
 _REPORTS_PER_PERIOD = 24
-_MAX_RETRY_DELAY_SECONDS = 10.0
 
 
 class VerificationReports:
     """Commits differences at once, lasting problems once, and the times of all shards seldom."""
 
-    def __init__(self, files: NodeFiles, news: VerificationNews, period: int | None, clock: Clock) -> None:
-        self._files = files
+    def __init__(self, context: JobContext, news: VerificationNews, period: int | None) -> None:
+        self._context = context
         self._news = news
-        self._clock = clock
+        self._clock = context.clock
         self._interval = max(MINUTE, min(HOUR, (period or 0) // _REPORTS_PER_PERIOD))
         self._unreported_since: int | None = None
         """When the first shard was verified whose time is not reported yet."""
@@ -61,7 +56,7 @@ class VerificationReports:
 
     def _make_command(self, finding: Finding, epoch: int) -> ReportFinding:
         return ReportFinding(
-            node_id=self._files.node_id,
+            node_id=self._context.node_id,
             epoch=epoch,
             shard_id=finding.shard_id,
             at=finding.time,
@@ -72,7 +67,7 @@ class VerificationReports:
         )
 
     def _find_recorded_problems(self) -> list[Finding]:
-        record = find_current_record(self._files.store.latest(), self._files.node_id)
+        record = find_current_record(self._context.store.latest(), self._context.node_id)
         return [] if record is None else [finding for finding in record.findings if finding.problem]
 
     def _find_solved(self) -> set[int]:
@@ -104,7 +99,7 @@ class VerificationReports:
             return False
         if next_cause is not None:
             return now - self._unreported_since >= self._interval
-        record = find_current_record(self._files.store.latest(), self._files.node_id)
+        record = find_current_record(self._context.store.latest(), self._context.node_id)
         return record is None or now - record.reported_at >= self._interval
 
     async def report_times(self) -> None:
@@ -117,7 +112,7 @@ class VerificationReports:
         times = sorted((shard_id, own.verified_at) for shard_id, own in self._news.schedule.shards.items())
         spans = await asyncio.to_thread(summarise_times, times)
         command = ReportVerified(
-            node_id=self._files.node_id,
+            node_id=self._context.node_id,
             epoch=snapshot.position.epoch,
             revision=snapshot.revision,
             at=now,
@@ -138,26 +133,12 @@ class VerificationReports:
 
     async def try_to_commit(self, command: Command) -> bool:
         """For reports that a later one makes up for."""
-        return await self._execute(command) is None
+        outcome = await asyncio.to_thread(self._context.commits.try_once, command)
+        return not isinstance(outcome, EtcdMetaError)
 
     async def commit(self, command: Command) -> None:
-        """Repeats the command until it is committed or refused. An older agent refuses all of them."""
-        for failures in itertools.count(1):
-            error = await self._execute(command)
-            if error is None:
-                return
-            if isinstance(error, Refused | NotFound | InvalidInput) and not isinstance(error, ReadOnly):
-                return
-            await asyncio.sleep(backoff_delay(failures, random.random(), first=0.2, maximum=_MAX_RETRY_DELAY_SECONDS))
-            await self._news.apply()
-
-    async def _execute(self, command: Command) -> EtcdMetaError | None:
-        files = self._files
+        """For reports that must not get lost. The news are applied meanwhile, so that they do not pile up."""
         try:
-            await asyncio.to_thread(lambda: files.store.execute(command, fence=files.fence()))
-        except StoreClosed:
-            raise
-        except EtcdMetaError as error:
+            await self._context.commits.commit(command, after_pause=self._news.apply)
+        except InvalidInput as error:  # an older agent knows none of them, and verification works without them
             log.info("%s has failed: %s", command.NAME, error.message)
-            return error
-        return None

@@ -8,8 +8,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from enum import IntEnum
 
+from etcdmeta.copies.retries import Retries
 from etcdmeta.copies.shard_copies import Copy, ShardCopies, read_shards
-from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import HOUR, MINUTE, SECOND
 from etcdmeta.model.tables import PolicyChildRow
 from etcdmeta.model.verification_record import Verification
@@ -36,7 +36,7 @@ class OwnShard:
     - ``verified_at``: when the node began to share the copy that it serves now, the last time that this succeeded.
     - ``trigger``: an event that still needs a verification.
     - ``changes``: counts the events that make a running verification worthless.
-    - ``failures``: how many attempts in a row have failed. None is made before ``not_before``.
+    - ``not_before``: no attempt is made before this time.
     - ``place``: its cause and time in the queues. None if it is in none.
     """
 
@@ -46,14 +46,13 @@ class OwnShard:
     verified_at: int | None = None
     trigger: Cause | None = None
     changes: int = 0
-    failures: int = 0
     place: tuple[Cause, int] | None = None
 
 
 class VerificationSchedule:
     """The shards of one node in one epoch. With ``period`` None, none is ever due, but their times are still kept."""
 
-    def __init__(self, node_id: int, period: int | None) -> None:
+    def __init__(self, node_id: int, period: int | None, first_retry: float) -> None:
         self.shards: dict[int, OwnShard] = {}
         self._node_id = node_id
         self._is_on = period is not None
@@ -64,6 +63,7 @@ class VerificationSchedule:
         self._queues: dict[Cause, list[tuple[int, int]]] = {cause: [] for cause in Cause}
         """Heaps of time and shard id. An entry counts only while it is the ``place`` of its shard."""
         self._put_aside: set[int] = set()
+        self._retries: Retries[int] = Retries(first_retry, longest=min(HOUR, self._period // 8) / SECOND)
 
     # --- Following the metadata
 
@@ -96,6 +96,9 @@ class VerificationSchedule:
                 self._add(own, now)
             elif shard != own.shard:
                 self._change(own, shard, copy, now)
+        for shard_id in former:
+            if shard_id not in self.shards:
+                self._retries.forget(shard_id)
 
     def _add(self, own: OwnShard, now: int) -> None:
         own.not_before = now + self._settling_time
@@ -137,8 +140,9 @@ class VerificationSchedule:
 
     def note_returns(self, node_ids: Collection[int]) -> None:
         """These nodes are back, so what has failed because of them need not wait any longer."""
-        for own in self.shards.values():
-            if own.failures and any(copy.node_id in node_ids for copy in own.shard.copies):
+        for shard_id in self._retries:
+            own = self.shards[shard_id]
+            if any(copy.node_id in node_ids for copy in own.shard.copies):
                 own.not_before = 0
                 self._enqueue(own)
 
@@ -174,18 +178,21 @@ class VerificationSchedule:
     def note_success(self, own: OwnShard, began_at: int) -> None:
         if own.copy.serves and own.shard.find_running_copy() is None:
             own.verified_at = began_at
-        own.trigger, own.failures, own.not_before = None, 0, 0
+        own.trigger, own.not_before = None, 0
+        self._retries.forget(own.shard.id)
         self._enqueue(own)
 
-    def note_failure(self, own: OwnShard, now: int) -> None:
-        own.failures += 1
-        longest = min(HOUR, self._period // 8) / SECOND
-        own.not_before = now + int(backoff_delay(own.failures, 1.0, first=1.0, maximum=longest) * SECOND)
+    def note_failure(self, own: OwnShard, now: int) -> int:
+        """Returns how many attempts in a row have failed."""
+        retry = self._retries.note_failure(own.shard.id, now / SECOND)
+        own.not_before = int(retry.due_at * SECOND)
         self._enqueue(own)
+        return retry.failures
 
     def note_withheld_rows(self, own: OwnShard, now: int) -> None:
         """All else was shared, and another attempt would only find the same rows."""
-        own.trigger, own.failures, own.not_before = None, 0, now + self._interval
+        own.trigger, own.not_before = None, now + self._interval
+        self._retries.forget(own.shard.id)
         self._enqueue(own)
 
     # --- The queues
@@ -193,7 +200,8 @@ class VerificationSchedule:
     def _trigger(self, own: OwnShard, cause: Cause) -> None:
         own.trigger = cause if own.trigger is None else min(own.trigger, cause)
         own.changes += 1
-        own.failures, own.not_before = 0, 0
+        own.not_before = 0
+        self._retries.forget(own.shard.id)
         self._enqueue(own)
 
     def _enqueue(self, own: OwnShard) -> None:

@@ -15,17 +15,17 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from etcdmeta.commands.verification import AnswerVerification, pack_finding
-from etcdmeta.copies.file_inventory import NodeFiles
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.job import NodeJob, Sleep, Urgency
+from etcdmeta.copies.retries import choose_pause
 from etcdmeta.copies.shard_copies import find_obstacle
 from etcdmeta.copies.sharing import OnProgress, ShareOutcome, ShareResult, Sharing
 from etcdmeta.copies.verification_news import VerificationNews
 from etcdmeta.copies.verification_reports import VerificationReports
 from etcdmeta.copies.verification_schedule import Cause, OwnShard
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
-from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Shard
-from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.verification_record import (
     MAX_ANSWERED_DIFFERENCES,
     MAX_ANSWERED_PROBLEMS,
@@ -34,19 +34,19 @@ from etcdmeta.model.verification_record import (
     VerificationAnswer,
 )
 from etcdmeta.replication.marks import format_reason
-from etcdmeta.store.operations import Clock
+from etcdmeta.store.listeners import Publication
+from etcdmeta.throttle import Throttle
 
 log = logging.getLogger(__name__)
 
 DEFAULT_VERIFY_EVERY_SECONDS = 7 * 24 * 3600.0
 _MAX_PERIOD_SECONDS = 100 * 365 * 24 * 3600.0
-_PAUSE_PER_WORK = 4.0
-_LATE_PAUSE_PER_WORK = 1.0
-_MAX_PAUSE_SECONDS = 60.0
-_MAX_FAILURE_PAUSE_SECONDS = 10.0
+_REST_PER_WORK = 4.0
+_LATE_REST_PER_WORK = 1.0
+_MAX_REST_SECONDS = 60.0
 _REQUEST_ATTEMPTS = 3
-_LASTING_FAILURES = 5
-"""After so many failures of a shard in a row, its problem is reported. With the default period they take 15 s."""
+_LASTING_FAILURES = 7
+"""After so many failures of a shard in a row, it is reported. With the default period they take 16 to 32 s."""
 
 
 def check_period(seconds: float | None) -> None:
@@ -60,22 +60,22 @@ def check_period(seconds: float | None) -> None:
         )
 
 
-class Verifying:
-    """The part of `Copying` that shares the node's shards with their other owners, one at a time."""
+class Verifying(NodeJob):
+    """Shares the node's shards with their other owners. A step verifies one shard, or answers one request."""
 
-    _news: VerificationNews
-    _reports: VerificationReports
+    NAME = "verification"
 
-    def __init__(
-        self, files: NodeFiles, sharing: Sharing, period: float | None, clock: Clock, monotonic: Callable[[], float]
-    ) -> None:
-        self._files = files
-        self._times = files.times
+    def __init__(self, context: JobContext, sharing: Sharing, period: float | None) -> None:
+        super().__init__(context)
+        period_ns = None if period is None else int(min(period, _MAX_PERIOD_SECONDS) * SECOND)
         self._sharing = sharing
-        self._period = None if period is None else min(period, _MAX_PERIOD_SECONDS)
-        self._clock = clock
-        self._monotonic = monotonic
-        self._longest_pause = min(_MAX_PAUSE_SECONDS, (period or 0.0) / 10)
+        self._times = context.times
+        self._clock = context.clock
+        self._monotonic = context.monotonic
+        self._news = VerificationNews(context.node_id, period_ns, context.clock, context.times.first_retry)
+        self._reports = VerificationReports(context, self._news, period_ns)
+        self._is_loaded = False
+        self._longest_rest = min(_MAX_REST_SECONDS, (period or 0.0) / 10)
         self._paused_until = -math.inf
         self._failures = 0
         """Of all shards, in a row."""
@@ -83,53 +83,35 @@ class Verifying:
         """The epoch and the number of the last request. Its answer may have been refused."""
         self._listing: _FileListing | None = None
 
-    async def run(self) -> None:
-        """Runs until it is cancelled. Raises `StoreClosed`."""
-        files = self._files
-        period = None if self._period is None else int(self._period * SECOND)
-        self._news = news = VerificationNews(files.node_id, period, self._clock)
-        self._reports = VerificationReports(files, news, period, self._clock)
-        unsubscribe = files.store.internal.tap(news.on_publication)
-        try:
-            await news.load(await self._wait_for_current_snapshot())
-            while True:
-                await news.apply()
-                await self._do_next()
-        finally:
-            unsubscribe()
+    def notice(self, publication: Publication) -> Urgency:
+        return self._news.note(publication)
 
-    async def _wait_for_current_snapshot(self) -> Snapshot:
-        """A snapshot from the cache file could lack the newest shards."""
-        while True:
-            try:
-                return await asyncio.to_thread(self._files.store.read_consistent)
-            except StoreClosed:
-                raise
-            except EtcdMetaError as error:
-                log.debug("verification waits for the metadata: %s", error.message)
-                await asyncio.sleep(self._times.check)
+    def on_failure(self) -> None:
+        self._is_loaded = False
 
-    async def _do_next(self) -> None:
+    async def step(self) -> Sleep:
+        if not self._is_loaded:
+            # A snapshot from the cache file could lack the newest shards.
+            await self._news.load(await asyncio.to_thread(self._context.store.read_consistent))
+            self._is_loaded = True
+        await self._news.apply()
+        own, cause = self._news.schedule.find_due(self._clock.now()) or (None, None)
         if (record := self._find_request()) is not None:
             await self._answer(record)
-            return
-        due = self._news.schedule.find_due(self._clock.now())
-        own, cause = due or (None, None)
-        if self._reports.is_due(cause):
+        elif self._reports.is_due(cause):
             await self._reports.report_times()
         elif own is None or cause is None:
-            await self._news.wait(self._find_idle_seconds())
+            return Sleep(self._find_idle_seconds())
         elif self._is_obstructed(own, cause):
             self._news.schedule.put_aside(own)
-            await asyncio.sleep(0)
         elif (pause := self._paused_until - self._monotonic()) > 0 and cause is not Cause.FORCED_CHANGE:
-            await self._news.wait(min(pause, self._times.check))
+            return Sleep(min(pause, self._times.check))
         else:
             await self._verify(own, cause)
+        return Sleep(0)
 
     def _find_idle_seconds(self) -> float:
-        next_time = self._news.schedule.find_next_time()
-        check = self._times.check
+        next_time, check = self._news.schedule.find_next_time(), self._times.check
         return check if next_time is None else min(check, (next_time - self._clock.now()) / SECOND)
 
     def _is_obstructed(self, own: OwnShard, cause: Cause) -> bool:
@@ -144,7 +126,8 @@ class Verifying:
 
     async def _verify(self, own: OwnShard, cause: Cause) -> None:
         schedule, changes = self._news.schedule, own.changes
-        throttle = _Throttle(self._choose_pause_per_work(own, cause), self._longest_pause, self._monotonic)
+        throttle = Throttle(self._choose_rest_per_work(own, cause), longest=self._longest_rest, clock=self._monotonic)
+        rests = _Rests(throttle)
 
         def must_yield() -> bool:
             if self._find_request() is not None or not self._is_unchanged(own, changes):
@@ -152,28 +135,28 @@ class Verifying:
             _, next_cause = schedule.find_due(self._clock.now()) or (own, cause)
             return next_cause is Cause.FORCED_CHANGE and cause is not Cause.FORCED_CHANGE
 
-        shared = await self._share(own.shard.id, throttle.on_progress, must_yield, on_yield=throttle.end)
+        shared = await self._share(own.shard.id, rests.on_progress, must_yield, on_yield=rests.end)
         if shared is None:
             return
         self._failures = self._failures + 1 if shared.problem else 0
-        pause = throttle.find_pause()
+        pause = throttle.end_work()
         if self._failures:
-            pause = max(pause, backoff_delay(self._failures, 1.0, first=0.01, maximum=_MAX_FAILURE_PAUSE_SECONDS))
-        self._paused_until = self._monotonic() + min(pause, self._longest_pause)
+            pause = max(pause, choose_pause(self._failures, first=0.01, longest=self._times.longest_commit_pause))
+        self._paused_until = self._monotonic() + min(pause, self._longest_rest)
         if shared.is_noted and not shared.problem and cause in (Cause.FORCED_CHANGE, Cause.START):
             self._reports.report_after_batch()
 
-    def _choose_pause_per_work(self, own: OwnShard, cause: Cause) -> float:
+    def _choose_rest_per_work(self, own: OwnShard, cause: Cause) -> float:
         if cause is Cause.FORCED_CHANGE:
             return 0.0  # reads lack points until this is done
-        return _LATE_PAUSE_PER_WORK if self._news.schedule.is_late(own, self._clock.now()) else _PAUSE_PER_WORK
+        return _LATE_REST_PER_WORK if self._news.schedule.is_late(own, self._clock.now()) else _REST_PER_WORK
 
     # --- On request
 
     def _find_request(self) -> Verification | None:
         """The node's record, if it has a request that is not answered yet."""
         snapshot = self._news.snapshot
-        record = snapshot.verification(self._files.node_id)
+        record = snapshot.verification(self._context.node_id)
         if record is None or not record.request or self._answered == (snapshot.position.epoch, record.request):
             return None
         answer = record.answer
@@ -225,7 +208,7 @@ class Verifying:
 
     async def _has_changed(self, shard_id: int, before: Shard | None) -> bool:
         try:
-            await asyncio.to_thread(self._files.store.read_consistent)
+            await asyncio.to_thread(self._context.store.read_consistent)
         except StoreClosed:
             raise
         except EtcdMetaError as error:
@@ -279,17 +262,18 @@ class Verifying:
         """One listing serves many shards in a row, until the owners of any shard change."""
         groups = self._news.snapshot.tables.groups
         if self._listing is None or self._listing.groups is not groups:
-            self._listing = _FileListing(groups, set(await self._files.shards()))
+            self._listing = _FileListing(groups, set(await self._context.transfer.shards()))
         return self._listing.shard_ids
 
     async def _supervise(
         self, work: asyncio.Future[ShareOutcome], must_yield: Callable[[], bool], on_yield: Callable[[], None]
     ) -> ShareOutcome | None:
         """Follows the metadata while ``work`` runs. Cancels it if it does not end soon after it ``must_yield``."""
-        work.add_done_callback(lambda _: self._news.wake())
+        work.add_done_callback(lambda _: self.wake())
         try:
             while not work.done() and not must_yield():
-                await self._news.wait(self._times.check)
+                await self.wait_for_news(self._times.check)
+                await self._news.apply()
             if not work.done():
                 on_yield()
                 await asyncio.wait([work], timeout=self._times.finish_verification)
@@ -314,9 +298,9 @@ class Verifying:
             return True
         if is_requested:
             return False  # the answer has it
-        schedule.note_failure(own, now)
+        failures = schedule.note_failure(own, now)
         log.debug("cannot verify shard %d yet: %s", own.shard.id, outcome.problem)
-        return own.failures >= _LASTING_FAILURES
+        return failures >= _LASTING_FAILURES
 
 
 class _Shared(NamedTuple):
@@ -350,28 +334,22 @@ def _make_findings(shard_id: int, time: int, outcome: ShareOutcome) -> list[Find
     return findings
 
 
-class _Throttle:
-    """Pauses for ``pause_per_work`` times as long as the work since the last pause has taken."""
+class _Rests:
+    """Makes the work on one shard rest whenever it reports progress."""
 
-    def __init__(self, pause_per_work: float, longest_pause: float, monotonic: Callable[[], float]) -> None:
-        self._pause_per_work = pause_per_work
-        self._longest_pause = longest_pause
-        self._monotonic = monotonic
-        self._working_since = monotonic()
-        self._has_ended = asyncio.Event()
-
-    def find_pause(self) -> float:
-        return min(self._longest_pause, self._pause_per_work * (self._monotonic() - self._working_since))
+    def __init__(self, throttle: Throttle) -> None:
+        self._throttle = throttle
+        self._have_ended = asyncio.Event()
 
     async def on_progress(self, _rows: int) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.find_pause()):
-                await self._has_ended.wait()
-        self._working_since = self._monotonic()
+            async with asyncio.timeout(self._throttle.end_work()):
+                await self._have_ended.wait()
+        self._throttle.begin_work()
 
     def end(self) -> None:
-        """The rest of the shard runs at full speed."""
-        self._has_ended.set()
+        """What remains of the shard runs at full speed."""
+        self._have_ended.set()
 
 
 @dataclass

@@ -10,6 +10,7 @@ from etcdmeta.commands.damage import CountStart, ReportDamage
 from etcdmeta.commands.leftovers import ReportHandOver
 from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import InvalidInput, ShardNotFound, WaitTimedOut
@@ -78,7 +79,9 @@ def test_a_removed_owner_is_told_to_keep_its_files(store, etcd_cli):
 def test_a_node_logs_each_reason_not_to_catch_up_once_for_all_shards(store, caplog):
     caplog.set_level(logging.INFO, "etcdmeta.copies.catching_up")
     now, damaged = [0.0], {1, 2, 3}
-    service = CatchingUp(store, 2, RequestedCopies(store, 2), None, 1, lambda: now[0], lambda: damaged)
+    context = JobContext(store, 2, None, monotonic=lambda: now[0])
+    context.damaged_shards = lambda: damaged
+    service = CatchingUp(context, RequestedCopies(store, 2), 1)
     store.internal.tap(service.failed.on_publication)
 
     def look():

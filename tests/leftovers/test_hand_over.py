@@ -22,15 +22,15 @@ def give_empty_owner(store, shard_id, node_id):
 
 def refuse_reports(store, monkeypatch):
     """As an older agent does. Returns a list that gets each attempt."""
-    execute, refused = store.execute, []
+    execute, refused = store.execute_all, []
 
-    def refuse(command, **options):
-        if isinstance(command, ReportLeftovers):
-            refused.append(command)
+    def refuse(commands, **options):
+        if isinstance(commands[0], ReportLeftovers):
+            refused.extend(commands)
             raise UnknownCommand("unknown command")
-        return execute(command, **options)
+        return execute(commands, **options)
 
-    monkeypatch.setattr(store, "execute", refuse)
+    monkeypatch.setattr(store, "execute_all", refuse)
     return refused
 
 
@@ -90,15 +90,15 @@ def test_after_a_loss_the_points_return_at_once_and_the_files_stay(site):
 @pytest.mark.long
 def test_owners_that_change_after_the_hand_over_get_the_points_too(site, monkeypatch):
     site.move(1)
-    execute = site.store.execute
+    execute = site.store.execute_all
 
-    def move_on_when_recorded(command, **options):
-        if command.NAME == "report hand-over":
+    def move_on_when_recorded(commands, **options):
+        if commands[0].NAME == "report hand-over":
             monkeypatch.undo()
             site.move(1, 2, 3)
-        return execute(command, **options)
+        return execute(commands, **options)
 
-    monkeypatch.setattr(site.store, "execute", move_on_when_recorded)
+    monkeypatch.setattr(site.store, "execute_all", move_on_when_recorded)
     start(site, grace=0.0).wait_for(2, 3)
     assert site.nodes[3].points == {1: {"first"}}
 

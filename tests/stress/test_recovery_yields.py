@@ -13,6 +13,7 @@ from etcdmeta import admin, errors
 from etcdmeta.commands.replication import Mark
 from etcdmeta.commands.verification import RequestVerification
 from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_progress import ProgressReporter
 from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.copies.copying import Copying
@@ -254,7 +255,8 @@ def test_an_owner_that_is_marked_again_does_not_rejoin_at_once(cluster):
         commit_marks(cluster.store, one.id, [Mark(shard, attempt, two.id)], "missed writes", lambda: None)
         return service.find_next()
 
-    service = CatchingUp(cluster.store, one.id, RequestedCopies(cluster.store, one.id), None, 2, lambda: seconds[0])
+    context = JobContext(cluster.store, one.id, one, monotonic=lambda: seconds[0])
+    service = CatchingUp(context, RequestedCopies(cluster.store, one.id), 2)
     cluster.store.execute(find_next_after_mark(attempt=0))
     seconds[0] += 2
     assert find_next_after_mark(attempt=1) is None

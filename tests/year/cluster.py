@@ -12,6 +12,7 @@ from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.shard import FailOwner, FinishCopy
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Liveness
@@ -189,7 +190,8 @@ class SimulatedCluster:
         """The applier and the nodes take turns until they must wait. Copies take no time."""
         for node in self.up - self._copiers.keys():
             running = RequestedCopies(self.store, node)
-            self._copiers[node] = running, CatchingUp(self.store, node, running, None, 8, self.monotonic)
+            context = JobContext(self.store, node, None, monotonic=self.monotonic)
+            self._copiers[node] = running, CatchingUp(context, running, 8)
         generation = None
         while generation != (generation := self.store.latest().generation):
             while next(self._rounds):

@@ -181,6 +181,7 @@ def simulate(days, databases, seed, report=print):
     events, sizes, deviations = schedule(days, rng), [], []
     with (
         patch("etcdmeta.copies.catching_up.random", random.Random(seed)),
+        patch("etcdmeta.copies.retries.random", random.Random(seed)),
         patch.object(ledger, "MIN_KEPT_ENTRIES", 10),  # otherwise this minimum would hide the limit of the age
         patch.object(committer, "LEDGER_RETENTION_NS", month * DAY * SECOND),
         closing(make_cluster(days, databases)) as cluster,

@@ -7,6 +7,7 @@ from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.shard import BeginCopy, FailOwner
 from etcdmeta.copies.catching_up import CatchingUp
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Liveness
@@ -249,7 +250,7 @@ def test_reasons_name_a_database_that_is_down(scene, node):
 
 def test_owner_on_a_full_disk_tries_one_shard_at_a_time(scene):
     store, scene.full = scene.create(3, free=0), {2}
-    catching_up = CatchingUp(store, 2, RequestedCopies(store, 2), None, 2, lambda: scene.seconds)
+    catching_up = CatchingUp(JobContext(store, 2, None, monotonic=lambda: scene.seconds), RequestedCopies(store, 2), 2)
     store.internal.tap(catching_up.failed.on_publication)
     for shard in (1, 2, 3):
         store.execute(mark(store.latest(), 2, shard))

@@ -1,0 +1,124 @@
+"""`JobContext`: what all jobs of one node share."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import Protocol, runtime_checkable
+
+from etcdmeta.cache.state import FollowerState
+from etcdmeta.copies.commits import Commits
+from etcdmeta.copies.pace import CountWrites
+from etcdmeta.copies.reservations import Reservations
+from etcdmeta.copies.shard_transfer import ShardTransfer
+from etcdmeta.copies.sharing import Sharing
+from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
+from etcdmeta.errors import Fenced, Refused, TooStale
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
+from etcdmeta.store import Fence, MetaStore, SystemClock
+from etcdmeta.store.operations import Clock
+
+
+class DropGate(Protocol):
+    """What `Copying` needs of a `Gate`."""
+
+    node_id: int
+
+    def drop(self, shard_id: int) -> AbstractAsyncContextManager[int]:
+        """Keeps all other requests away from a shard while its files are deleted."""
+
+
+@runtime_checkable
+class DamageGate(Protocol):
+    """What healing and sharing need of a `Gate`, which describes the methods."""
+
+    def report_damage(self, shard_id: int, reason: str, *, is_partial: bool = False) -> None: ...
+
+    def damaged_shards(self) -> Mapping[int, str]: ...
+
+    def salvage(self, shard_id: int) -> AbstractAsyncContextManager[int]: ...
+
+    def has_missed_a_start(self, snapshot: Snapshot) -> bool: ...
+
+    def count_start(self, snapshot: Snapshot) -> int: ...
+
+
+class JobContext:
+    """The arguments are those of `Copying`. Only this class deals with the parts that a gate or a transfer may lack.
+
+    - ``damage_gate``: the gate, unless it is a stand-in that has only what deletions need.
+    - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
+    """
+
+    def __init__(
+        self,
+        store: MetaStore,
+        node_id: int,
+        transfer: ShardTransfer,
+        *,
+        gate: DropGate | None = None,
+        fence: Callable[[], Fence | None] | None = None,
+        clock: Clock | None = None,
+        monotonic: Callable[[], float] = time.monotonic,
+        times: CopyTimes = DEFAULT_TIMES,
+    ) -> None:
+        self.store = store
+        self.node_id = node_id
+        self.transfer = transfer
+        self.gate = gate
+        self.clock = clock or SystemClock()
+        self.monotonic = monotonic
+        self.times = times
+        self.commits = Commits(store, node_id, fence, times)
+        self.reservations = Reservations()
+        self.damage_gate = _as_damage_gate(gate)
+        # The gate of a database in another process does not see its writes.
+        self.count_writes: CountWrites = getattr(gate, "count_writes", dict)
+        self.sharing: Sharing | None = None
+        # A transfer need not inherit from `ShardTransfer`, and so may lack its optional parts.
+        if self.damage_gate is not None and getattr(transfer, "can_share", False) is True:
+            self.sharing = Sharing(store, node_id, transfer.share, self.find_damage, self.count_writes, times)
+
+    def damaged_shards(self) -> Mapping[int, str]:
+        """By shard id, the reasons of those whose damaged parts are not removed yet."""
+        return {} if self.damage_gate is None else self.damage_gate.damaged_shards()
+
+    def find_damage(self, shard_id: int) -> str:
+        """Why the node's copy is damaged, or ""."""
+        return self.damaged_shards().get(shard_id, "")
+
+    async def salvage(self, shard_id: int) -> None:
+        """`ShardTransfer.salvage`, if the transfer has it."""
+        if (salvage := getattr(self.transfer, "salvage", None)) is not None:
+            await salvage(shard_id)
+
+    async def drop(self, shard_id: int) -> None:
+        """Deletes the files of a shard, which the caller has reserved."""
+        async with nullcontext() if self.gate is None else self.gate.drop(shard_id):
+            await self.transfer.drop(shard_id)
+
+    def read_as_member(self) -> Snapshot:
+        """A snapshot that is proven to be current, of a cluster that has this node and in which its fence holds.
+
+        Blocks. Raises `TooStale`, `Refused`, `Fenced`, and the errors of a consistent read.
+        """
+        store, node_id = self.store, self.node_id
+        if (fence := self.commits.require_fence()) is not None:
+            kvs = store.strategy.read(store.keyspace.absolute(fence.key), deadline=store.internal.deadline(None)).kvs
+            if not kvs or kvs[0].create_revision != fence.create_revision:
+                raise Fenced(
+                    f"this process is not the live instance of node {node_id} in cluster {store.cluster_name!r}"
+                )
+        snapshot = store.read_consistent()
+        if store.freshness().state is not FollowerState.LIVE or snapshot.has_unaccepted_restore:
+            raise TooStale("the local metadata may be outdated, or is that of a restore which was not accepted")
+        node = snapshot.find_node(node_id)
+        if node is None or node.state == NodeState.REMOVED:
+            raise Refused(f"node {node_id} is not a member of cluster {store.cluster_name!r}", value=node_id)
+        return snapshot
+
+
+def _as_damage_gate(gate: object) -> DamageGate | None:
+    return gate if isinstance(gate, DamageGate) else None

@@ -1,0 +1,246 @@
+"""`Copier`: makes the copies that the metadata requests of a node. The docstring of `Copying` has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from functools import partial
+
+from etcdmeta.commands.damage import ReportDamage
+from etcdmeta.commands.shard import BeginCopy, CancelCopy, FailOwner, FinishCopy
+from etcdmeta.copies.cancellation import cancel_all, cancel_once
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.copy_failure import SourceFailed, describe_failure
+from etcdmeta.copies.copy_progress import ProgressReporter
+from etcdmeta.copies.copy_requests import (
+    CopyKey,
+    RequestedCopies,
+    RequestedCopy,
+    is_copied_by_plan,
+    is_useless,
+    replacement_source,
+)
+from etcdmeta.copies.file_inventory import FileInventory
+from etcdmeta.copies.job import NodeJob, Sleep, Urgency
+from etcdmeta.copies.retries import Retries
+from etcdmeta.copies.transfer_calls import copy_shard
+from etcdmeta.errors import InvalidInput, StoreClosed
+from etcdmeta.model.returning import find_returning_nodes
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.store.listeners import Publication
+
+log = logging.getLogger(__name__)
+
+
+class Copier(NodeJob):
+    """Runs a task for each requested copy, ``at_once`` at a time, the oldest requests first."""
+
+    NAME = "copying"
+
+    def __init__(self, context: JobContext, requested: RequestedCopies, inventory: FileInventory, at_once: int) -> None:
+        super().__init__(context)
+        self._requested = requested
+        self._inventory = inventory
+        self._at_once = at_once
+        self._running: dict[CopyKey, asyncio.Task[None]] = {}
+        self._source_checks: dict[CopyKey, asyncio.Task[None]] = {}
+        self._last_reports: dict[CopyKey, float] = {}
+        """When the progress of each copy was last reported. A restarted task of the same copy continues from there."""
+        self._reporting_result: set[CopyKey] = set()
+        """Copies whose result is being committed. They are not cancelled when the metadata shows that result."""
+        self._retries: Retries[CopyKey] = Retries(context.times.first_retry, context.times.longest_retry)
+        """Copies that are still requested after their task has ended, because their result was not accepted."""
+        context.reservations.on_release(self.wake)
+
+    def notice(self, publication: Publication) -> Urgency:
+        self._requested.on_publication(publication)
+        return Urgency.USUAL
+
+    async def step(self) -> Sleep:
+        """Cancels the copies that are no longer requested, and starts others."""
+        requested = {copy.key: copy for copy in self._requested.find_all()}
+        snapshot, now = self._context.store.latest(), time.monotonic()
+        if self._context.gate is not None and snapshot.has_unaccepted_restore:
+            requested = {}  # the gates of the sources would refuse
+        self._last_reports = {key: at for key, at in self._last_reports.items() if key in requested}
+        self._retries.keep_only(lambda key, _: key in requested)
+        for key, task in self._running.items():
+            if key not in requested and key not in self._reporting_result:
+                cancel_once(task)
+        for key, copy in requested.items():
+            if key in self._running:
+                self._restart_if_outdated(snapshot, copy, self._running[key])
+            elif len(self._running) < self._at_once and not self._retries.is_pausing(key, now):
+                self._start_if_free(copy)
+        if self._running:
+            # The time in which a source may return to etcd ends without any change of the metadata.
+            return Sleep(self._context.times.check)
+        return Sleep(self._retries.seconds_to_next(now))
+
+    async def close(self) -> None:
+        await cancel_all([*self._running.values(), *self._source_checks.values()])
+
+    def _start_if_free(self, copy: RequestedCopy) -> None:
+        """An earlier attempt may not have ended yet, or another job may be working on the shard."""
+        if self._context.reservations.take(copy.shard.id):
+            task = self._running[copy.key] = asyncio.ensure_future(self._run_copy(copy))
+            task.add_done_callback(partial(self._on_copy_ended, copy))
+
+    def _on_copy_ended(self, copy: RequestedCopy, task: asyncio.Task[None]) -> None:
+        del self._running[copy.key]
+        self._reporting_result.discard(copy.key)
+        self._context.reservations.release(copy.shard.id)
+        if task.cancelled():
+            return
+        self._retries.note_failure(copy.key, time.monotonic())  # the next step forgets it if the request has ended
+        error = task.exception()
+        if error is not None and not isinstance(error, StoreClosed):
+            log.error("copying shard %d ended with an unexpected error", copy.shard.id, exc_info=error)
+
+    # --- The source
+
+    def _restart_if_outdated(self, snapshot: Snapshot, copy: RequestedCopy, running: asyncio.Task[None]) -> None:
+        """A cancelled task starts again. Then `_run_copy` cancels the copy or changes its source."""
+
+        async def check_source() -> None:
+            try:
+                if await self._find_other_source(snapshot, copy) and copy.key not in self._reporting_result:
+                    cancel_once(running)
+            finally:
+                del self._source_checks[copy.key]
+
+        if copy.key in self._reporting_result or copy.key in self._source_checks:
+            return
+        if is_useless(snapshot, copy, self._context.node_id):
+            cancel_once(running)
+        elif replacement_source(snapshot, copy, self._context.node_id):
+            self._source_checks[copy.key] = asyncio.ensure_future(check_source())
+
+    async def _find_other_source(self, snapshot: Snapshot, copy: RequestedCopy) -> int:
+        """0 if the copy keeps its source."""
+        other_source = replacement_source(snapshot, copy, self._context.node_id)
+        return 0 if other_source and await self._may_source_return(snapshot, copy) else other_source
+
+    async def _may_source_return(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
+        """A lapsed lease says nothing about the source while this node, or all nodes, are just returning to etcd."""
+        source = copy.shard.owner(copy.source)
+        if source is None or not source.has_intact_copy or snapshot.storage_hangs(copy.source):
+            return False
+        if copy.source in find_returning_nodes(snapshot, self._context.clock.now()):
+            return True
+        if self._context.commits.fence is None:
+            return False
+        # The node can have its new lease while its cache is still replaying how the old ones lapsed.
+        fence = await asyncio.to_thread(self._context.commits.fence)
+        return fence is None or snapshot.revision < fence.create_revision
+
+    async def _change_source(self, copy: RequestedCopy, other_source: int) -> None:
+        """Ends this attempt, and starts a new one from the other source, unless a plan does so."""
+        context, shard_id = self._context, copy.shard.id
+        snapshot = context.store.latest()
+        reason = f"its source, node {copy.source}, {_describe_unusable_source(snapshot, copy)}"
+        fail = self._make_failure(copy, reason)
+        if is_copied_by_plan(snapshot, copy, context.node_id):
+            log.info("the copy of shard %d ends: %s; its plan starts a new attempt", shard_id, reason)
+            await context.commits.commit(fail)
+        else:
+            # In one transaction, so that the copy is always seen as running.
+            log.info("the copy of shard %d continues from node %d: %s", shard_id, other_source, reason)
+            await context.commits.commit(
+                fail, BeginCopy(shard_id=shard_id, source=other_source, target=context.node_id)
+            )
+
+    # --- One attempt
+
+    async def _run_copy(self, copy: RequestedCopy) -> None:
+        context, shard_id = self._context, copy.shard.id
+        snapshot = context.store.latest()
+        if is_useless(snapshot, copy, context.node_id):
+            self._reporting_result.add(copy.key)
+            log.info("node %d is being emptied, so it cancels the copy of shard %d", context.node_id, shard_id)
+            await context.commits.commit(CancelCopy(shard_id=shard_id, node_id=context.node_id, attempt=copy.attempt))
+        elif other_source := await self._find_other_source(snapshot, copy):
+            self._reporting_result.add(copy.key)
+            await self._change_source(copy, other_source)
+        else:
+            await self._copy_and_commit(snapshot, copy)
+
+    async def _copy_and_commit(self, snapshot: Snapshot, copy: RequestedCopy) -> None:
+        context, shard_id = self._context, copy.shard.id
+        log.info("copying shard %d from node %d, attempt %d", shard_id, copy.source, copy.attempt)
+        reporter = ProgressReporter(
+            context.store,
+            copy,
+            context.node_id,
+            context.clock,
+            context.monotonic,
+            last_report_at=self._last_reports.get(copy.key),
+            fence=context.commits.require_fence,
+            interval=context.times.progress,
+        )
+        failure = await self._fetch(snapshot, copy, reporter)
+        if damage := context.find_damage(shard_id):
+            await self._commit_damage(copy, damage)
+        elif failure is None:
+            await context.commits.commit(FinishCopy(shard_id=shard_id, node_id=context.node_id, attempt=copy.attempt))
+        elif reporter.cancelled is not None:
+            log.info("%s", reporter.cancelled.message)
+        else:
+            await self._commit_failure(copy, failure)
+
+    async def _fetch(self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter) -> BaseException | None:
+        """Returns why that has failed. Raises `StoreClosed`."""
+        context = self._context
+        try:
+            if not copy.progress_revision:
+                # The record was deleted manually, or lost in a restore. The limits of plans count these records.
+                await asyncio.to_thread(reporter.write, None, None)
+            if context.gate is None:
+                await self._inventory.require_replaceable(copy.shard.id)
+            if not context.find_damage(copy.shard.id):
+                await copy_shard(context, snapshot, copy, reporter.report)
+        except StoreClosed:
+            raise
+        except asyncio.CancelledError as error:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            return error  # this task was not cancelled, so it comes from within the transfer
+        except Exception as error:  # noqa: BLE001 - the transfer may raise anything
+            return error
+        finally:
+            if reporter.last_report_at is not None:
+                self._last_reports[copy.key] = reporter.last_report_at
+        return None
+
+    async def _commit_damage(self, copy: RequestedCopy, damage: str) -> None:
+        """Only an attempt that begins after the damaged parts were removed can make the copy complete."""
+        context = self._context
+        try:
+            await context.commits.commit(ReportDamage(shard_id=copy.shard.id, node_id=context.node_id, reason=damage))
+        except InvalidInput as error:  # from an older agent; the attempt must end all the same
+            log.warning("cannot record the damage of shard %d: %s", copy.shard.id, error.message)
+        await context.commits.commit(self._make_failure(copy, "damaged"))
+
+    async def _commit_failure(self, copy: RequestedCopy, failure: BaseException) -> None:
+        """Plans and screens must name the node that is at fault."""
+        reason, commits = describe_failure(copy, failure), self._context.commits
+        log.warning("copying shard %d, attempt %d, failed: %s", copy.shard.id, copy.attempt, reason)
+        try:
+            await commits.commit(self._make_failure(copy, reason, by_source=isinstance(failure, SourceFailed)))
+        except InvalidInput:  # an older agent does not know by_source; the reason still names the source
+            await commits.commit(self._make_failure(copy, reason))
+
+    def _make_failure(self, copy: RequestedCopy, reason: str, *, by_source: bool = False) -> FailOwner:
+        node_id = self._context.node_id
+        return FailOwner(
+            shard_id=copy.shard.id, node_id=node_id, reason=reason, attempt=copy.attempt, by_source=by_source
+        )
+
+
+def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:
+    source = copy.shard.owner(copy.source)
+    if source is not None and source.damage:
+        return "is damaged"
+    return "hangs" if snapshot.storage_hangs(copy.source) else "is gone"

@@ -1,0 +1,182 @@
+"""`NodeJob`: when the jobs of a node work.
+
+A job repeats one step: it looks at the metadata and the node, does or starts what is due, and says how long it may
+sleep. News from the metadata wake it earlier. If a step fails, the job logs that and repeats it after a pause.
+
+To add a job, derive from `NodeJob`, write `NodeJob.step` and `NodeJob.notice`, and list it in `copying._make_jobs`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import suppress
+from enum import IntEnum
+from functools import partial
+from typing import ClassVar, NamedTuple
+
+from etcdmeta.copies.cancellation import fail_if_cancelled_within
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.retries import choose_pause
+from etcdmeta.errors import EtcdMetaError, Fenced, StoreClosed, Unavailable
+from etcdmeta.store import MetaStore
+from etcdmeta.store.listeners import Publication
+
+log = logging.getLogger(__name__)
+
+
+class Sleep(NamedTuple):
+    """What a job does after a step.
+
+    - ``seconds``: until the next step, if there are no news.
+    - ``rest``: the least time until the next step, unless news are urgent. With it, a job that looks at all shards
+      does not do so for each change of the metadata.
+    """
+
+    seconds: float = math.inf
+    rest: float = 0.0
+
+
+class Urgency(IntEnum):
+    """When news lead to a step: never, after the job's rest, after a tenth of it, or at once."""
+
+    NONE = 0
+    USUAL = 1
+    SOON = 2
+    AT_ONCE = 3
+
+
+class NodeJob(ABC):
+    """All jobs of a node run in one event loop. Only `notice` is called by another thread."""
+
+    NAME: ClassVar[str]
+    """Completes "… will be tried again" in the log."""
+    EXPECTED_ERRORS: ClassVar[type[Exception]] = EtcdMetaError
+    """After these, the step is repeated. `StoreClosed` and all others end all jobs of the node."""
+
+    def __init__(self, context: JobContext) -> None:
+        self._context = context
+        self._alarms = {urgency: asyncio.Event() for urgency in Urgency}
+        """Each is set if there are news of at least this urgency."""
+        self._failed_steps = 0
+        self._last_problem = ""
+
+    # --- What a job defines
+
+    @abstractmethod
+    async def step(self) -> Sleep:
+        """Does or starts what is due. News that arrive meanwhile lead to another step."""
+
+    @abstractmethod
+    def notice(self, publication: Publication, /) -> Urgency:
+        """Whether a new snapshot concerns the job. Runs in the thread of the cache, and must be quick."""
+
+    def on_failure(self) -> None:  # noqa: B027 - it is optional
+        """A step has failed. The next one must not rely on what this one has left half done."""
+
+    def find_longest_pause(self) -> float:
+        """The most seconds between two steps that fail."""
+        return self._context.times.longest_commit_pause
+
+    async def close(self) -> None:  # noqa: B027 - it is optional
+        """Cancels the tasks that the steps have started, and waits for them."""
+
+    # --- What a job can use
+
+    def wake(self, urgency: Urgency = Urgency.USUAL) -> None:
+        """There are news, from the metadata or from a task of the job."""
+        for least, alarm in self._alarms.items():
+            if least <= urgency:
+                alarm.set()
+
+    async def wait_for_news(self, seconds: float) -> None:
+        """For a long step. It takes the news, so it must act on them, or end with a `Sleep` that is not endless."""
+        await self._wait(Urgency.USUAL, seconds)
+        self._take_news()
+
+    # --- The loop
+
+    async def run(self) -> None:
+        """Runs until it is cancelled. Raises `StoreClosed`, and unexpected errors."""
+        try:
+            while True:
+                self._take_news()
+                sleep = await self._try_step()
+                await self._sleep(sleep)
+        finally:
+            await self.close()
+
+    async def _try_step(self) -> Sleep:
+        try:
+            sleep = await fail_if_cancelled_within(self.step())
+        except StoreClosed:
+            raise
+        except self.EXPECTED_ERRORS as error:
+            self.on_failure()
+            self._log_failure(error)
+            self._failed_steps += 1
+            first = self._context.times.first_retry
+            pause = choose_pause(self._failed_steps, first, self.find_longest_pause())
+            return Sleep(pause, rest=min(first, pause))
+        self._failed_steps, self._last_problem = 0, ""
+        return sleep
+
+    def _log_failure(self, error: Exception) -> None:
+        problem = error.message if isinstance(error, EtcdMetaError) else repr(error)
+        if problem == self._last_problem:
+            return
+        self._last_problem = problem
+        message = "%s will be tried again: %s"
+        if isinstance(error, Unavailable | Fenced):  # the store or the heartbeat warns of these
+            log.info(message, self.NAME, problem)
+        elif isinstance(error, EtcdMetaError):
+            log.warning(message, self.NAME, problem)
+        else:
+            log.error(message, self.NAME, problem, exc_info=error)
+
+    async def _sleep(self, sleep: Sleep) -> None:
+        await asyncio.sleep(0)  # the other jobs get their turn, even if this one never has to wait
+        short_rest = sleep.rest / 10
+        await self._wait(Urgency.AT_ONCE, short_rest)
+        await self._wait(Urgency.SOON, sleep.rest - short_rest)
+        await self._wait(Urgency.USUAL, sleep.seconds - sleep.rest)
+
+    async def _wait(self, least: Urgency, seconds: float) -> None:
+        if seconds > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if seconds == math.inf else seconds):
+                    await self._alarms[least].wait()
+
+    def _take_news(self) -> None:
+        for alarm in self._alarms.values():
+            alarm.clear()
+
+
+async def run_jobs(store: MetaStore, jobs: Sequence[NodeJob], stopped: asyncio.Event) -> None:
+    """Runs the jobs until ``stopped`` is set. If one of them raises an error, all end, and this raises it."""
+    unsubscribe = store.internal.tap(partial(_pass_on, jobs, asyncio.get_running_loop()))
+    tasks: list[asyncio.Task[object]] = [asyncio.ensure_future(job.run()) for job in jobs]
+    tasks.append(asyncio.ensure_future(stopped.wait()))
+    try:
+        ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in ended:
+            task.result()
+    finally:
+        unsubscribe()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _pass_on(jobs: Sequence[NodeJob], loop: asyncio.AbstractEventLoop, publication: Publication) -> None:
+    for job in jobs:
+        try:
+            urgency = job.notice(publication)
+        except Exception:  # the thread of the cache must go on
+            log.exception("%s cannot follow a change of the metadata", job.NAME)
+            urgency = Urgency.USUAL
+        if urgency is not Urgency.NONE:
+            loop.call_soon_threadsafe(job.wake, urgency)

@@ -1,0 +1,88 @@
+"""Calls `ShardTransfer.copy`, for a copy or for a merge."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.copy_requests import RequestedCopy
+from etcdmeta.copies.pace import Pace
+from etcdmeta.copies.shard_transfer import CopyJob, CopySource
+from etcdmeta.model.files_after_restore_rules import MergeStep
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.tickets import MERGE_TOKEN, make_destination
+
+log = logging.getLogger(__name__)
+
+_Report = Callable[[int | None, int | None], Awaitable[None]]
+
+_WAYS_TO_READ_THE_TICKET = {
+    "ticket",  # job.ticket, dataclasses.replace(job) and dataclasses.asdict(job)
+    "__dict__",  # vars(job)
+    "__reduce_ex__",  # copy.copy(job)
+}
+
+
+class _ObservedJob(CopyJob):
+    """A job that notes whether the transfer has read its ticket. In all else it is a `CopyJob`.
+
+    A property would not do: it is not called when the transfer takes all fields at once.
+    """
+
+    has_read_ticket = False
+
+    def __getattribute__(self, name: str) -> Any:
+        """Python calls this for each attribute that is read."""
+        if name in _WAYS_TO_READ_THE_TICKET:
+            self.has_read_ticket = True
+        return super().__getattribute__(name)
+
+
+async def copy_shard(context: JobContext, snapshot: Snapshot, copy: RequestedCopy, report: _Report) -> None:
+    """Raises whatever the transfer does.
+
+    A transfer that ignores the ticket is logged. Its copy counts, because a correct one can make an equal ticket.
+    """
+    source = _find_source(snapshot, copy.source)
+    ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
+    job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, _with_pace(context, report), ticket)
+    await context.transfer.copy(job)
+    source_node = context.store.latest().find_node(copy.source)
+    both_have_gates = context.gate is not None and source_node is not None and source_node.uses_gate
+    if both_have_gates and not job.has_read_ticket:
+        log.error(
+            "%s.copy did not use job.ticket, so points that were written to shard %d during the copy may be "
+            "missing; send the ticket to the source, which must export inside `with gate.export(ticket)`",
+            type(context.transfer).__name__,
+            copy.shard.id,
+        )
+
+
+async def merge_shard(context: JobContext, step: MergeStep) -> None:
+    """Adds the points of another node to a shard, without changing its owners. Raises whatever the transfer does."""
+    snapshot = context.store.latest()
+    group, shard = snapshot.group_of_shard(step.shard_id), snapshot.shard(step.shard_id)
+    source = _find_source(snapshot, step.source)
+    ticket = make_destination(snapshot, group, shard, step.source).ticket._replace(token=MERGE_TOKEN)
+    await context.transfer.copy(CopyJob(shard, group, source, 0, _with_pace(context, _no_report), ticket))
+
+
+def _find_source(snapshot: Snapshot, node_id: int) -> CopySource:
+    node, liveness = snapshot.find_node(node_id), snapshot.liveness(node_id)
+    return CopySource(node_id, "" if node is None else node.host, "" if liveness is None else liveness.agent_address)
+
+
+def _with_pace(context: JobContext, report: _Report) -> _Report:
+    pace = Pace(context.count_writes, context.times)
+
+    async def report_and_yield(done: int | None, total: int | None) -> None:
+        await report(done, total)
+        await pace.yield_to_writes()
+
+    return report_and_yield
+
+
+async def _no_report(_done: int | None, _total: int | None) -> None:
+    """A merge counts its steps, not their bytes."""
