@@ -39,6 +39,7 @@ log = logging.getLogger("etcdmeta.agent")
 
 IDENTITY_FILE = "node.json"
 IDENTITY_COPY = "node.json.copy"
+SOURCES_FILE = "sources.json"
 CACHE_FILE = "picture.cache"
 """The name predates the term "snapshot". It stays, so that an upgraded agent can still start without etcd."""
 
@@ -69,7 +70,7 @@ class DataDirectory:
         self.cache_file = self.path / CACHE_FILE
         self.identity_file = self.path / IDENTITY_FILE
         self.identity_copy = self.path / IDENTITY_COPY
-        self.sources_file = self.path / "sources.json"
+        self.sources_file = self.path / SOURCES_FILE
         self.members_file = self.path / "members.json"
         self.starts_file = self.path / "starts.json"
         self.targets_file = self.path / "targets.json"

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from etcdmeta.agent.disk_space import FolderWalk, read_space
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
+from etcdmeta.errors import EtcdMetaError, StoreClosed
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.snapshot import Position, Snapshot
@@ -40,16 +40,11 @@ _RELEVANT_PART = 0.01
 
 
 def is_disk_report_on() -> bool:
-    """Reads `DISK_REPORT_VARIABLE`. Raises `ConfigurationInvalid`."""
+    """Reads `DISK_REPORT_VARIABLE`."""
     value = os.environ.get(DISK_REPORT_VARIABLE) or "on"
     if value not in ("on", "off"):
-        raise ConfigurationInvalid(
-            f"invalid value for {DISK_REPORT_VARIABLE}: {value!r}",
-            value=value,
-            rule="it is on or off",
-            remedy="unset it, unless several nodes share one disk",
-        )
-    return value == "on"
+        log.warning("ignoring %s=%r: it is on or off", DISK_REPORT_VARIABLE, value)
+    return value != "off"
 
 
 class WatchedDisk(NamedTuple):

@@ -8,19 +8,21 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 from aiohttp import web
 
+from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.datadir import find_agent_directory
 from etcdmeta.agent.process import run as run_process
 from etcdmeta.cli.commands.agent import AgentOptions, complete_options, configure_agent, logging_to_stderr
 from etcdmeta.cli.main import Program, main
-from etcdmeta.cli.runtime.app import single_command, subcommand
+from etcdmeta.cli.runtime.app import Subcommand, single_command, subcommand
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.shared_settings import SharedSettings
 from etcdmeta.durable_files import is_out_of_space
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
+from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, WrongCluster
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.node import DatabaseNode, ShardStorage
 from etcdmeta.quoting import quote_word
@@ -40,6 +42,12 @@ The node takes the options and the configuration file of `etcdmeta agent run`, i
   --ttl       also takes seconds without a unit
 
 `etcdmeta help reference` describes the node."""
+
+_ABBREVIATED_FLAGS = (
+    "--cluster", "--data-dir", "--endpoints", "--grace", "--help", "--host",
+    "--http", "--join", "--listen", "--shard-files", "--ttl",
+)  # fmt: skip
+"""Those of release 0.2.0, which accepted each unique beginning. A further one could make such a beginning ambiguous."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,29 +71,47 @@ class NodeOptions:
     ] = None
 
 
+class _NodeCommand(Subcommand):
+    """Accepts the abbreviations of `_ABBREVIATED_FLAGS`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        options = self.get_params(ctx)
+        with_value = {flag for option in options if not (option.is_flag or option.count) for flag in option.opts}
+        words: list[str] = []
+        for word in args:
+            is_value = bool(words) and words[-1] in with_value
+            words.append(word if is_value else _expand_flag(word))
+        return super().parse_args(ctx, words)
+
+
+def _expand_flag(word: str) -> str:
+    start, equals, value = word.partition("=")
+    flags = [flag for flag in _ABBREVIATED_FLAGS if flag.startswith(start)]
+    return flags[0] + equals + value if len(flags) == 1 else word
+
+
 def run_node_program(
     make_storage: Callable[[Path], ShardStorage], routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]]
 ) -> int:
     """Runs a node with the arguments of this process, and returns the exit code."""
     app = single_command()
 
-    @subcommand(app, "node", epilog=_EPILOG)
+    @subcommand(app, "node", epilog=_EPILOG, cls=_NodeCommand)
     def run(session: CliSession, agent_options: AgentOptions, options: NodeOptions) -> None:
         """Run a database node with its agent, until SIGTERM or Ctrl-C."""
         # This comes first, because the session reads its flags only once, at the first use of its settings.
-        agent_options = _adapt_options(session, agent_options, options)
-        with logging_to_stderr(session):
+        given = _adapt_options(session, agent_options, options)
+        shared = SharedSettings(session, given, lambda: _configure(session, given))
+        shared.choose()
+
+        def start() -> None:
+            shared.log_ignored()
             grace, verify_every = _parse_grace(options.grace), _parse_period(options.verify_every)
-            agent_options = complete_options(session, agent_options)
-            folder, url = Path(agent_options.data_dir or ""), _own_url(agent_options)
-            data_url = agent_options.data_url or (url if agent_options.metrics else None)
-            agent_options = replace(agent_options, data_dir=str(find_agent_directory(folder)), data_url=data_url)
-            config = configure_agent(session, agent_options)
-            storage = _open_storage(make_storage, folder / "shards")
-            config = replace(config, disk=config.disk or storage.folder)
+            config, completed = _configure(session, given), complete_options(session, given)
+            storage = _open_storage(make_storage, Path(completed.data_dir or "", "shards"))
             # The configuration has the default services already, unless --services none was given.
             node = DatabaseNode(
-                config,
+                replace(config, disk=config.disk or storage.folder),
                 storage,
                 routes=routes,
                 grace=grace,
@@ -93,11 +119,31 @@ def run_node_program(
                 default_services=False,
                 verify_every=verify_every,
             )
-            _run_node(session, node, url)
+            _run_node(session, node, _own_url(completed))
+
+        with logging_to_stderr(session):
+            try:
+                start()
+            except (WrongCluster, AccessRefused) as error:
+                if not shared.return_to_default_etcd(error):
+                    raise
+                start()
 
     command = typer.main.get_command(app)
     command.context_settings["help_option_names"] = ["-h", "--help"]
     return main(program=Program(_find_program_name(), command))
+
+
+def _configure(session: CliSession, given: AgentOptions) -> AgentConfig:
+    """Combines the flags with the session's settings and the node's defaults."""
+    options = complete_options(session, given)
+    options = replace(
+        options,
+        data_dir=str(find_agent_directory(Path(options.data_dir or ""))),
+        data_url=options.data_url or (_own_url(options) if options.metrics else None),
+        listen=options.listen or "127.0.0.1:0",
+    )
+    return configure_agent(session, options)
 
 
 def _open_storage(make_storage: Callable[[Path], ShardStorage], folder: Path) -> ShardStorage:
@@ -146,16 +192,14 @@ def _run_node(session: CliSession, node: DatabaseNode, url: str) -> None:
 
 def _adapt_options(session: CliSession, given: AgentOptions, node: NodeOptions) -> AgentOptions:
     """Gives the flags of release 0.2.0 the meaning that they had there. The epilog lists the differences."""
+    given = replace(given, join=[address for text in given.join or () for address in text.split()])
     implies_delegate = _implies_delegate(session, given)
     endpoints = session.flags.pop("endpoints", None)
     if endpoints is not None and (not implies_delegate or endpoints.startswith("agent")):
         session.flags["endpoints"] = ",".join(endpoints.replace(",", " ").split())
-    has_listen_in_file = "listen" in session.settings.file.agent
     return replace(
         given,
         delegate=given.delegate or implies_delegate,
-        join=[address for text in given.join or () for address in text.split()],
-        listen=given.listen or (None if has_listen_in_file else "127.0.0.1:0"),
         metrics=given.metrics or _adapt_http(node.http),
         ttl=given.ttl and _add_unit(given.ttl),
     )

@@ -10,12 +10,11 @@ from unittest.mock import Mock
 import pytest
 
 from etcdmeta.agent import Agent, AgentConfig, disk_space
-from etcdmeta.agent.disk_monitor import SETTLE_SECONDS, DiskMonitor, WatchedDisk
+from etcdmeta.agent.disk_monitor import SETTLE_SECONDS, DiskMonitor, WatchedDisk, is_disk_report_on
 from etcdmeta.agent.disk_space import FolderWalk, read_space
 from etcdmeta.agent.disk_watch import DiskWatch
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.commands.leftovers import ReportLeftovers
-from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node import DatabaseNode
@@ -322,9 +321,7 @@ def test_a_database_node_reports_by_default(etcd_cluster, etcd_prefix, disk, mon
     assert snapshot.node(node.node_id).weight == 2.5
 
 
-def test_an_invalid_switch_is_refused_before_anything_is_created(etcd_cluster, tmp_path, monkeypatch):
+def test_an_invalid_switch_is_ignored_with_a_warning(monkeypatch, caplog):
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", "no")
-    agent = Agent(AgentConfig(tmp_path / "agent", "db-1:8088", "127.0.0.1:0", endpoints=etcd_cluster.endpoints))
-    with pytest.raises(ConfigurationInvalid, match="invalid value for ETCDMETA_DISK_REPORT: 'no'"):
-        agent.start()
-    assert not (tmp_path / "agent").exists()
+    assert is_disk_report_on()
+    assert "ignoring ETCDMETA_DISK_REPORT='no'" in caplog.text

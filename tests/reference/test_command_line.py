@@ -58,6 +58,9 @@ def program(monkeypatch, tmp_path):
         (("--endpoints", "a:1, b:2 c:3"), {"endpoints": ("a:1", "b:2", "c:3")}),
         (("--join", "a:1,b:2 c:3"), {"join": ("a:1", "b:2", "c:3"), "endpoints": (), "delegate": True}),
         (("--join", "a:1", "--endpoints", "b:2"), {"join": ("a:1",), "endpoints": (), "delegate": True}),
+        (("--join", ""), {"join": (), "endpoints": ("localhost:2379",), "delegate": False}),
+        (("--t", "5", "--c=x", "--end", "a:1"), {"ttl": 5, "cluster": "x", "endpoints": ("a:1",)}),
+        (("--label", "--t=5"), {"ttl": 10, "labels": {"--t": "5"}}),
         (("--join", "a:1", "--services", "plans"), {"delegate": False, "services": ("plans",)}),
     ],
 )
@@ -86,6 +89,7 @@ def test_folders_and_defaults(program):
         (("--grace", "-1"), "at least 0"),
         (("--grace", "nan"), "at least 0"),
         (("--grace", "soon"), "'soon' is not a duration"),
+        (("--h", "a:1"), "--h"),
         (("--ttl", "0"), "--ttl"),
         (("--host", "nowhere"), "the port is missing"),
         (("--shard-files", "some"), "'intact', 'lost'"),

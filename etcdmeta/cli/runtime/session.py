@@ -62,6 +62,7 @@ class CliSession:
         self.source_warning = SourceWarning(self._note_after_output)
         self.completion_exit_code = 0  # asks the shell for paths; see `etcdmeta.cli.runtime.completion`
         self._started_at = time.monotonic()
+        self._passwords: dict[str, str] = {}  # by their source
         self._store: MetaStore | None = None
         self._resources = ExitStack()
 
@@ -193,7 +194,12 @@ class CliSession:
                 value=self.settings.user,
                 remedy="set ETCDMETA_PASSWORD or the setting password-file, or run the command on a terminal",
             )
-        return None if found is None else (found[0], found[1]())
+        if found is None:
+            return None
+        source, read = found
+        if source not in self._passwords:  # a prompt or a pipe answers only once
+            self._passwords[source] = read()
+        return source, self._passwords[source]
 
     def store(self, *, wait: bool = True, or_agents: bool = False, sync: bool = True) -> MetaStore:
         """Return the store that the settings describe. The first call opens it, and `close` closes it.
