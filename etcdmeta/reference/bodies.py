@@ -24,10 +24,14 @@ class BodyReceiver:
         """The whole body, decompressed. Raises `NodeBusy`, and the errors of `read_body`."""
         body = _CountedBody(self)
         try:
-            await read_body(request, body, MAX_WRITE_BYTES)
+            await read_body(request, body, MAX_WRITE_BYTES, may_pause=self._has_much_room)
         finally:
             self._arriving_bytes -= body.tell()
         return body.getvalue()
+
+    def _has_much_room(self) -> bool:
+        """Clients that have stopped sending must not use up the room of the others."""
+        return self._arriving_bytes <= MAX_ARRIVING_BYTES // 2
 
     def count(self, size: int) -> None:
         """Raises `NodeBusy` if there is no room for so many more bytes."""

@@ -79,7 +79,7 @@ class Front:
         database = _get_database(request)
         policy = request.query.get("rp", "")
         start, end = get_time_range(request)
-        consistent = _get_consistent(request)
+        consistent = request.query.get("consistent") != "false"
         headers = {} if consistent else {INCOMPLETE_HEADER: "true"}
         rows = self._node.read_async(database, start, end, policy=policy, consistent=consistent)
         try:
@@ -117,18 +117,6 @@ def _get_min_copies(request: web.Request) -> int:
         rule="it is an integer of at least 1",
         remedy="for example min_copies=2; leave it out for 1",
     )
-
-
-def _get_consistent(request: web.Request) -> bool:
-    text = request.query.get("consistent") or "true"
-    if text not in ("true", "false"):
-        raise InvalidInput(
-            f"invalid value for consistent: {text!r}",
-            value=text,
-            rule="it is true or false",
-            remedy="leave it out for an answer with every acknowledged point",
-        )
-    return text == "true"
 
 
 # --- Answers

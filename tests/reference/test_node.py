@@ -117,6 +117,17 @@ def test_refusals_store_nothing(cluster):
     assert request(f"{one}/read?db=strict&end={10**30}") == (200, "")
 
 
+@pytest.mark.parametrize("encoding", ["gzip", "gzip, identity"])
+def test_gzip_may_be_filled_with_zeros(cluster, encoding):
+    _, two, port = cluster
+    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE blocks")
+    lines = [f'm v="{encoding}" {time}\n' for time in (1, 2)]
+    body = b"".join(compress(line.encode()).ljust(100_000, b"\0") for line in lines)
+    assert request(f"{two}/write?db=blocks", body + b"x", {"Content-Encoding": encoding})[0] == 400
+    assert request(f"{two}/write?db=blocks", body, {"Content-Encoding": encoding})[0] == 204
+    assert request(f"{two}/read?db=blocks") == (200, "".join(lines))
+
+
 def test_large_writes_are_sent_in_batches(cluster):
     one, _, port = cluster
     request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE large WITH DURATION 1d")

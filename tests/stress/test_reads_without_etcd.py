@@ -69,7 +69,8 @@ def test_client_reads_from_the_cache_while_etcd_is_away(site, etcd_cluster, prox
     path, line = f"/read?db={shard.database}", f"cpu,host=a load=1 {NOW}\n".encode()
     response, body = reader.request("GET", path)
     assert (body, response.headers.get(HEADER)) == (line, None)
-    assert reader.request("GET", f"{path}&consistent=no")[0].status == 400
+    response, body = reader.request("GET", f"{path}&consistent=1")
+    assert (body, response.headers.get(HEADER)) == (line, None)
 
     link.cut()
     with monkeypatch.context() as patched:

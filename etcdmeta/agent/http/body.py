@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from io import BytesIO
 from typing import IO
 
@@ -37,13 +37,16 @@ async def decompress_request(request: web.Request) -> None:
         request._read_bytes = body.getvalue()  # noqa: SLF001 - aiohttp has no public way to replace a body
 
 
-async def read_body(request: web.Request, into: IO[bytes], limit: int) -> None:
-    """Writes the decompressed body to a file. Raises `UnreadableRequest`, `MessageTooLarge`, `Unavailable`."""
+async def read_body(
+    request: web.Request, into: IO[bytes], limit: int, may_pause: Callable[[], bool] = lambda: False
+) -> None:
+    """Writes the decompressed body to a file. Raises `UnreadableRequest`, `MessageTooLarge`, `Unavailable`.
+
+    ``may_pause``: whether to keep waiting for a client that has sent nothing for a while.
+    """
     encoding = request.headers.get("Content-Encoding", "").lower()
-    if encoding not in ("", "identity", *_COMPRESSIONS):
-        raise _damaged(f"the encoding {encoding[:40]!r} is neither gzip nor deflate")
-    chunks = _receive(request, limit)
-    async for chunk in _decompress(chunks) if encoding in _COMPRESSIONS else chunks:
+    chunks = _receive(request, limit, may_pause)
+    async for chunk in chunks if encoding in ("", "identity") else _decompress(chunks, encoding):
         _check_size(into.tell() + len(chunk), limit)
         try:
             into.write(chunk)
@@ -51,13 +54,15 @@ async def read_body(request: web.Request, into: IO[bytes], limit: int) -> None:
             raise Unavailable(f"cannot buffer the request: {error.strerror}", remedy="check TMPDIR") from None
 
 
-async def _receive(request: web.Request, limit: int) -> AsyncIterator[bytes]:
+async def _receive(request: web.Request, limit: int, may_pause: Callable[[], bool]) -> AsyncIterator[bytes]:
     size = 0
     while True:
         try:
             async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
                 chunk = await request.content.read(CHUNK_BYTES)
         except TimeoutError:
+            if may_pause():
+                continue
             raise Unavailable(f"the request stalled for {IDLE_TIMEOUT_SECONDS:g} s", remedy="send it again") from None
         except (OSError, HttpProcessingError, web.RequestPayloadError):
             raise _damaged("it is incomplete") from None
@@ -67,17 +72,23 @@ async def _receive(request: web.Request, limit: int) -> AsyncIterator[bytes]:
         yield chunk
 
 
-async def _decompress(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """aiohttp's own decompression does not notice that a stream is cut off."""
+async def _decompress(chunks: AsyncIterator[bytes], encoding: str) -> AsyncIterator[bytes]:
+    """Recognises the format by the data, whatever its name. aiohttp would not notice that a stream is cut off."""
     stream = None
     async for chunk in chunks:
         rest = chunk
         while rest:
+            if stream is not None and stream.eof:
+                rest = rest.lstrip(b"\0")  # Programs that write whole blocks fill the last one with zeros.
+                if not rest:
+                    break
             if stream is None or stream.eof:  # gzip allows several members
                 stream = zlib.decompressobj(_GZIP_OR_ZLIB)
             try:
                 yield stream.decompress(rest, CHUNK_BYTES)
             except zlib.error:
+                if encoding not in _COMPRESSIONS:
+                    raise _damaged(f"the encoding {encoding[:40]!r} is neither gzip nor deflate") from None
                 raise _damaged("its compressed data is damaged") from None
             rest = stream.unused_data if stream.eof else stream.unconsumed_tail
             await asyncio.sleep(0)  # a small body can become a thousand times larger
