@@ -13,6 +13,7 @@ from pydantic import JsonValue
 
 from etcdmeta.cli.display.text import escape_unprintable
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
+from etcdmeta.cli.runtime.destinations import check_destination_arguments, has_user
 from etcdmeta.cli.runtime.execute import make_item, note_remaining_data, print_dry_run
 from etcdmeta.cli.runtime.exit_codes import PARTLY_DONE, report_error
 from etcdmeta.cli.runtime.session import CliSession, confirm
@@ -20,11 +21,11 @@ from etcdmeta.commands.database import DropDatabase
 from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.policy import AlterPolicy, DropPolicy
 from etcdmeta.commands.query import DropContinuousQuery
-from etcdmeta.commands.subscription import DropSubscription
+from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import DropUser
 from etcdmeta.errors import EtcdMetaError, InvalidInput, NotFound
 from etcdmeta.influxql.results import StatementResult, format_cell, format_csv
-from etcdmeta.influxql.statements import DropShard, Statement
+from etcdmeta.influxql.statements import DropShard, NewPassword, Statement
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import Snapshot
@@ -84,12 +85,8 @@ def query(
         raise InvalidInput(f"cannot read standard input: {error.strerror}") from None
     if not statements:
         raise InvalidInput("the query has no statement", remedy="`etcdmeta help influxql` lists the statements")
-    if text != "-" and any(statement.has_secret for statement in statements):
-        raise InvalidInput(
-            "the query contains a password",
-            rule="passwords are not accepted in arguments, which other users of this machine can see",
-            remedy="give - as the query, and the statements on stdin",
-        )
+    if text != "-":
+        _check_argument(session, statements)
     snapshot, _ = session.read_snapshot()
     if session.dry_run:
         _dry_run(session, statements)
@@ -114,6 +111,18 @@ def query(
             _print_results(session, statements, results)
             _note_remaining_data(session, statements[: len(results)], snapshot)
     return 0
+
+
+def _check_argument(session: CliSession, statements: Sequence[Statement]) -> None:
+    actions = [statement.action for statement in statements]
+    urls = [url for action in actions if isinstance(action, CreateSubscription) for url in action.destinations]
+    if has_user(urls) or any(isinstance(action, NewPassword) for action in actions):
+        raise InvalidInput(
+            "the query contains a password",
+            rule="passwords are not accepted in arguments, which other users of this machine can see",
+            remedy="give - as the query, and the statements on stdin",
+        )
+    check_destination_arguments(session, urls)
 
 
 def _describe_loss(statement: Statement, snapshot: Snapshot) -> str:

@@ -7,11 +7,12 @@ from typing import Annotated
 import typer
 
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
+from etcdmeta.cli.runtime.destinations import check_destination_arguments
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.parse import parse_full_policy, select_policies
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
-from etcdmeta.errors import InvalidAddress, InvalidInput
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.states import SubscriptionMode
 from etcdmeta.report.databases import make_subscription_listing
@@ -65,12 +66,7 @@ def create(
         mode=SubscriptionMode(mode.upper()),
         destinations=tuple(destinations),
     )
-    if command.has_token:
-        raise InvalidAddress(
-            "a destination contains a user name, a password or a token",
-            rule="tokens are not accepted in arguments, which other users of this machine can see",
-            remedy="give CREATE SUBSCRIPTION on stdin to the command query; see `etcdmeta help influxql`",
-        )
+    check_destination_arguments(session, destinations)
     execute(
         session,
         command,
