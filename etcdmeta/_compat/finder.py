@@ -13,12 +13,12 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 from etcdmeta._compat.aliases import accept_old_arguments, accept_old_call, add_members, load, warn
-from etcdmeta._compat.tables import ARGUMENTS, CALLS, FIELDS, MEMBERS, MODULES, NAMES
+from etcdmeta._compat.tables import ARGUMENTS, CALLS, DECORATORS, FIELDS, MEMBERS, MODULES, NAMES
 
 T = TypeVar("T")
 
 _PREFIX = "etcdmeta."
-_CHANGED = {path.partition(":")[0] for path in (*NAMES, *MEMBERS, *ARGUMENTS, *FIELDS, *CALLS)}
+_CHANGED = {path.partition(":")[0] for path in (*NAMES, *MEMBERS, *ARGUMENTS, *FIELDS, *CALLS, *DECORATORS)}
 _PARENTS = {name[:end] for name in (*MODULES, *_CHANGED) for end, letter in enumerate(name) if letter == "."}
 _HANDLED = {_PREFIX + name for name in (*MODULES, *_CHANGED, *_PARENTS)}
 
@@ -68,6 +68,8 @@ class _Loader:
             _wrap(module, path, accept_old_arguments, renamed)
         for path, successor in _entries(CALLS, name):
             _wrap(module, path, accept_old_call, successor)
+        for path, decorator in _entries(DECORATORS, name):
+            _wrap(module, path, lambda function, _, code: load(f"_compat.{code}")(function), decorator)
 
 
 def _entries(table: Mapping[str, T], module: str) -> Iterator[tuple[str, T]]:

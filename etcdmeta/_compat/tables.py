@@ -88,6 +88,7 @@ MODULES: dict[str, str] = {
 }
 """A module that is gone → the module that has its names now."""
 
+_NODE = "etcdmeta.node.DatabaseNode"
 _EXPORT = "etcdmeta.influxdb.export_data"
 _RESTORE, _IMPORT = "etcdmeta's commands `backup` and `restore`", "etcdmeta's command `import`"
 _READ, _METADATA = "etcdmeta.influxdb.read_metadata", "etcdmeta.cache.metadata.ClusterMetadata"
@@ -158,6 +159,24 @@ NAMES: dict[str, Successor] = {
     "records.keys:Kind": "records.keys:RecordKind",
     "records.keys:Place": "records.keys:RecordRef",
     "records.transaction:Counter": "records.transaction:CompareTarget",
+    "reference.bodies:BATCH_BYTES": ("reference_parts:BATCH_BYTES", _NODE),
+    "reference.bodies:MAX_ROWS_BYTES": ("reference_parts:MAX_ROWS_BYTES", _NODE),
+    "reference.bodies:collect_batches": ("reference_parts:collect_batches", _NODE),
+    "reference.bodies:decompress": ("reference_parts:decompress", _NODE),
+    "reference.bodies:parse_rows": ("reference_parts:parse_rows", _NODE),
+    "reference.line_protocol:Point": ("reference_parts:Point", _NODE),
+    "reference.line_protocol:format_line": ("reference_parts:format_line", _NODE),
+    "reference.node:Node": ("reference_node:Node", _NODE),
+    "reference.node:SILENCE": ("reference_node:SILENCE", _NODE),
+    "reference.node:Transfer": ("reference_node:Transfer", _NODE),
+    "reference.node:check": ("reference_node:check", _NODE),
+    "reference.node:download": ("reference_node:download", _NODE),
+    "reference.node:encode_page": ("reference_node:encode_page", _NODE),
+    "reference.node:get_number": ("reference_node:get_number", _NODE),
+    "reference.node:get_policy": ("reference_node:get_policy", _NODE),
+    "reference.node:refuse_query": ("reference_node:refuse_query", _NODE),
+    "reference.node:report_errors": ("reference_node:report_errors", _NODE),
+    "reference.storage:PAGE_ROWS": ("reference_storage:PAGE_ROWS", _NODE),
     "replica.changes:Action": "cache.changes:ChangeAction",
     "store.cache_file:is_out_of_space": "durable_files:is_out_of_space",
     "store.cache_file:sync_folder": "durable_files:sync_folder",
@@ -278,6 +297,7 @@ MEMBERS: dict[str, dict[str, Successor]] = {
         "none_in": "empty_range",
         "unchanged_in": "unchanged_range",
     },
+    "reference.storage:Storage": {"pages": ("reference_storage:pages", "scan")},
     "store.metastore:MetaStore": {
         "acceptance": ("members:acceptance", "accept_restore"),
         "deadline": ("members:deadline", "internal.deadline"),
@@ -334,3 +354,8 @@ CALLS: dict[str, tuple[str, str]] = {
     "store.ledger:HistoryEntry": ("members:init_history_entry", "fingerprint and result"),
 }
 """Like `ARGUMENTS`, for other changes: a call that does not fit goes to this code, with today's function in front."""
+
+DECORATORS: dict[str, str] = {
+    "reference.storage:Storage.merge": "reference_storage:accept_tuples",
+}
+"""A function or method whose arguments had other types → code in this package that converts them, without a warning."""
