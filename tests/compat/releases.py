@@ -38,68 +38,31 @@ from tests.backup.sample_cluster import DAY, NOW, read_records
 from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
-from tests.compat.versions import RELEASES, ROOT, SECONDS, Version
+from tests.compat.surface import read_surface
+from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3
 from tests.docs.pages import read_blocks, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
 from tests.store.every_command import create_base
 
 RICH = FIXTURES / "v0.9-owners" / "rich.bin"
-CORRECTED = {("7e1ce21", "user create bob"): 4}
+CORRECTED = {(FIRST, "user create bob"): 4}
 """Examples whose exit code was wrong, and today's. This user exists already, with another password."""
 NOT_REPEATED_BY = {
-    "7e1ce21": {"create subscription"},
-    "88be9b4": {"create subscription"},
-    "db753f9": {"expire shard groups"},
+    FIRST: {"create subscription"},
+    V0_1: {"create subscription"},
+    V0_2: {"expire shard groups"},
 }
 """Commands that a release may not recognise in today's ledger, because the releases disagree on their fingerprints."""
 
 
-@pytest.fixture(scope="module")
-def etcd():
-    with Cluster(1, unsafe_no_fsync=True) as cluster:
-        yield cluster
+def only(*releases):
+    """Leaves out the releases whose failure one of these would show.
 
-
-@pytest.fixture(scope="module", params=[pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in RELEASES])
-def release(request):
-    return request.param
-
-
-@pytest.fixture(scope="module")
-def source(release, tmp_path_factory):
-    """The files of the release. Its package is installed in the folder ``installed``."""
-    folder = tmp_path_factory.mktemp(release)
-    archive = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=False)
-    assert archive.returncode == 0, f"{archive.stderr.decode()}A shallow clone needs: git fetch --unshallow"
-    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
-    options = ["--quiet", "--no-index", "--no-deps", "--no-build-isolation", "--target", "installed"]
-    subprocess.run([sys.executable, "-m", "pip", "install", *options, "."], cwd=folder, check=True)
-    return folder
-
-
-@pytest.fixture
-def new(etcd, etcd_prefix, tmp_path):
-    return elsewhere(Version(ROOT, tmp_path, etcd.endpoints, etcd_prefix), "main")
-
-
-@pytest.fixture
-def old(new, source):
-    """The release, with the same cluster and directory as `new`."""
-    version = replace(new, path=source / "installed")
-    assert version.python("-c", "import etcdmeta; print(etcdmeta.__file__)").startswith(str(version.path))
-    return version
-
-
-def elsewhere(version, name):
-    """With a new cluster, and a new directory with the files that examples name."""
-    directory = version.directory / name
-    directory.mkdir()
-    shutil.copy(FIXTURES / "v0.9.6" / "small.bin", directory / "state.bin")
-    (directory / "tests").symlink_to(ROOT / "tests")
-    (directory / "pw").touch(0o600)
-    (directory / "pw").write_text("correct horse\n")
-    return replace(version, directory=directory, cluster=f"{version.cluster}-{name}")
+    `FIRST` has its own code for much that the others share. `V0_2` is the last one that knows no weights, no damage and
+    no verification. A test without this mark runs with every release.
+    """
+    return pytest.mark.parametrize("release", releases)
 
 
 def flatten(value, path=""):
@@ -125,17 +88,23 @@ def read_pages(source):
     return [list(read_blocks(page)) for page in (source / "README.md", *sorted(source.glob("etcdmeta/docs/*.md")))]
 
 
-def test_python_examples(source, etcd, new, monkeypatch):
-    monkeypatch.chdir(source)
-    blocks = [block for page in read_pages(source) for block in page if block.language == "python"]
+def test_python_examples(old, etcd, new, monkeypatch):
+    monkeypatch.chdir(new.directory)
+    blocks = [block for page in read_pages(old.path) for block in page if block.language == "python"]
     assert len(blocks) > 5
     for number, block in enumerate(blocks):
         name = f"{new.cluster}-{number}"
-        text = block.text.replace("localhost:2379", new.endpoints[0]).replace('"prod"', f'"{name}"')
+        text = block.text.replace("localhost:2379", new.endpoints[0])
+        text = re.sub('"prod"|"example"', f'"{name}"', text)
+        is_server = "main(MyStorage)" in text or block.page.name == "tutorial.md"
         with ExitStack() as stack:
+            for address in re.findall(r"127\.0\.0\.1:[1-9]\d+", block.text):
+                stack.callback((lease := PortLease("127.0.0.1", 1)).release)
+                text = text.replace(address, f"127.0.0.1:{lease.ports[0]}")
             if block.page.name == "admin.md":  # it is about a cluster that runs
                 stack.enter_context(simulated_copies(stack.enter_context(small_cluster(None, etcd, name))))
-            exec(compile("\n" * (block.line - 1) + text, str(block.page), "exec"), {"__name__": "__main__"})
+            code = compile("\n" * (block.line - 1) + text, str(block.page), "exec")
+            exec(code, {"__name__": "server" if is_server else "__main__"})
 
 
 def read_sessions(source):
@@ -156,12 +125,12 @@ def json_keys(result):
     return {"/".join(names[:end]) for names in steps for end in range(2, len(names) + 1)}
 
 
-def test_command_examples(release, source, old, new):
+def test_command_examples(release, old, new):
     """They exit as in the release, and print the same JSON keys, also those of summaries, which have no schema."""
     differences, count = [], 0
-    for number, lines in enumerate(read_sessions(source)):
+    for number, lines in enumerate(read_sessions(old.path)):
         runs = []
-        for version in (elsewhere(old, f"old{number}"), elsewhere(new, f"new{number}")):
+        for version in (old.elsewhere(f"old{number}"), new.elsewhere(f"new{number}")):
             own = [line.replace("--cluster ", f"--cluster {version.cluster}") for line in lines]
             runs.append(version.run(*own, check=False))
         for then, now in zip(*runs, strict=True):
@@ -238,7 +207,7 @@ def test_stored_data(old, new):
     closed.release()
 
 
-@pytest.mark.parametrize("release", [pytest.param("7e1ce21", marks=pytest.mark.xdist_group("7e1ce21"))], indirect=True)
+@only(FIRST)
 def test_file_formats_of_the_first_release(old, new):
     """Its functions for backups, documents and InfluxDB's files give the same results today."""
     with old.agent("db-1", "--services", "none"):
@@ -251,6 +220,7 @@ def test_file_formats_of_the_first_release(old, new):
     assert flatten(now) == flatten(then)
 
 
+@only(FIRST, NEWEST)
 def test_interrupted_and_finished_imports(old, new):
     old.run(f"import {RICH} --yes", "export old.json", "backup old.backup")
     data = decode(RICH.read_bytes())
@@ -277,6 +247,7 @@ def test_interrupted_and_finished_imports(old, new):
             assert_same_values(expected.json[part], found.json[part], ignore="/(deletedAt|joinedAt)$")
 
 
+@only(V0_1, NEWEST)
 def test_interrupted_restore(old, new):
     line = f"restore old.backup --cluster {new.cluster}-again"
     *_, stopped = old.run(f"import {RICH} --yes", "backup old.backup", "interrupt=150", f"{line} --yes", check=False)
@@ -315,6 +286,7 @@ def without_file_reports(records):
     return {key: value for key, value in records.items() if keys.parse_key(key)[0] is not keys.RecordKind.FILE_REPORT}
 
 
+@only(FIRST, V0_2)
 def test_its_backup_of_the_newest_cluster_opens_today(old, new, newest):
     old.run("backup old.backup")
     expected = lasting_records(new)
@@ -347,6 +319,7 @@ def assert_same_import(importer, file, expected):
         assert_same_values(expected.json[part], found.json[part], ignore=CHANGED_BY_IMPORT)
 
 
+@only(FIRST, NEWEST)
 def test_its_export_of_the_newest_cluster_opens_today(old, new, newest):
     then, _ = old.run("export - -o table", "export old.json")
     (now,) = new.run("export - -o table")
@@ -354,6 +327,7 @@ def test_its_export_of_the_newest_cluster_opens_today(old, new, newest):
     assert_same_import(new, "old.json", then)
 
 
+@only(FIRST, V0_2)
 def test_its_writes_keep_the_new_records_and_fields(old, new, newest):
     before, snapshot = lasting_records(new), newest.snapshot()
     lines = ["cluster read-only on --yes", "cluster read-only off --yes"]
@@ -371,6 +345,7 @@ def test_its_writes_keep_the_new_records_and_fields(old, new, newest):
 
 
 @pytest.mark.parametrize("writer", ["old", "new"])
+@only(FIRST)
 def test_either_continues_a_restore_that_the_other_has_begun(old, new, newest, writer):
     """They count the written records alike, although one of them may not see the file reports."""
     versions = {"old": old, "new": new}
@@ -405,10 +380,11 @@ def test_fingerprints_of_all_commands(release, old):
     assert refused == NOT_REPEATED_BY.get(release, set())
 
 
+@only(FIRST, V0_2)
 def test_it_committed_an_operation_that_is_repeated_today(release, old, new):
     old.run("node join --host db-1:8088", "db create d --duration 1h", "group create d.autogen --at now")
     later = time.time_ns() + 30 * DAY
-    module = "expiry" if release == "7e1ce21" else "group_maintenance"
+    module = "expiry" if release == FIRST else "group_maintenance"
     script = f"""if 1:
         import etcdmeta
         from etcdmeta.commands.{module} import ExpireShardGroups
@@ -423,6 +399,7 @@ def test_it_committed_an_operation_that_is_repeated_today(release, old, new):
 # --- Agents
 
 
+@only(FIRST, V0_1, NEWEST)
 def test_agents_side_by_side(old, new):
     with (
         old.agent("db-1") as older,
@@ -445,6 +422,7 @@ def test_agents_side_by_side(old, new):
             assert [node["version"] for node in nodes.json["items"]][1:] == [etcdmeta.__version__] * 2
 
 
+@only(V0_2)
 def test_its_agent_passes_a_storage_problem_on(old, new):
     with old.agent("db-1") as older:
         place = {"cluster": new.cluster, "join": (older.address,), "delegate": True}
@@ -455,6 +433,7 @@ def test_its_agent_passes_a_storage_problem_on(old, new):
             assert [node["condition"] for node in nodes.json["items"]] == ["live", "live"]
 
 
+@only(FIRST)
 def test_its_agent_and_commands_keep_a_weight(old, new):
     with new.agent("db-1", "--weight", "2"):
         new.run("node weight n1 3", "node join db-2:8088", "db create d --shards-per-group 5")
@@ -465,6 +444,7 @@ def test_its_agent_and_commands_keep_a_weight(old, new):
         assert (node.weight, node.agent_weight, node.labels, policy.shards_per_group) == (3, 2, {"zone": "a"}, 5)
 
 
+@only(V0_2)
 def test_its_agent_never_drops_a_weight_silently(old, new):
     with old.agent("db-1") as older, MetaStore.open(new.endpoints, cluster=new.cluster) as store:
         join = "--join", older.address
@@ -488,28 +468,30 @@ def test_its_agent_never_drops_a_weight_silently(old, new):
             assert re.search(r"caller (is )?newer than the agent", result.err)
 
 
+@only(FIRST, V0_2)
 def test_it_names_the_weights_in_a_document(release, old, new):
     """Without these settings, the document has no key that the release does not know."""
     new.run("node join db-1:8088", "db create d", "export plain.json")
     new.run("node weight n1 2", "rp alter d.autogen --shards-per-group 3", "export weights.json")
     lines = (f"import {name}.json --yes --cluster {new.cluster}-{name}" for name in ("plain", "weights"))
     plain, weights = old.run(*lines, check=False)
-    assert (plain.code, weights.code) == (0, 2 if release == "7e1ce21" else 0)
+    assert (plain.code, weights.code) == (0, 2 if release == FIRST else 0)
     assert not re.search(r"weight|shardsPerGroup", plain.err + str(plain.json["items"]), re.IGNORECASE)
     assert "nodes[0].weight" in weights.out + weights.err
 
 
+@only(FIRST, V0_1)
 def test_old_agents_that_delegate(release, old, new):
     with new.agent("db-1") as newer, old.agent("db-2", "--join", newer.address, "--delegate", ready=False) as older:
-        expected = "upgrade delegating agents first" if release == "7e1ce21" else "node 2 is live"
+        expected = "upgrade delegating agents first" if release == FIRST else "node 2 is live"
         older.wait_until(lambda: expected in older.log.read_text())
 
 
 # --- Reference nodes
 
 
-@pytest.mark.parametrize("release", [pytest.param("db753f9", marks=pytest.mark.xdist_group("db753f9"))], indirect=True)
-def test_reference_nodes_side_by_side(old, new):
+@only(V0_2, V0_3)
+def test_reference_nodes_side_by_side(release, old, new):
     """Each step builds on the points of the earlier ones. Earlier releases have no reference node."""
     options = "--endpoints", new.endpoints[0], "--cluster", new.cluster, "--ttl", "60", "--grace", "3600"
     with ExitStack() as stack:
@@ -522,7 +504,7 @@ def test_reference_nodes_side_by_side(old, new):
         store = stack.enter_context(MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS))
         store.wait_for(lambda snapshot: all(snapshot.is_live(node.id) for node in nodes), SECONDS)
         _, listed = new.run("db create mixed --replicas 1", "node list")
-        assert {node["version"] for node in listed.json["items"]} == {"0.2.0", etcdmeta.__version__}
+        assert len({node["version"] for node in listed.json["items"]}) == 2
         cluster = MixedNodes(store, "mixed", nodes)
 
         # Each node owns one shard, so half of every write and read crosses the wire. The ranges overlap.
@@ -546,13 +528,13 @@ def test_reference_nodes_side_by_side(old, new):
             absent.wait_until_ready()
             cluster.check_files()
 
-        # The new node compares through the old one's reads. The old one cannot share, so nothing counts as verified.
+        # A node of 0.2.0 cannot share. The new one compares through its reads, and nothing counts as verified.
         lost = "DELETE FROM points WHERE time < 100 AND field = 'count'"
         with closing(sqlite3.connect(older.shards / f"{shards[0].id}.sqlite", SECONDS)) as file, file:
             missing = file.execute(lost).rowcount
         result = admin.verify_shards(store, [shards[0].id], timeout=SECONDS)
         assert [(each.node_id, each.sent_rows) for each in result.differences] == [(older.id, missing)]
-        assert list(result.problems) == [shards[0].id]
+        assert list(result.problems) == ([shards[0].id] if release == V0_2 else [])
         cluster.check_files()
 
         identity = older.id
@@ -560,20 +542,59 @@ def test_reference_nodes_side_by_side(old, new):
         new.start_node(older, *options)
         older.wait_until_ready()
         assert older.id == identity
+        cluster.check_reads([older])
         cluster.write(older, make_lines(range(10), "upgraded"))
         cluster.check_reads([older])
 
         older.stop()
-        [go_back] = [b.text for b in read_blocks(ROOT / "etcdmeta/docs/changes.md") if "DROP COLUMN" in b.text]
-        command = go_back.replace("python", shlex.quote(sys.executable), 1)
-        subprocess.run(["bash", "-ec", command], cwd=older.shards.parent, check=True)
+        if release == V0_2:
+            [go_back] = [b.text for b in read_blocks(ROOT / "etcdmeta/docs/changes.md") if "DROP COLUMN" in b.text]
+            command = go_back.replace("python", shlex.quote(sys.executable), 1)
+            subprocess.run(["bash", "-ec", command], cwd=older.shards.parent, check=True)
         old.start_node(older, *options)
         older.wait_until_ready()
         cluster.write(older, make_lines(range(5), "back"))
         cluster.check_reads([older])
 
 
-@pytest.mark.parametrize("release", ["db753f9"], indirect=True)
+@only(V0_2)
+def test_copies_of_its_reference_node_run_on_todays_package(old, new):
+    """Its manual told people to copy the node. One has copied ``__main__.py``, and another one ``node.py`` as well."""
+    folder = old.path / "etcdmeta" / "reference"
+    main = (folder / "__main__.py").read_text()
+    (new.directory / "only_main.py").write_text(main)
+    (new.directory / "with_node.py").write_text(main.replace("etcdmeta.reference.node", "own_node"))
+    shutil.copy(folder / "node.py", new.directory / "own_node.py")
+    options = "--endpoints", new.endpoints[0], "--cluster", new.cluster, "--ttl", "60"
+    with ExitStack() as stack:
+        nodes = stack.enter_context(reference_nodes(2, new.directory))
+        for node, program in zip(nodes, ("only_main.py", "with_node.py"), strict=True):
+            command = [sys.executable, program, "--data-dir", node.folder.name, "--host", node.host, *options]
+            node.launch(command, new.directory, PYTHONPATH=str(new.path))
+        for node in nodes:
+            node.wait_until_ready()
+        store = stack.enter_context(MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS))
+        store.wait_for(lambda snapshot: all(snapshot.is_live(node.id) for node in nodes), SECONDS)
+        store.create_database("copied", replicas=1)
+        cluster = MixedNodes(store, "copied", nodes)
+        for number, node in enumerate(nodes):
+            cluster.write(node, make_lines(range(50 * number, 50 * number + 100), f"through {number}"))
+        for shard in cluster.shards():
+            store.begin_copy(shard.id, shard.owners[0].node_id, 3 - shard.owners[0].node_id)
+        cluster.check_files()
+
+
+@only(V0_2)
 def test_clusters_without_weights_are_placed_as_by_the_last_release(old, new):
     script = (ROOT / "tests/compat/placements.py").read_text()
     assert json.loads(new.python("-c", script)) == json.loads(old.python("-c", script))
+
+
+# --- The next release
+
+
+def test_the_current_commit_can_be_recorded(tmp_path):
+    file = tmp_path / "trial.txt"
+    subprocess.run([ROOT / "scripts/record-release", "HEAD", file], check=True, timeout=SECONDS)
+    kinds = {line.split()[0] for line in file.read_text().splitlines()}
+    assert kinds >= {key.split()[0] for key in read_surface(NEWEST)}

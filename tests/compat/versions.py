@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
@@ -16,8 +18,17 @@ from etcdmeta.embedded.ports import PortLease
 
 ROOT = Path(__file__).parents[2]
 SURFACES = Path(__file__).parent / "surfaces"
-RELEASES = sorted(file.stem for file in SURFACES.glob("*.txt"))
 SECONDS = 120
+
+
+def _read_number(file):
+    return [int(part) for part in re.search(r"etcdmeta ([\d.]+)", file.read_text())[1].split(".")]
+
+
+RELEASES = [file.stem for file in sorted(SURFACES.glob("*.txt"), key=lambda file: (_read_number(file), file.stem))]
+"""The commits, from the oldest to the newest."""
+FIRST, V0_1, V0_2, V0_3 = "7e1ce21", "88be9b4", "db753f9", "c2861b2"
+NEWEST = RELEASES[-1]
 
 
 @dataclass
@@ -79,6 +90,16 @@ class Version:
             "ETCDMETA_CLUSTER": self.cluster,
             "ETCDMETA_OUTPUT": self.output,
         }
+
+    def elsewhere(self, name):
+        """With a new cluster, and a new directory with the files that examples name."""
+        directory = self.directory / name
+        directory.mkdir()
+        shutil.copy(ROOT / "tests/influxdb/fixtures/v0.9.6/small.bin", directory / "state.bin")
+        (directory / "tests").symlink_to(ROOT / "tests")
+        (directory / "pw").touch(0o600)
+        (directory / "pw").write_text("correct horse\n")
+        return replace(self, directory=directory, cluster=f"{self.cluster}-{name}")
 
     def python(self, *arguments):
         """Returns the standard output."""
