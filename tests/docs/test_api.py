@@ -53,8 +53,9 @@ def test_every_name_in_the_manual_a_signature_or_a_warning_has_an_entry():
     quoted = " ".join(re.findall(r"`(?!etcdmeta.agent.v1)([\w.=]+)(?:\([^`]*)?`", manual))
     used = set(re.findall(r"\b(?:[a-z]+_\w+|[A-Z][a-z]\w+)", quoted))
     used |= {name for _, rest in entries for name in re.findall(r"(?:: |-> |\| |\[)([A-Z][a-z]+[A-Z]\w+)", rest)}
-    # gRPC's services, the inside of snapshots, and pytest's fixtures
-    sources = [path for path in package.rglob("*.py") if not re.search("_pb2|tables|persistentmap|plugin", path.name)]
+    # gRPC's services, the inside of snapshots, pytest's fixtures, and the times that only these tests set
+    hidden = re.compile(r"(_pb2|tables|persistentmap|plugin)[^/]*$|/(agent|copies|node)/times\.py$")
+    sources = [path for path in package.rglob("*.py") if not hidden.search(path.as_posix())]
     definition = re.compile(r"^(?:class |def |async def |(?=\w+(?:: \w+)? = ))(\w+)", re.MULTILINE)
     defined = {name for path in sources for name in definition.findall(path.read_text())}
     assert {"AgentFence", "restore_backup", "AnyTime", "OnProgress"} <= used & defined
