@@ -11,17 +11,13 @@ from etcdmeta.backup.create import read_metadata
 from etcdmeta.backup.document import write_document
 from etcdmeta.cache.metadata import select_databases
 from etcdmeta.model.health import Health
-from etcdmeta.report.cluster_health import (
-    MAX_CACHE_AGE_SECONDS,
-    ClusterHealth,
-    collect_health,
-    judge_health,
-    name_uncounted,
-)
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.etcd_warnings import DEFAULT_QUOTA_BYTES
+from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.shard_explain import ShardExplanationItem, explain_from_store
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards
+from etcdmeta.report.verdicts import judge, list_reasons, list_warnings
 from etcdmeta.store import MetaStore
 from etcdmeta.store.reading import require_cluster
 
@@ -55,9 +51,10 @@ def health(
     ``lenient``: troubles of copies, plans, disks and storage are only warnings, as long as every shard is served.
     Raises `AccessRefused` and `SchemaTooNew`.
     """
-    found = collect_health(store, are_agents=uses_agents(store), timeout=timeout, quota=quota)
-    warnings = [*name_uncounted(found, lenient=lenient), *found.warnings, *found.unchecked]
-    return HealthReport(*judge_health(found, lenient=lenient), warnings, found)
+    found, troubles = collect_health(
+        store, are_agents=uses_agents(store), timeout=timeout, quota=quota, lenient=lenient
+    )
+    return HealthReport(judge(troubles), list_reasons(troubles), list_warnings(troubles), found)
 
 
 def shard_status(

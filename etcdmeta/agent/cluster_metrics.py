@@ -20,7 +20,7 @@ from etcdmeta.placement.obstacles import Obstacle, ObstacleKind, find_blocked_pl
 from etcdmeta.report.shard_checks import count_blocked_hand_overs, count_repaired_rows, count_verification_problems
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.shard_status import StatusView
-from etcdmeta.report.troubles import count_down_nodes, count_shard_troubles
+from etcdmeta.report.shard_troubles import count_down_nodes, count_shard_troubles
 
 _OBSTACLES_WITH_AN_ALERT = {
     ObstacleKind.TARGET_DOWN,  # The node is down.

@@ -15,7 +15,7 @@ from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, Unavailable
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.certificates import read_validities
 from etcdmeta.model.names import is_loopback, mask_passwords, split_list
-from etcdmeta.model.outages import no_leader
+from etcdmeta.model.outages import Silence, no_leader, note_silence, timed_out
 from etcdmeta.model.times import format_time
 from etcdmeta.reading import read_pem
 
@@ -349,11 +349,12 @@ def connection_error(error: grpc.RpcError, endpoint: str, who: str, server: str)
         rule = "https://, agents:// and --cacert require TLS"
         remedy = f"use http:// or agent:// if the {server} listens without TLS"
     elif code is grpc.StatusCode.DEADLINE_EXCEEDED or code is grpc.StatusCode.CANCELLED:
-        text = f"{who} did not answer in time"
+        return timed_out(f"{who} did not answer in time", endpoint)
     elif "Connection refused" in message:
         text, remedy = f"{who} refused the connection", f"is an {server} running there?"
         if endpoint in _FIRST_START_ENDPOINTS:
             remedy += " Name yours with --endpoints, or start one for trying out: `etcdmeta etcd run --port 2379`"
+            return note_silence(Unavailable(text, value=endpoint, remedy=remedy), Silence.FIRST_START)
     elif may_be_tls_refusal(error):
         text = f"{who} closed the connection immediately"
         rule = f"an {server} with TLS may require a client certificate that its CA has signed and that has not expired"

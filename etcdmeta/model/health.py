@@ -610,12 +610,10 @@ def summarise_health(
     *,
     stale: bool = False,
     down_databases: Sequence[Liveness] = (),
-    held: bool = False,
 ) -> HealthSummary:
     """Summarise the status of shards. ``availability`` is that of all nodes, by id.
 
-    Without any shard the verdict is `ok`, or `unknown` if the snapshot is ``stale``. A cluster that is ``held``
-    after a restore is at best degraded, because its owners may lack points.
+    The verdict is at best `unknown` if the snapshot is ``stale``, also without any shard.
     """
     counts = dict.fromkeys(Health, 0)
     deleted = 0
@@ -627,9 +625,8 @@ def summarise_health(
         counts[status.health] += number
         copies += [owner for owner in status.owners if owner.status == OwnerStatus.COPYING]
     best = Health.UNKNOWN if stale else Health.OK
-    verdict = next((health for health in Health if counts[health]), best)
     return HealthSummary(
-        verdict=Health.DEGRADED if held and verdict in {Health.OK, Health.SURPLUS} else verdict,
+        verdict=next(health for health in Health if counts[health] or health is best),
         shards=sum(counts.values()),
         by_health={health: n for health, n in counts.items() if n},
         deleted=deleted,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from enum import Enum, auto
 
 from etcdmeta.errors import EtcdMetaError, NotEtcd, Unavailable
 from etcdmeta.model.health import format_seconds
@@ -11,6 +12,29 @@ from etcdmeta.model.health import format_seconds
 MAJORITY_RULE = "etcd has a leader only while a majority of its members run and reach each other"
 NO_MAJORITY = "etcd has no majority"
 RESTORED_DATA = "the data shown is from a restored etcd; see `etcdmeta health`"
+
+
+class Silence(Enum):
+    """Why an endpoint has not answered, where the advice depends on that."""
+
+    TIMED_OUT = auto()
+    FIRST_START = auto()  # nothing listens at the default endpoint
+
+
+def note_silence(error: Unavailable, silence: Silence) -> Unavailable:
+    """Returns the error. The note is no subclass and no public attribute, because those are part of the API."""
+    vars(error)["_silence"] = silence
+    return error
+
+
+def silence_of(error: EtcdMetaError) -> Silence | None:
+    """What `note_silence` has noted in this process."""
+    return getattr(error, "_silence", None)
+
+
+def timed_out(message: str, endpoint: str) -> Unavailable:
+    """The error of an endpoint that might have answered if it had had more time."""
+    return note_silence(Unavailable(message, value=endpoint), Silence.TIMED_OUT)
 
 
 def no_leader(endpoint: str) -> Unavailable:

@@ -21,20 +21,12 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.outages import NO_MAJORITY
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.advice import Advice
-from etcdmeta.report.cluster_health import (
-    MAX_CACHE_AGE_SECONDS,
-    ClusterHealth,
-    Finding,
-    NodeCounts,
-    count_nodes,
-    find_snapshot_warnings,
-    judge_health,
-    judge_nodes,
-)
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, count_nodes
 from etcdmeta.report.disk_advice import advise_on_watermarks
 from etcdmeta.report.disks import find_disks_above
 from etcdmeta.report.etcd_warnings import find_member_warnings
-from etcdmeta.report.health_listing import EtcdMemberItem, advise_on_endpoints, make_member_item
+from etcdmeta.report.health_check import find_snapshot_warnings
+from etcdmeta.report.health_listing import EtcdMemberItem, make_member_item
 from etcdmeta.report.history import make_history_listing
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import Listing, SnapshotInfo, make_envelope
@@ -51,10 +43,17 @@ from etcdmeta.report.shard_overview import (
     describe_problem,
     find_problems,
 )
-from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_current_shards, evaluate_shards
+from etcdmeta.report.shard_status import (
+    ShardFilter,
+    StatusView,
+    evaluate_current_shards,
+    evaluate_shards,
+    find_status_troubles,
+)
+from etcdmeta.report.shard_troubles import count_shard_troubles
 from etcdmeta.report.text import list_some
-from etcdmeta.report.troubles import count_shard_troubles
-from etcdmeta.report.unchecked_databases import warn_of_unchecked_databases
+from etcdmeta.report.troubles import find_health_troubles
+from etcdmeta.report.verdicts import Trouble, TroubleKind, judge, list_reasons, list_steps, list_warnings
 from etcdmeta.store import MetaStore
 from etcdmeta.store.metastore import read_member_statuses
 
@@ -98,7 +97,7 @@ class Document:
         return cls(json.dumps(envelope, separators=(",", ":")).encode(), hash(content))
 
 
-def read_state(store: MetaStore, flags: Mapping[str, str], of_etcd: Sequence[Finding] = ()) -> dict[str, Document]:
+def read_state(store: MetaStore, flags: Mapping[str, str], of_etcd: Sequence[Trouble] = ()) -> dict[str, Document]:
     """Return the documents that are small in any cluster, all from one snapshot. Does not need etcd.
 
     ``of_etcd``: what was wrong with etcd's members when they were last asked.
@@ -107,7 +106,7 @@ def read_state(store: MetaStore, flags: Mapping[str, str], of_etcd: Sequence[Fin
     view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
     copies = view.statuses.of_kind(lambda status: any(owner.status == OwnerStatus.COPYING for owner in status.owners))
     listings: dict[str, Listing[Any]] = {
-        "summary": _summarise(view, store.cluster_name, flags, of_etcd),
+        "summary": _summarise(view, [*of_etcd, *_find_health_troubles(store, view)], store.cluster_name, flags),
         "nodes": make_node_listing(snapshot, snapshot.nodes()),
         "copies": make_status_listing(view, copies),
         "plans": make_plan_listing([describe_plan(snapshot, plan) for plan in snapshot.plans() if not plan.has_ended]),
@@ -136,33 +135,29 @@ def read_disks(store: MetaStore, flags: Mapping[str, str]) -> dict[str, Document
     is_current = freshness.state is FollowerState.LIVE and freshness.problem is None
     advice = advise_on_watermarks(snapshot, time.time_ns()) if is_current else []
     listing = make_node_listing(snapshot, map(snapshot.node, disks))
-    summary = {"advice": _list_steps(advice, flags)}
+    summary = {"advice": _format_steps(advice, flags)}
     return {"disks": Document.of(replace(listing, summary=summary), SnapshotInfo.of(snapshot, freshness.age))}
 
 
-def ask_members(store: MetaStore, *, are_agents: bool) -> ClusterHealth:
-    """What the agent's endpoints answer. Works without a majority."""
+def read_members(store: MetaStore, *, are_agents: bool) -> tuple[dict[str, Document], list[Trouble]]:
+    """Return the document ``members``, and the troubles of the agent's endpoints. Works without a majority."""
     members = read_member_statuses(store.strategy, time.monotonic() + ENDPOINT_TIMEOUT_SECONDS, without=PEERS_ENDPOINT)
-    return ClusterHealth(members, store.freshness(), are_agents=are_agents)
-
-
-def describe_members(store: MetaStore, found: ClusterHealth) -> dict[str, Document]:
-    """Return the document ``members`` for the result of `ask_members`."""
-    members, are_agents = found.members, found.are_agents
-    verdict, reasons = judge_health(found)
-    steps = advise_on_endpoints(found) or [Advice(remark=reason) for reason in reasons]
+    found = ClusterHealth(members, store.freshness(), are_agents=are_agents)
+    troubles = find_health_troubles(found, None, time.time_ns())
+    of_etcd = [trouble for trouble in troubles if trouble.kind is TroubleKind.ETCD]
+    steps = list_steps(of_etcd) or [Advice(remark=reason) for reason in list_reasons(troubles)]
     summary = {
-        "verdict": verdict,
+        "verdict": judge(troubles),
         "cause": NO_MAJORITY if found.has_no_majority else None,
         "answering": found.running,
         "withoutLeader": found.without_leader,
         "areAgents": are_agents,
-        "advice": _list_steps(steps, {}),
+        "advice": _format_steps(steps, {}),
     }
     items = [make_member_item(endpoint, member, are_agents) for endpoint, member in members.items()]
     warnings = [*find_member_warnings(members, are_agents=are_agents), *found.unchecked]
     listing = Listing(EtcdMemberItem, items, summary=summary, warnings=warnings)
-    return {"members": Document.of(listing, SnapshotInfo.of(store.latest(), found.cache.age))}
+    return {"members": Document.of(listing, SnapshotInfo.of(store.latest(), found.cache.age))}, of_etcd
 
 
 def read_history(store: MetaStore) -> dict[str, Document]:
@@ -179,13 +174,24 @@ def read_explanation(store: MetaStore, shard_id: int, flags: Mapping[str, str]) 
     return Document.of(make_explanation_listing(view, explanations, flags), view.snapshot_info)
 
 
-def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str], of_etcd: Sequence[Finding]) -> Listing[Any]:
+def _find_health_troubles(store: MetaStore, view: StatusView) -> list[Trouble]:
+    """Those that `etcdmeta health` would add to the view's own. The document ``members`` covers etcd and the cache."""
+    found = ClusterHealth(
+        {},
+        store.freshness(),
+        count_nodes(view.snapshot, view.now),
+        warnings=list(find_snapshot_warnings(view.snapshot)),
+        shard_troubles=count_shard_troubles(view.snapshot, view.statuses, view.now),
+    )
+    troubles = find_health_troubles(found, view.snapshot, view.now)
+    return [trouble for trouble in troubles if trouble.kind is not TroubleKind.CACHE]
+
+
+def _summarise(view: StatusView, of_health: Sequence[Trouble], cluster: str, flags: Mapping[str, str]) -> Listing[Any]:
     """The size of the result does not depend on the number of shards."""
     worst = [status for status in view.statuses[:MAX_LISTED] if status.health not in (Health.OK, Health.UNKNOWN)]
     listing, problems = make_status_listing(view, worst), find_problems(view.statuses)
-    nodes = count_nodes(view.snapshot)
-    unchecked = warn_of_unchecked_databases(nodes.unchecked_databases)
-    warnings = [*find_snapshot_warnings(view.snapshot), *unchecked, *view.warnings]
+    warnings = [*list_warnings(of_health), *view.warnings]
     if len(warnings) > MAX_LISTED:
         warnings[MAX_LISTED:] = [f"{len(warnings) - MAX_LISTED:,} more: `etcdmeta shard status`"]
     known = view
@@ -194,11 +200,13 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str], of_etcd
     verdict, advice = view.summary.verdict, view.advise()
     causes = [*view.describe_causes(), _describe_cause(view.summary, problems)]
     if not view.problem:  # Otherwise the verdict is unknown, and the document `members` has the reason.
-        verdict = _find_worst_verdict(view, nodes, of_etcd)
-        if other_causes := _name_other_causes(nodes, of_etcd):
-            causes = [*other_causes, *causes]
+        of_shards = find_status_troubles(view)
+        verdict = judge([*of_shards, *of_health])
+        other_causes = _name_other_causes(of_health, of_shards)
+        causes = [*other_causes, *causes]
         # The advice on shards covers neither those causes, nor a node that is down and owns no shards.
-        if other_causes or (nodes.unplanned(nodes.down) and view.summary.verdict is Health.OK):
+        is_node_down = any(trouble.kind is TroubleKind.NODE_DOWN for trouble in of_health)
+        if other_causes or (is_node_down and view.summary.verdict is Health.OK):
             advice.insert(0, Advice("etcdmeta health", "shows what to do"))
     summary = {
         **listing.summary,
@@ -206,30 +214,23 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str], of_etcd
         "cluster": cluster,
         "cause": " · ".join(causes),
         "problems": [describe_problem(problem) for problem in problems],
-        "advice": _list_steps(advice, flags),
+        "advice": _format_steps(advice, flags),
         "cacheProblem": view.problem or None,
         "lastKnownVerdict": None if known.summary.verdict is Health.UNKNOWN else known.summary.verdict,
     }
     return replace(listing, summary=summary, warnings=[add_connection_flags(text, flags) for text in warnings])
 
 
-def _find_worst_verdict(view: StatusView, nodes: NodeCounts, of_etcd: Sequence[Finding]) -> Health:
-    """The page says ok only if both `etcdmeta shard status` and `etcdmeta health` would."""
-    verdicts = [view.summary.verdict, *(finding.verdict for finding in (*of_etcd, *judge_nodes(nodes)))]
-    if any(count_shard_troubles(view.snapshot, view.statuses, view.now).values()):
-        verdicts.append(Health.DEGRADED)  # An extra copy can be stalled although its shard is ok.
-    return min(verdicts, key=lambda verdict: verdict.severity)
-
-
-def _name_other_causes(nodes: NodeCounts, of_etcd: Sequence[Finding]) -> list[str]:
-    """The causes that `etcdmeta shard status` does not name. ``of_etcd`` has the worst first."""
-    causes = [finding.reason for finding in of_etcd[:1]]
-    if flapping := nodes.unplanned(nodes.flapping):
-        causes.append(f"flapping: {list_some([f'n{node}' for node in flapping], 3)}")
+def _name_other_causes(of_health: Sequence[Trouble], of_shards: Sequence[Trouble]) -> list[str]:
+    """The worst reason of each kind that neither `etcdmeta shard status` nor `_describe_cause` names."""
+    named = {TroubleKind.NODE_DOWN, TroubleKind.COPIES, *(trouble.kind for trouble in of_shards)}
+    causes = []
+    for kind in dict.fromkeys(trouble.kind for trouble in of_health if trouble.kind not in named):
+        causes += list_reasons(trouble for trouble in of_health if trouble.kind is kind)[:1]
     return causes
 
 
-def _list_steps(advice: Iterable[Advice], flags: Mapping[str, str]) -> list[dict[str, str]]:
+def _format_steps(advice: Iterable[Advice], flags: Mapping[str, str]) -> list[dict[str, str]]:
     return [
         {"command": add_connection_flags(command, flags), "remark": add_connection_flags(remark, flags)}
         for command, remark in advice

@@ -22,16 +22,15 @@ from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
 from etcdmeta.page.documents import (
     Document,
-    ask_members,
-    describe_members,
     read_disks,
     read_explanation,
     read_history,
     read_map,
+    read_members,
     read_state,
 )
-from etcdmeta.report.cluster_health import Finding, judge_endpoints
 from etcdmeta.report.parse import parse_id
+from etcdmeta.report.verdicts import Trouble
 from etcdmeta.throttle import Throttle
 
 MAX_STREAMS = MAX_CONNECTIONS // 2
@@ -125,10 +124,10 @@ class _Api:
     def __init__(self, agent: Agent, authenticator: Authenticator) -> None:
         self._agent = agent
         self._authenticator = authenticator
-        self._etcd_findings: tuple[Finding, ...] = ()
+        self._etcd_troubles: list[Trouble] = []
         self._state = _SharedReading(
-            lambda: read_state(agent.store, self._flags(), self._etcd_findings),
-            lambda: (self._state_version(), self._etcd_findings),
+            lambda: read_state(agent.store, self._flags(), self._etcd_troubles),
+            lambda: (self._state_version(), self._etcd_troubles),
             _make_throttle(4),
         )
         self._map = _SharedReading(lambda: read_map(agent.store), self._state_version, _make_throttle(4))
@@ -148,10 +147,9 @@ class _Api:
 
     def _read_members(self) -> dict[str, Document]:
         """Also keeps what is wrong with them, for the verdict of the summary."""
-        store = self._agent.store
-        found = ask_members(store, are_agents=self._agent.client_endpoints.startswith(("agent://", "agents://")))
-        self._etcd_findings = tuple(sorted(judge_endpoints(found), key=lambda finding: finding.verdict.severity))
-        return describe_members(store, found)
+        are_agents = self._agent.client_endpoints.startswith(("agent://", "agents://"))
+        documents, self._etcd_troubles = read_members(self._agent.store, are_agents=are_agents)
+        return documents
 
     def _flags(self) -> dict[str, str]:
         return {"endpoints": self._agent.client_endpoints, "cluster": self._agent.config.cluster}

@@ -1,29 +1,21 @@
-"""The health of a cluster as items, and what to do about it: for `etcdmeta health` and the status page."""
+"""The health of a cluster as items, for `etcdmeta health` and the status page."""
 
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Iterator
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError
-from etcdmeta.model.outages import MAJORITY_RULE
-from etcdmeta.report.advice import AFTER_RESTORE, Advice, without_repeats
-from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts, judge_health, name_uncounted
-from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
-from etcdmeta.report.etcd_alarms import advise_on_alarms
-from etcdmeta.report.hold_notices import advise_on_hold
+from etcdmeta.errors import EtcdMetaError
+from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Column, Listing, problem_column
-from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
-from etcdmeta.report.printed_commands import has_command
 from etcdmeta.report.storage_problems import make_storage_problem_items
 from etcdmeta.report.text import format_size
+from etcdmeta.report.verdicts import Trouble, judge, list_reasons, list_warnings
 
 if TYPE_CHECKING:
-    from etcdmeta.model.snapshot import Snapshot
-    from etcdmeta.store import MemberStatus, MetaStore
+    from etcdmeta.store import MemberStatus
 
 
 class EtcdMemberItem(Item, kind="HealthList", plural="endpoints"):
@@ -50,69 +42,9 @@ class EtcdMemberItem(Item, kind="HealthList", plural="endpoints"):
     problem: str | None = None
 
 
-def advise_on_health(store: MetaStore, found: ClusterHealth) -> list[Advice]:
-    if isinstance(found.cache.problem, ClusterRestored):
-        return list(AFTER_RESTORE)
-    if isinstance(found.cache.problem, ClusterDestroyed):
-        return [Advice("etcdmeta help recovery", "keep the agents running")]
-    advice = advise_on_endpoints(found)
-    if any("in time" in error.message for error in found.problems.values()):
-        advice.append(Advice(remark="If it runs, but is slow, for example to sign in, raise --timeout."))
-    if found.alarms:  # No other step works while etcd accepts no changes, and no agent gets a lease.
-        return advice
-    if found.cache.problem is not None:  # what the cache says about nodes and shards may be outdated
-        return advice or [Advice(remark=f"The data is not current: {found.cache.problem}.")]
-    if found.nodes.total:  # A store that is still starting has no snapshot, and so no nodes.
-        advice += _advise_on_nodes(store.snapshot(), found.nodes, time.time_ns())
-    if found.hold["held"]:
-        advice += advise_on_hold(store.snapshot())
-    if found.unavailable_shards:
-        advice.append(Advice("etcdmeta shard status", "shows the unavailable shards"))
-    elif any(found.shard_troubles.values()) or found.plan_troubles:
-        advice.append(Advice("etcdmeta shard status", "shows why, and whether to wait or to act"))
-    return without_repeats(advice)
-
-
-def _advise_on_nodes(snapshot: Snapshot, nodes: NodeCounts, now: int) -> Iterator[Advice]:
-    if down := nodes.unplanned(nodes.down):
-        yield from advise_on_down_nodes(snapshot, down, now)
-    if troubled := {*nodes.storage_problems, *nodes.filling_disks}:
-        yield from advise_on_disks(snapshot, troubled, find_reliefs_of(snapshot, troubled, now), now)
-    reports = map(snapshot.liveness, nodes.unplanned(nodes.flapping))
-    if flapping := [report for report in reports if report and report.is_flapping(now)]:
-        yield from advise_on_flapping(flapping)
-
-
-def advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
-    """An error with a rule has a known cause, such as a certificate. To start something does not help then."""
-    steps = []
-    if silent := [name for name, error in found.problems.items() if error.rule is None]:
-        program = "the agent" if found.are_agents else "etcd"
-        steps.append(f"Start {program} at {', '.join(silent)}, or check the network.")
-    errors = found.problems.values()
-    remedies = [error.remedy for error in errors if _has_own_cause(error) or has_command(error.remedy or "")]
-    steps += [f"{remedy[0].upper()}{remedy[1:]}." for remedy in dict.fromkeys(remedies) if remedy]
-    if _may_lack_majority(found):
-        steps.append("More than half of etcd's members must run and reach each other.")
-    return [*(Advice(remark=step) for step in steps), *advise_on_alarms(found.alarms)]
-
-
-def _has_own_cause(error: EtcdMetaError) -> bool:
-    return error.rule not in (None, MAJORITY_RULE)
-
-
-def _may_lack_majority(found: ClusterHealth) -> bool:
-    if found.are_agents:
-        return bool(found.answering) and not any(agent.leader for agent in found.answering)
-    if found.running:
-        return found.has_no_majority
-    return len(found.problems) > 1 and not any(map(_has_own_cause, found.problems.values()))
-
-
-def make_health_listing(found: ClusterHealth, *, lenient: bool) -> Listing[EtcdMemberItem]:
+def make_health_listing(found: ClusterHealth, troubles: Sequence[Trouble]) -> Listing[EtcdMemberItem]:
     """The items are the endpoints; the summary has the verdict, the cache and the nodes."""
     cache, nodes = found.cache, found.nodes
-    verdict, reasons = judge_health(found, lenient=lenient)
     return Listing(
         EtcdMemberItem,
         [make_member_item(endpoint, member, found.are_agents) for endpoint, member in found.members.items()],
@@ -129,8 +61,8 @@ def make_health_listing(found: ClusterHealth, *, lenient: bool) -> Listing[EtcdM
             Column("MEMBER", lambda item: item.member_id and f"{item.member_id:x}", wide=True),
         ),
         summary={
-            "verdict": str(verdict),
-            "reasons": reasons,
+            "verdict": str(judge(troubles)),
+            "reasons": list_reasons(troubles),
             "members": len(found.members),
             "answering": found.running,
             "cache": {
@@ -160,7 +92,7 @@ def make_health_listing(found: ClusterHealth, *, lenient: bool) -> Listing[EtcdM
             "shardTroubles": dict(found.shard_troubles) or None,
             **found.hold,
         },
-        warnings=[*name_uncounted(found, lenient=lenient), *found.warnings, *found.unchecked],
+        warnings=list_warnings(troubles),
     )
 
 

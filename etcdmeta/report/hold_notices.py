@@ -14,8 +14,6 @@ from etcdmeta.report.advice import Advice
 from etcdmeta.report.leftover_notices import find_hand_over_warnings, find_stuck_files, name_shards
 from etcdmeta.report.text import list_some
 
-HELD = "held after a restore: owners may lack points; plans, repair and retention wait"
-
 
 def advise_on_hold(snapshot: Snapshot) -> list[Advice]:
     """Return the steps that are left until the release; none if the cluster is not held."""

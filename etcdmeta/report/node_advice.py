@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Liveness, Node
+from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Node
 from etcdmeta.model.health import (
     ShardStatus,
     format_seconds,
@@ -103,8 +103,9 @@ def _has_last_copy(status: ShardStatus, node_id: int) -> bool:
     return [record.node_id for record in best] == [node_id]
 
 
-def advise_on_flapping(reports: Sequence[Liveness]) -> list[Advice]:
-    """``reports``: those of the nodes that are flapping, at least one."""
+def advise_on_flapping(snapshot: Snapshot, node_ids: Sequence[int]) -> list[Advice]:
+    """``node_ids``: the nodes that are flapping in this snapshot, at least one."""
+    reports = list(filter(None, map(snapshot.liveness, node_ids)))
     end = max(sorted(report.interruptions)[-FLAPPING_COUNT] for report in reports) + FLAPPING_WINDOW
     return [
         Advice(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, NamedTuple
@@ -28,23 +28,20 @@ from etcdmeta.model.health import (
     summarise_health,
 )
 from etcdmeta.model.moves import find_active_moves
-from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.placement import UnderusedNode, find_underused_nodes
-from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice, without_repeats
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
-from etcdmeta.report.disks import find_filling_disks, name_filling_disks
-from etcdmeta.report.etcd_alarms import describe_alarm, read_alarms
-from etcdmeta.report.hold_notices import advise_on_hold, find_file_warnings
-from etcdmeta.report.leftover_notices import name_nodes
+from etcdmeta.report.etcd_alarms import read_alarms
+from etcdmeta.report.hold_notices import find_file_warnings
 from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.parse import check_time_range, parse_policy
 from etcdmeta.report.plan_troubles import PlanTrouble, find_plan_troubles
-from etcdmeta.report.status_advice import advise_on_shards
-from etcdmeta.report.storage_problems import name_storage_problems
+from etcdmeta.report.troubles import Facts, ShownShards, find_troubles
+from etcdmeta.report.verdicts import Screen, Trouble, judge, list_steps
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
@@ -84,20 +81,11 @@ class StatusView(NamedTuple):
 
     def with_alarms(self, alarms: Sequence[str]) -> StatusView:
         """While etcd has an alarm, some writes fail although all shards are ok. With a filter, only shards count."""
-        verdict = self.summary.verdict
-        if alarms and not self.filtered:
-            verdict = min(verdict, Health.DEGRADED, key=lambda health: health.severity)
-        return self._replace(alarms=alarms, summary=self.summary._replace(verdict=verdict))
+        return _with_verdict(self._replace(alarms=alarms))
 
     def describe_causes(self) -> list[str]:
         """Return what is wrong, although all shards may be ok."""
-        return [
-            *map(describe_alarm, self.alarms),
-            *["held after a restore"] * self.snapshot.is_held,
-            *name_storage_problems(self.snapshot.all_storage_problems()),
-            *name_filling_disks(find_filling_disks(self.snapshot)),
-            *(trouble.headline for trouble in self.troubles[:1]),
-        ]
+        return [trouble.words for trouble in find_status_troubles(self) if trouble.words]
 
     def select(self, shard_ids: Iterable[int]) -> list[ShardStatus]:
         """Return the statuses of these shards in this order, each once."""
@@ -105,24 +93,8 @@ class StatusView(NamedTuple):
         return [by_id[shard_id] for shard_id in dict.fromkeys(shard_ids)]
 
     def advise(self, max_nodes: int = 3) -> list[Advice]:
-        """Return what to do next; see `advise_on_shards`."""
-        if self.past:
-            return []
-        if self.snapshot.has_unaccepted_restore:
-            return list(AFTER_RESTORE)
-        if self.problem or self.summary.verdict is Health.UNKNOWN:
-            return [CHECK_ETCD]
-        if self.alarms:  # No other step works until etcd accepts changes again.
-            return [Advice("etcdmeta health", "shows how to end etcd's alarm")]
-        advice = advise_on_shards(self.snapshot, self.statuses, self.now, filtered=self.filtered, max_nodes=max_nodes)
-        if self.is_watched and WATCH_COPIES in advice:
-            advice.remove(WATCH_COPIES)
-        for trouble in self.troubles[:1]:
-            show = Advice(f"etcdmeta plan show {trouble.plan_id}", "it cannot continue" if trouble.is_blocked else "")
-            others = [step for step in advice if step.command != show.command]
-            is_urgent = self.summary.by_health.keys() <= {Health.OK}
-            advice = [trouble.advice, show, *others] if is_urgent else [*others, show._replace(remark=trouble.headline)]
-        return without_repeats([*advise_on_hold(self.snapshot), *advice, *self._advise_on_placement()])
+        """Return what to do next. ``max_nodes``: for how many nodes a step is repeated."""
+        return [] if self.past else list_steps(find_status_troubles(self, max_nodes))
 
     def find_underused_nodes(self) -> Sequence[UnderusedNode]:
         """Return the nodes that have far less than their share; none with a filter, or if the data is not current."""
@@ -130,20 +102,25 @@ class StatusView(NamedTuple):
             return ()
         return find_underused_nodes(self.snapshot, self.now)
 
-    def _advise_on_placement(self) -> Iterator[Advice]:
-        """Neither finding changes the verdict, because the shards are served."""
-        if filling := () if self.filtered else sorted(find_filling_disks(self.snapshot)):
-            yield Advice(f"etcdmeta node show {' '.join(map(str, filling))}", "says how to relieve the disk")
-        # Shards that are not ok need the copies first, and the lines of the screen.
-        if self.summary.verdict is Health.OK and (underused := self.find_underused_nodes()):
-            yield Advice("etcdmeta plan rebalance", _describe_underused(underused))
+
+def find_status_troubles(view: StatusView, max_nodes: int = 3) -> list[Trouble]:
+    """The troubles that `shard status` shows."""
+    shards = ShownShards(
+        view.statuses,
+        worst=min(view.summary.by_health, key=lambda health: health.severity, default=Health.OK),
+        plan_troubles=view.troubles,
+        filtered=view.filtered,
+        is_current=not view.problem,
+        is_too_old=view.summary.verdict is Health.UNKNOWN,
+        is_watched=view.is_watched,
+        max_nodes=max_nodes,
+    )
+    return find_troubles(Facts(view.snapshot, view.now, view.alarms, shards=shards), Screen.SHARD_STATUS)
 
 
-def _describe_underused(nodes: Sequence[UnderusedNode]) -> str:
-    first, *others = nodes
-    if others:
-        return f"{name_nodes(node.node_id for node in nodes)} own far less than their shares"
-    return f"n{first.node_id} owns {pluralize(first.owners, 'shard')}; its share is {first.share:,.0f}"
+def _with_verdict(view: StatusView) -> StatusView:
+    """Replace the verdict on the shards alone by that on all troubles."""
+    return view._replace(summary=view.summary._replace(verdict=judge(find_status_troubles(view))))
 
 
 def evaluate_current_shards(
@@ -201,21 +178,18 @@ def evaluate_shards(
     Raises what `ShardSelector` raises.
     """
     stale = snapshot.has_unaccepted_restore or (max_age is not None and info.age > max_age)
-    down_databases = snapshot.down_databases()
+    is_cut_off = bool(problem) and not past and (max_age or 0) <= MAX_CACHE_AGE_SECONDS
     builder = ShardStatusBuilder.of(snapshot, now, stale=stale)
     statuses = ShardSelector(snapshot, shard_filter).evaluate(builder)
     summary = summarise_health(
-        statuses, builder.availability, stale=stale, down_databases=down_databases, held=snapshot.is_held
+        statuses, builder.availability, stale=stale or is_cut_off, down_databases=snapshot.down_databases()
     )
     filtered = astuple(shard_filter) != astuple(ShardFilter())
-    is_cut_off = problem and not past and (max_age or 0) <= MAX_CACHE_AGE_SECONDS
-    troubles = [] if filtered or stale else find_plan_troubles(snapshot, now)
-    best = Health.UNKNOWN if is_cut_off else Health.DEGRADED if troubles else Health.OK
-    return StatusView(
+    view = StatusView(
         snapshot=snapshot,
         snapshot_info=info,
-        summary=summary._replace(verdict=min(summary.verdict, best, key=lambda health: health.severity)),
-        troubles=troubles,
+        summary=summary,
+        troubles=[] if filtered or stale else find_plan_troubles(snapshot, now),
         statuses=statuses,
         availability=builder.availability,
         now=now,
@@ -228,6 +202,7 @@ def evaluate_shards(
         ]
         + list(find_file_warnings(snapshot)),
     )
+    return _with_verdict(view)
 
 
 # --- Filters

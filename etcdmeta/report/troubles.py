@@ -1,107 +1,290 @@
-"""Counts what may need an operator, for the alerts and for `etcdmeta health`, so that they agree.
+"""The one list of a cluster's troubles, for `health`, `check`, `shard status` and the status page.
 
-One cause gives one trouble. So the shards' troubles leave out what follows from a node that is down, from its storage,
-or from its maintenance period.
+To add a trouble, yield it from a function in `_FINDERS`. Its verdict, exit code, words and steps then reach each screen
+that it names. If `health` and `shard status` rate or word a trouble differently, its function yields one for each.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from enum import StrEnum
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple
 
-from etcdmeta.model.health import NodeAvailability, OwnerDetails, ShardStatus, count_kinds
+from etcdmeta.cache.builder import SnapshotLoader
+from etcdmeta.errors import ClusterDestroyed, ClusterRestored
+from etcdmeta.model.health import Health, ShardStatus
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.retargeting import find_nodes_in_maintenance
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.placement import find_underused_nodes
+from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, name_node_ids
+from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
+from etcdmeta.report.disks import find_filling_disks, name_filling_disks
+from etcdmeta.report.etcd_alarms import advise_on_alarms, describe_alarm
+from etcdmeta.report.etcd_troubles import find_cache_troubles, find_endpoint_troubles
+from etcdmeta.report.hold_notices import advise_on_hold
+from etcdmeta.report.leftover_notices import name_nodes
+from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping
+from etcdmeta.report.plan_troubles import PlanTrouble
+from etcdmeta.report.shard_troubles import describe_shard_troubles
+from etcdmeta.report.status_advice import advise_on_shards
+from etcdmeta.report.storage_problems import name_storage_problems
+from etcdmeta.report.verdicts import Screen, Trouble, TroubleKind
 
 
-class ShardTrouble(StrEnum):
-    """A shard can have several. One that is unavailable has none."""
+class ShownShards(NamedTuple):
+    """What only `shard status` knows. See `StatusView` for the fields that it has, too.
 
-    TOO_FEW_COPIES = "too-few-copies"  # fewer owners serve it than the policy wants, and nothing else explains that
-    TOO_FEW_NODES = "too-few-nodes"  # the cluster cannot have that many owners
-    FAILED_COPY = "failed-copy"
-    STALLED_COPY = "stalled-copy"
-    CATCHING_UP = "catching-up"  # on a node that is not down, and has no storage problem
-    DAMAGED_COPY = "damaged-copy"  # on a node that is not down, while the shard is served from an intact one
+    - ``worst``: the worst health of the shards.
+    - ``is_current``: the cache follows etcd. ``is_too_old``: its data is older than the user accepts.
+    - ``max_nodes``: for how many nodes a step is repeated.
+    """
 
-
-_WORDS = {
-    ShardTrouble.FAILED_COPY: "with a failed copy",
-    ShardTrouble.STALLED_COPY: "with a copy that makes no progress",
-    ShardTrouble.TOO_FEW_NODES: "with more replicas than there are nodes",
-    ShardTrouble.TOO_FEW_COPIES: "with too few copies",
-    ShardTrouble.DAMAGED_COPY: "with a damaged copy",
-    ShardTrouble.CATCHING_UP: "catching up",
-}
+    statuses: Sequence[ShardStatus]
+    worst: Health
+    plan_troubles: Sequence[PlanTrouble]
+    filtered: bool
+    is_current: bool
+    is_too_old: bool
+    is_watched: bool
+    max_nodes: int
 
 
-def count_shard_troubles(snapshot: Snapshot, statuses: Iterable[ShardStatus], now: int) -> dict[str, int]:
-    """The number of shards with each `ShardTrouble`, including zeros."""
-    planned = find_nodes_in_maintenance(snapshot, now)
-    counts = dict.fromkeys(map(str, ShardTrouble), 0)
-    for status, number in count_kinds(statuses):
-        for trouble in set(_find_troubles(status, planned)):
-            counts[trouble] += number
-    return counts
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """What a screen knows. `health` has ``health``, and `shard status` has ``shards``.
+
+    ``now`` is in nanoseconds. ``alarms`` are those of etcd.
+    """
+
+    snapshot: Snapshot
+    now: int
+    alarms: Sequence[str]
+    health: ClusterHealth | None = None
+    shards: ShownShards | None = None
+
+    @property
+    def filtered(self) -> bool:
+        """Whether the user has asked about some shards only. Most troubles of the cluster do not count then."""
+        return self.shards is not None and self.shards.filtered
 
 
-def count_down_nodes(snapshot: Snapshot, now: int) -> dict[str, int]:
-    """By cause: ``maintenance``; otherwise ``database`` if the agent runs, or ``agent``."""
-    counts = {"agent": 0, "database": 0, "maintenance": 0}
-    for node in snapshot.nodes():
-        if snapshot.is_live(node.id) is False:
-            cause = "database" if snapshot.database_problem(node.id) else "agent"
-            counts["maintenance" if node.is_in_maintenance(now) else cause] += 1
-    return counts
+def find_troubles(facts: Facts, screen: Screen) -> list[Trouble]:
+    """The troubles that a screen shows, in the order in which an operator deals with them."""
+    return [trouble for find in _FINDERS for trouble in find(facts) if screen in trouble.screens]
 
 
-def describe_shard_troubles(counts: Mapping[str, int]) -> list[str]:
-    """``2 shards with a failed copy``, for each trouble that `count_shard_troubles` has found."""
-    return [f"{pluralize(counts[name], 'shard')} {words}" for name, words in _WORDS.items() if counts.get(name)]
+def find_health_troubles(found: ClusterHealth, snapshot: Snapshot | None, now: int) -> list[Trouble]:
+    """Those of `health` and `check`. ``snapshot`` is the one in which ``found`` has counted, if there is one."""
+    if snapshot is None:
+        snapshot = SnapshotLoader(0).finish(0)  # An empty one has no troubles.
+    troubles = find_troubles(Facts(snapshot, now, found.alarms, health=found), Screen.HEALTH)
+    if found.cache.age > MAX_CACHE_AGE_SECONDS:  # Such data says nothing about the nodes and shards of now.
+        return [trouble for trouble in troubles if trouble.kind in _KNOWN_WITH_OLD_DATA]
+    return troubles
 
 
-def is_catching_up_now(owner: OwnerDetails) -> bool:
-    """An owner whose node is down, or cannot store, has missed writes too. But it does nothing about that yet."""
-    return owner.catching_up and owner.availability is not NodeAvailability.DOWN and not owner.storage_problem
+_KNOWN_WITH_OLD_DATA = frozenset(
+    {TroubleKind.ETCD, TroubleKind.SLOW_ENDPOINT, TroubleKind.CACHE, TroubleKind.RISK, TroubleKind.UNCHECKED}
+)
 
 
-def _find_troubles(status: ShardStatus, planned: Collection[int]) -> Iterator[ShardTrouble]:
-    if not status.ready:  # The shard is unavailable, which is worse than all of these, and has its own alert.
+def _just(*steps: Advice) -> partial[Iterable[Advice]]:
+    """Steps that need no calculation."""
+    return partial(list, steps)
+
+
+# --- etcd, and the data that comes from it
+
+
+def _lost_metadata(facts: Facts) -> Iterator[Trouble]:
+    problem = facts.health.cache.problem if facts.health else None
+    if isinstance(problem, ClusterRestored):
+        yield Trouble(TroubleKind.CACHE, Health.UNAVAILABLE, problem.message, _just(*AFTER_RESTORE), blocks=True)
+    if isinstance(problem, ClusterDestroyed):
+        steps = _just(Advice("etcdmeta help recovery", "keep the agents running"))
+        yield Trouble(TroubleKind.CACHE, Health.UNAVAILABLE, problem.message, steps, blocks=True)
+    if facts.snapshot.has_unaccepted_restore:
+        yield Trouble(TroubleKind.CACHE, Health.UNKNOWN, "", _just(*AFTER_RESTORE), Screen.SHARD_STATUS, blocks=True)
+
+
+def _outdated_shards(facts: Facts) -> Iterator[Trouble]:
+    shards = facts.shards
+    if shards and (shards.is_too_old or not shards.is_current):
+        severity = Health.UNKNOWN if shards.is_too_old else Health.OK
+        yield Trouble(TroubleKind.CACHE, severity, "", _just(CHECK_ETCD), Screen.SHARD_STATUS, blocks=True)
+
+
+def _endpoints(facts: Facts) -> Iterable[Trouble]:
+    return find_endpoint_troubles(facts.health) if facts.health else ()
+
+
+def _alarms(facts: Facts) -> Iterator[Trouble]:
+    """No other step works while etcd accepts no changes, and no agent gets a lease."""
+    steps = partial(advise_on_alarms, facts.alarms)
+    see_health = _just(Advice("etcdmeta health", "shows how to end etcd's alarm"))
+    for_shards = Health.OK if facts.filtered else Health.DEGRADED  # Some writes fail although all shards are ok.
+    for words in map(describe_alarm, facts.alarms):
+        yield Trouble(TroubleKind.ETCD, Health.UNAVAILABLE, words, steps, blocks=True)
+        yield Trouble(TroubleKind.ETCD, for_shards, words, see_health, Screen.SHARD_STATUS, blocks=True)
+
+
+def _cache(facts: Facts) -> Iterable[Trouble]:
+    return find_cache_troubles(facts.health) if facts.health else ()
+
+
+# --- Nodes
+
+
+def _down_nodes(facts: Facts) -> Iterator[Trouble]:
+    if facts.health is None:
         return
-    down = {owner.node_id for owner in status.owners if owner.availability is NodeAvailability.DOWN}
-    explained = status.missing_nodes
-    for owner in status.owners:
-        troubles = list(_find_owner_troubles(owner, planned, down))
-        yield from troubles
-        if not owner.serves and (troubles or _waits_for_a_node(owner, planned, down)):
-            explained += 1
-    if status.missing_nodes:
-        yield ShardTrouble.TOO_FEW_NODES
-    if status.ready + explained < status.wanted:
-        yield ShardTrouble.TOO_FEW_COPIES
+    nodes = facts.health.nodes
+    down, databases_down = nodes.unplanned(nodes.down), nodes.unplanned(nodes.databases_down)
+    steps = partial(advise_on_down_nodes, facts.snapshot, down, facts.now)
+    if down and not nodes.live:
+        words = f"all nodes that report their liveness are down: {name_node_ids(nodes.down)}"
+        yield Trouble(TroubleKind.NODE_DOWN, Health.UNAVAILABLE, words, steps)
+    elif silent := [node_id for node_id in down if node_id not in databases_down]:
+        yield Trouble(TroubleKind.NODE_DOWN, Health.DEGRADED, f"down: {name_node_ids(silent)}", steps)
+    if databases_down:
+        yield Trouble(TroubleKind.NODE_DOWN, Health.DEGRADED, f"database down: {name_node_ids(databases_down)}", steps)
 
 
-def _find_owner_troubles(
-    owner: OwnerDetails, planned: Collection[int], down: Collection[int]
-) -> Iterator[ShardTrouble]:
-    """``planned``: the nodes in maintenance. ``down``: the shard's owners whose nodes are down."""
-    record = owner.record
-    if record.damage and owner.is_up:
-        yield ShardTrouble.DAMAGED_COPY  # This one trouble stands for all that follows from the damage.
+def _disks(facts: Facts) -> Iterator[Trouble]:
+    """`shard status` only names these. What they do to shards is in the health of those shards."""
+    snapshot, now = facts.snapshot, facts.now
+    problems, filling = snapshot.all_storage_problems(), find_filling_disks(snapshot)
+
+    def relieve() -> list[Advice]:
+        node_ids = {*problems, *filling}
+        return advise_on_disks(snapshot, node_ids, find_reliefs_of(snapshot, node_ids, now), now)
+
+    for words in name_storage_problems(problems):
+        yield Trouble(TroubleKind.STORAGE, Health.DEGRADED, words, relieve)
+        yield Trouble(TroubleKind.STORAGE, Health.OK, words, screens=Screen.SHARD_STATUS)
+    for words in name_filling_disks(filling):
+        show = Advice(f"etcdmeta node show {' '.join(map(str, sorted(filling)))}", "says how to relieve the disk")
+        yield Trouble(TroubleKind.DISK, Health.DEGRADED, words, relieve)
+        yield Trouble(
+            TroubleKind.DISK, Health.OK, words, _just() if facts.filtered else _just(show), Screen.SHARD_STATUS
+        )
+
+
+def _flapping_nodes(facts: Facts) -> Iterator[Trouble]:
+    if facts.health and (flapping := facts.health.nodes.unplanned(facts.health.nodes.flapping)):
+        steps = partial(advise_on_flapping, facts.snapshot, flapping)
+        yield Trouble(TroubleKind.FLAPPING, Health.DEGRADED, f"flapping: {name_node_ids(flapping)}", steps)
+
+
+def _underused_nodes(facts: Facts) -> Iterator[Trouble]:
+    """Only if nothing else counts. Shards that are not ok need the copies first, and the lines of the screen."""
+
+    def rebalance() -> Iterator[Advice]:
+        underused = find_underused_nodes(facts.snapshot, facts.now)
+        if len(underused) > 1:
+            names = name_nodes(node.node_id for node in underused)
+            yield Advice("etcdmeta plan rebalance", f"{names} own far less than their shares")
+        elif underused:
+            (node,) = underused
+            owns = f"n{node.node_id} owns {pluralize(node.owners, 'shard')}"
+            yield Advice("etcdmeta plan rebalance", f"{owns}; its share is {node.share:,.0f}")
+
+    shards = facts.shards
+    if shards and shards.worst is Health.OK and not (shards.filtered or shards.plan_troubles or facts.snapshot.is_held):
+        yield Trouble(TroubleKind.PLACEMENT, Health.OK, "", rebalance, Screen.SHARD_STATUS)
+
+
+# --- Shards and plans
+
+
+def _shown_shards(facts: Facts) -> Iterator[Trouble]:
+    """The table of `shard status` says what is wrong with them. Even shards that are ok can have a next step."""
+    if (shards := facts.shards) is None:
         return
-    has_failed = owner.has_failed or record.keeps_failing  # The second also holds during a retry.
-    lacks_a_node = owner.node_id in down or record.source in down or owner.storage_problem is not None
-    if has_failed and not (record.failed_copies and lacks_a_node):
-        yield ShardTrouble.FAILED_COPY
-    elif owner.stalled and not lacks_a_node:
-        yield ShardTrouble.STALLED_COPY
-    elif is_catching_up_now(owner) and owner.node_id not in planned:
-        yield ShardTrouble.CATCHING_UP
+
+    def steps() -> Iterator[Advice]:
+        yield from advise_on_hold(facts.snapshot)  # A repair waits for the release.
+        of_plans = {_show_plan(plan).command for plan in shards.plan_troubles[:1]}
+        for step in advise_on_shards(
+            facts.snapshot, shards.statuses, facts.now, filtered=shards.filtered, max_nodes=shards.max_nodes
+        ):
+            is_this_screen = shards.is_watched and step == WATCH_COPIES
+            if not is_this_screen and step.command not in of_plans:
+                yield step
+
+    yield Trouble(TroubleKind.SHARDS, shards.worst, "", steps, Screen.SHARD_STATUS)
 
 
-def _waits_for_a_node(owner: OwnerDetails, planned: Collection[int], down: Collection[int]) -> bool:
-    """Whether the owner will serve when a node is back, has a working storage again, or has ended its maintenance."""
-    if owner.node_id in down or owner.storage_problem:
-        return True
-    return owner.catching_up and owner.node_id in planned
+def _unavailable_shards(facts: Facts) -> Iterator[Trouble]:
+    """For `health` these are only degraded, because the metadata can still be read and changed."""
+
+    def steps() -> Iterator[Advice]:
+        yield from advise_on_hold(facts.snapshot)  # A repair waits for the release.
+        yield Advice("etcdmeta shard status", "shows the unavailable shards")
+
+    if facts.health and (number := facts.health.unavailable_shards):
+        yield Trouble(TroubleKind.SHARDS, Health.DEGRADED, f"{pluralize(number, 'shard')} unavailable", steps)
+
+
+def _hold(facts: Facts) -> Iterator[Trouble]:
+    if facts.snapshot.is_held:
+        held = Trouble(
+            TroubleKind.HOLD, Health.DEGRADED, "held after a restore", partial(advise_on_hold, facts.snapshot)
+        )
+        yield replace(held, words=f"{held.words}: owners may lack points; plans, repair and retention wait")
+        yield replace(held, screens=Screen.SHARD_STATUS)
+
+
+_SEE_SHARDS = Advice("etcdmeta shard status", "shows why, and whether to wait or to act")
+
+
+def _copies(facts: Facts) -> Iterator[Trouble]:
+    for words in describe_shard_troubles(facts.health.shard_troubles) if facts.health else ():
+        yield Trouble(TroubleKind.COPIES, Health.DEGRADED, words, _just(_SEE_SHARDS))
+
+
+def _plans(facts: Facts) -> Iterator[Trouble]:
+    for words in facts.health.plan_troubles if facts.health else ():
+        yield Trouble(TroubleKind.PLAN, Health.DEGRADED, words, _just(_SEE_SHARDS))
+    if facts.shards and facts.shards.plan_troubles:
+        first = facts.shards.plan_troubles[0]
+        if facts.shards.worst is Health.OK:
+            steps = _just(first.advice, _show_plan(first))
+        else:  # The steps for the shards need the lines of the screen.
+            steps = _just(_show_plan(first)._replace(remark=first.headline))
+        yield Trouble(TroubleKind.PLAN, Health.DEGRADED, first.headline, steps, Screen.SHARD_STATUS)
+
+
+def _show_plan(trouble: PlanTrouble) -> Advice:
+    return Advice(f"etcdmeta plan show {trouble.plan_id}", "it cannot continue" if trouble.is_blocked else "")
+
+
+# --- Warnings
+
+
+def _warnings(facts: Facts) -> Iterator[Trouble]:
+    if facts.health:
+        yield from (Trouble(TroubleKind.RISK, Health.OK, words) for words in facts.health.warnings)
+        yield from (Trouble(TroubleKind.UNCHECKED, Health.OK, words) for words in facts.health.unchecked)
+
+
+_FINDERS = (
+    _lost_metadata,
+    _outdated_shards,
+    _endpoints,
+    _alarms,
+    _cache,
+    _shown_shards,
+    _down_nodes,
+    _disks,
+    _flapping_nodes,
+    _unavailable_shards,
+    _hold,
+    _copies,
+    _plans,
+    _underused_nodes,
+    _warnings,
+)
+"""Their order is that of the steps, and that of reasons with the same severity."""

@@ -13,8 +13,8 @@ from etcdmeta.model.shard_statuses import evaluate_node_shards, evaluate_statuse
 from etcdmeta.records import codec, keys
 from etcdmeta.records.transaction import DELETE_EVENT, PUT_EVENT, Event, KeyValue
 from etcdmeta.report.shard_overview import find_problems
+from etcdmeta.report.shard_troubles import count_shard_troubles
 from etcdmeta.report.status_advice import advise_on_shards
-from etcdmeta.report.troubles import count_shard_troubles
 from tests.report.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner
 from tests.sizes import examples
 

@@ -14,8 +14,8 @@ from etcdmeta.report.shard_checks import count_blocked_hand_overs, count_repaire
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard
 from etcdmeta.report.shard_json import make_status_listing
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
+from etcdmeta.report.shard_troubles import count_shard_troubles
 from etcdmeta.report.stop_check import check_stop
-from etcdmeta.report.troubles import count_shard_troubles
 from tests.report.snapshots import NOW, SNAPSHOT_INFO, owner
 from tests.report.test_shard_advice import (
     BY_HAND,

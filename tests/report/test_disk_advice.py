@@ -6,10 +6,11 @@ from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.records import keys
-from etcdmeta.report.cluster_health import ClusterHealth, count_nodes, judge_health
+from etcdmeta.report.cluster_health import ClusterHealth, count_nodes
 from etcdmeta.report.disk_advice import find_rebalance_warnings
-from etcdmeta.report.health_listing import advise_on_health
 from etcdmeta.report.shard_json import make_status_listing
+from etcdmeta.report.troubles import find_health_troubles
+from etcdmeta.report.verdicts import judge, list_reasons, list_steps, tolerate
 from tests.cli.commands.test_health import CURRENT, ONE
 from tests.report.disk_snapshots import GIB, POLICY, cluster_with, fill, weigh
 from tests.report.plan_snapshots import plan_record, put_plan
@@ -44,16 +45,22 @@ def on_every_node():
     return fill(cluster, {1: 93, 2: 30})
 
 
+def troubles_of(cluster):
+    snapshot = cluster.snapshot()
+    return find_health_troubles(ClusterHealth(ONE, CURRENT, count_nodes(snapshot, NOW)), snapshot, NOW)
+
+
 def assess(cluster):
-    found = ClusterHealth(ONE, CURRENT, count_nodes(cluster.snapshot()))
-    return judge_health(found), advise_on_health(cluster, found)
+    troubles = troubles_of(cluster)
+    return (judge(troubles), list_reasons(troubles)), list_steps(troubles)
 
 
 @pytest.mark.parametrize("problem", [None, *StorageProblemKind])
 def test_a_lenient_verdict_does_not_count_disks_and_storage(problem):
     cluster = report(filling(), problem, 1) if problem else filling()
-    found = ClusterHealth(ONE, CURRENT, count_nodes(cluster.snapshot()))
-    assert (judge_health(found)[0], judge_health(found, lenient=True)[0]) == ("degraded", "ok")
+    troubles = troubles_of(cluster)
+    assert (judge(troubles), judge(tolerate(troubles))) == ("degraded", "ok")
+    assert list_steps(tolerate(troubles)) == list_steps(troubles)
 
 
 # The cluster, and for each step its command or words of its text.

@@ -12,11 +12,11 @@ from etcdmeta.cli.display.output import Output
 from etcdmeta.cli.display.shard_screen import status_screen, status_table
 from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.model.health import Health, ShardStatusBuilder
-from etcdmeta.report.cluster_health import count_troubled_shards
 from etcdmeta.report.listing import make_envelope
 from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
 from etcdmeta.report.shard_overview import count_copies_by_node, find_problems
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
+from etcdmeta.report.shard_troubles import count_troubled_shards
 from tests.model.test_shard_statuses import evaluate_each, random_cluster
 from tests.report.snapshots import NOW, SNAPSHOT_INFO, WEEK, ClusterBuilder, owner
 from tests.sizes import examples

@@ -7,11 +7,10 @@ from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.plans import Move
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_repair, plan_replication
 from etcdmeta.records import keys
-from etcdmeta.report.cluster_health import count_troubled_shards
 from etcdmeta.report.shard_json import make_status_listing
+from etcdmeta.report.shard_troubles import count_shard_troubles, count_troubled_shards
 from etcdmeta.report.stop_check import check_stop, describe_absence
 from etcdmeta.report.storage_advice import advise_on_storage
-from etcdmeta.report.troubles import count_shard_troubles
 from tests.report.snapshots import NOW, WEEK, owner
 from tests.report.test_damage import change_node, explain, gated, healing, view_of
 from tests.report.test_shard_advice import BY_HAND, behind, suggest

@@ -8,6 +8,7 @@ invalid option, because monitoring systems treat any other result as critical.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import typer
@@ -20,16 +21,12 @@ from etcdmeta.cli.runtime.parse import parse_size
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.errors import EtcdMetaError, Unavailable
 from etcdmeta.model.health import Health
-from etcdmeta.report.cluster_health import (
-    MAX_CACHE_AGE_SECONDS,
-    ClusterHealth,
-    collect_health,
-    judge_health,
-    name_uncounted,
-)
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.etcd_warnings import QUOTA_WARNING_FRACTION
+from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.text import format_age
+from etcdmeta.report.verdicts import Trouble, TroubleKind, judge, list_reasons, list_warnings
 
 app = single_command()
 
@@ -68,12 +65,13 @@ def check(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = 
     """Check etcd, the nodes and the shards, for a monitoring system."""
     try:
         size = parse_size(quota)
-        found = collect_health(
+        found, troubles = collect_health(
             session.store(wait=False, sync=False),
             are_agents=session.settings.uses_agents,
             timeout=session.remaining_seconds(CONNECT_SECONDS),
             quota=size,
             any_version=any_version,
+            lenient=lenient,
         )
     except EtcdMetaError as error:
         status = _CRITICAL if isinstance(error, Unavailable) else _UNKNOWN
@@ -83,24 +81,25 @@ def check(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = 
         message = f"unexpected error: {type(error).__name__}: {error}; run `etcdmeta -vv health` for details"
         _print_status_line(session, status, message)
     else:
-        status, text = describe_health(found, lenient=lenient)
+        status, text = describe_health(found, troubles)
         _print_status_line(session, status, text, format_performance_data(found, quota=size))
     return status
 
 
-def describe_health(found: ClusterHealth, *, lenient: bool = False) -> tuple[int, str]:
+def describe_health(found: ClusterHealth, troubles: Sequence[Trouble]) -> tuple[int, str]:
     """Return the exit code and the text: reasons and warnings, or if there are none, the most important facts.
 
-    Warnings turn OK into WARNING. The troubles that ``lenient`` does not count are named, and leave it OK.
+    A risk turns OK into WARNING. Other warnings, such as what a lenient verdict does not count, are only named.
     """
-    verdict, reasons = judge_health(found, lenient=lenient)
-    status = _VERDICT_STATUS.get(verdict, _WARNING)
-    if status == _OK and found.warnings:
+    kinds = {trouble.kind for trouble in troubles}
+    status = _VERDICT_STATUS.get(judge(troubles), _WARNING)
+    if status == _OK and TroubleKind.RISK in kinds:
         status = _WARNING
-    reasons += name_uncounted(found, lenient=lenient)
-    if found.nodes.filling_disks:
-        reasons.append(_RELIEF)
-    if problems := [*reasons, *found.warnings]:
+    problems = list_reasons(troubles)
+    if TroubleKind.DISK in kinds:
+        problems.append(_RELIEF)
+    problems += list_warnings(trouble for trouble in troubles if trouble.kind is not TroubleKind.UNCHECKED)
+    if problems:
         return status, "; ".join(problems)
     facts = [f"{len(found.answering)} of {len(found.members)} {'agents' if found.are_agents else 'members'} answer"]
     if not found.are_agents:

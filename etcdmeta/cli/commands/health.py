@@ -17,11 +17,13 @@ from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.runtime.parse import parse_size
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.model.names import pluralize
-from etcdmeta.report.cluster_health import ClusterHealth, collect_health, judge_health
-from etcdmeta.report.health_listing import advise_on_health, make_health_listing
+from etcdmeta.report.cluster_health import ClusterHealth
+from etcdmeta.report.health_check import collect_health
+from etcdmeta.report.health_listing import make_health_listing
 from etcdmeta.report.listing import SnapshotInfo
+from etcdmeta.report.shard_troubles import ShardTrouble
 from etcdmeta.report.text import format_age
-from etcdmeta.report.troubles import ShardTrouble
+from etcdmeta.report.verdicts import judge, list_reasons, list_steps
 
 app = single_command()
 
@@ -50,14 +52,15 @@ def health(
     session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = False, lenient: Lenient = False
 ) -> int:
     """Check etcd, the nodes and the shards. Also works while etcd has no quorum."""
-    found = collect_health(
+    found, troubles = collect_health(
         session.store(wait=False, sync=False),
         are_agents=session.settings.uses_agents,
         timeout=session.remaining_seconds(CONNECT_SECONDS),
         quota=parse_size(quota),
         any_version=any_version,
+        lenient=lenient,
     )
-    verdict, reasons = judge_health(found, lenient=lenient)
+    verdict, reasons = judge(troubles), list_reasons(troubles)
     output, cache = session.output, found.cache
     if output.is_table and not session.quiet:
         header = verdict_lines(verdict, list(_format_facts(found)), output.render_options())
@@ -67,8 +70,8 @@ def health(
     if cache.cluster_id is not None and cache.age < math.inf:
         as_of = time.time_ns() - int(cache.age * 1e9)
         info = SnapshotInfo(cache.cluster_id, cache.generation, cache.revision, as_of, cache.age)
-    output.print_listing(make_health_listing(found, lenient=lenient), info)
-    if output.is_table and not session.quiet and (advice := advise_on_health(session.store(), found)):
+    output.print_listing(make_health_listing(found, troubles), info)
+    if output.is_table and not session.quiet and (advice := list_steps(troubles)):
         output.print_lines(["", *next_lines(advice, output.render_options())])
     return find_verdict_exit_code(verdict)
 

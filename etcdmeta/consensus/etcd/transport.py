@@ -20,6 +20,7 @@ from etcdmeta.consensus.etcd.watchdog import MemberWatchdog
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.transport import Metadata, ServerChannel, Transport
 from etcdmeta.errors import PermissionDenied, Unavailable
+from etcdmeta.model.outages import timed_out
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -157,10 +158,10 @@ class EtcdTransport(Transport):
         give_ups = self._give_ups[endpoint]
         timeout = max(0.0, min(deadline - time.monotonic(), threading.TIMEOUT_MAX))
         if not lock.acquire(timeout=timeout):
-            raise Unavailable(f"{endpoint} did not answer the sign-in in time", value=endpoint)
+            raise timed_out(f"{endpoint} did not answer the sign-in in time", endpoint)
         try:
             if self._give_ups[endpoint] != give_ups:  # otherwise each waiting thread would try this member in turn
-                raise Unavailable(f"{endpoint} did not answer in time", value=endpoint)
+                raise timed_out(f"{endpoint} did not answer in time", endpoint)
             if self._token in (None, refused, self._doubted.get(endpoint)):
                 request = rpc.AuthenticateRequest(name=self._user, password=self._password)
                 try:

@@ -14,6 +14,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.errors import EtcdMetaError, PermissionDenied, Unavailable
 from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts
 from etcdmeta.report.etcd_warnings import find_known_defects
+from etcdmeta.report.troubles import find_health_troubles
 from etcdmeta.store import Freshness
 from tests.cli.commands.test_health import Member, answers
 from tests.cli.conftest import Cli, CliResult
@@ -53,7 +54,7 @@ HEALTHY = replace(FOUND, members=answers(Member("a:1", is_leader=True)), nodes=N
     ],
 )
 def test_exit_code_and_text(found: ClusterHealth, code: int, text: str) -> None:
-    assert check.describe_health(found) == (code, text)
+    assert check.describe_health(found, find_health_troubles(found, None, 0)) == (code, text)
 
 
 def test_performance_data() -> None:

@@ -17,17 +17,13 @@ from etcdmeta.cli.runtime.parse import parse_size
 from etcdmeta.consensus.etcd.client import EtcdStrategy
 from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, NotInitialised, Unavailable
 from etcdmeta.model.entities import Liveness, Node
-from etcdmeta.model.outages import no_leader
+from etcdmeta.model.outages import no_leader, timed_out
 from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
-from etcdmeta.report.cluster_health import (
-    ClusterHealth,
-    NodeCounts,
-    count_nodes,
-    judge_health,
-)
+from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts, count_nodes
 from etcdmeta.report.etcd_warnings import find_known_defects, find_member_warnings
-from etcdmeta.report.health_listing import advise_on_health
+from etcdmeta.report.troubles import find_health_troubles
+from etcdmeta.report.verdicts import judge, list_reasons, list_steps, tolerate
 from etcdmeta.store import Freshness, MemberStatus
 from etcdmeta.testing.plugin import ClusterFactory
 from tests.cli.conftest import Cli
@@ -108,11 +104,12 @@ NODE_CASES = [
 
 
 def check_verdict(found: ClusterHealth, verdict: str, reason: str) -> None:
-    actual, reasons = judge_health(found)
+    troubles = find_health_troubles(found, None, time.time_ns())
+    actual, reasons = judge(troubles), list_reasons(troubles)
     assert str(actual) == verdict
     assert reason in "; ".join(reasons)
     assert bool(reasons) == (verdict != "ok")
-    assert judge_health(found, lenient=True) == (actual, reasons)
+    assert tolerate(troubles) == troubles
 
 
 @pytest.mark.parametrize(("members", "freshness", "verdict", "reason"), CASES)
@@ -217,9 +214,9 @@ def test_count_nodes() -> None:
     builder.node(6)
     interruptions = tuple(now - n * 10**9 for n in range(3))
     builder.put(keys.liveness(6), Liveness(node_id=6, instance=1, since=now, interruptions=interruptions))
-    assert count_nodes(builder.snapshot()) == NodeCounts(total=5, live=2, down=[2], flapping=[6])
+    assert count_nodes(builder.snapshot(), now) == NodeCounts(total=5, live=2, down=[2], flapping=[6])
     builder.put(keys.liveness(5), Liveness(node_id=5, instance=1, since=now, database_problem="connection refused"))
-    assert count_nodes(builder.snapshot()).databases_down == (5,)
+    assert count_nodes(builder.snapshot(), now).databases_down == (5,)
 
 
 def test_cluster_with_a_learner(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
@@ -319,7 +316,7 @@ def test_a_slow_member_gets_the_whole_timeout(etcd_cli: Cli, monkeypatch: pytest
 
     def needs_ten_minutes(strategy: EtcdStrategy, endpoint: str, *, deadline: float) -> MemberStatus:
         if deadline - time.monotonic() < 600:
-            raise Unavailable(f"{endpoint} did not answer in time")
+            raise timed_out(f"{endpoint} is slow", endpoint)
         return status(strategy, endpoint, deadline=deadline)
 
     monkeypatch.setattr(EtcdStrategy, "status", needs_ten_minutes)
@@ -344,7 +341,7 @@ def test_flapping_has_a_next_step_and_an_end(meta_store) -> None:
     builder.node(2)
     interruptions = tuple(now - seconds * 10**9 for seconds in (90, 60, 30, 0))
     builder.put(keys.liveness(2), Liveness(node_id=2, instance=1, since=now, interruptions=interruptions))
-    found = ClusterHealth(meta_store.members(), meta_store.freshness(), count_nodes(builder.snapshot()))
-    why, step = advise_on_health(builder, found)
+    found = ClusterHealth(meta_store.members(), meta_store.freshness(), count_nodes(builder.snapshot(), now))
+    why, step = list_steps(find_health_troubles(found, builder.snapshot(), now))
     assert f"clears at {format_time(now + 540 * 10**9)}" in why.remark
     assert step.command == "etcdmeta node show 2"

@@ -14,8 +14,8 @@ import pytest
 from etcdmeta.cli.display.shard_screen import status_screen
 from etcdmeta.cli.display.table import RenderOptions
 from etcdmeta.cli.display.text import display_width
-from etcdmeta.report.cluster_health import count_troubled_shards
 from etcdmeta.report.shard_status import ShardFilter, StatusView, evaluate_shards
+from etcdmeta.report.shard_troubles import count_troubled_shards
 from tests.report.snapshots import DAY, NOW, SNAPSHOT_INFO, ClusterBuilder, contract_example, owner
 
 GOLDEN = Path(__file__).parents[1] / "golden"
