@@ -11,7 +11,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.copies.commits import Commits
 from etcdmeta.copies.pace import CountWrites
 from etcdmeta.copies.reservations import Reservations
-from etcdmeta.copies.shard_transfer import ShardTransfer
+from etcdmeta.copies.shard_transfer import DropGate, ShardTransfer
 from etcdmeta.copies.sharing import Sharing
 from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
 from etcdmeta.errors import Fenced, Refused, TooStale
@@ -19,15 +19,6 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.store import Fence, MetaStore, SystemClock
 from etcdmeta.store.operations import Clock
-
-
-class DropGate(Protocol):
-    """What `Copying` needs of a `Gate`."""
-
-    node_id: int
-
-    def drop(self, shard_id: int) -> AbstractAsyncContextManager[int]:
-        """Keeps all other requests away from a shard while its files are deleted."""
 
 
 @runtime_checkable

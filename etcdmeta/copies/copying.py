@@ -23,7 +23,7 @@ from contextlib import suppress
 
 from etcdmeta.copies.agent_fence import AgentFence
 from etcdmeta.copies.catching_up import CatchingUp
-from etcdmeta.copies.context import DropGate, JobContext
+from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copier import Copier
 from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.copies.copy_requests import RequestedCopies
@@ -32,7 +32,7 @@ from etcdmeta.copies.file_inventory import FileInventory
 from etcdmeta.copies.healing import Healing
 from etcdmeta.copies.job import NodeJob, run_jobs
 from etcdmeta.copies.merging import ShardMerger
-from etcdmeta.copies.shard_transfer import CopyJob, CopySource, ShardTransfer
+from etcdmeta.copies.shard_transfer import CopyJob, CopySource, DropGate, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.copies.start_count import StartCount
 from etcdmeta.copies.times import DEFAULT_TIMES, MAX_RETRY_DELAY_SECONDS, CopyTimes

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.model.entities import Shard, ShardGroup
@@ -47,6 +48,15 @@ class CopyJob:
         it also pauses while writes are waiting at the gate. Raises `CopyCancelled` if the copy was cancelled.
         """
         await self._report(done, total)
+
+
+class DropGate(Protocol):
+    """What `Copying` needs of a `Gate`."""
+
+    node_id: int
+
+    def drop(self, shard_id: int) -> AbstractAsyncContextManager[int]:
+        """Keeps all other requests away from a shard while its files are deleted."""
 
 
 class ShardTransfer(ABC):
