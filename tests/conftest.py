@@ -1,11 +1,12 @@
 import gc
+import random
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing
 
 import pytest
-from xdist import is_xdist_worker
+from xdist import get_xdist_worker_id, is_xdist_worker
 
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.embedded import Binaries, Cluster
@@ -38,18 +39,30 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         remove_dead_projects()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Each worker imports the files in another order, so that it finds most of them compiled by the others."""
+    report = yield
+    if isinstance(collector, pytest.Directory) and is_xdist_worker(collector.session):
+        random.Random(get_xdist_worker_id(collector.session)).shuffle(report.result)
+    return report
+
+
 def pytest_collection_finish() -> None:
     """Modules and tests stay until the end, so the garbage collector need not visit them again and again."""
     gc.freeze()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run tests with the marker ``xdist_group`` first.
+    """Run tests with the marker ``xdist_group`` first, and the files without etcd last.
 
     One worker runs all tests of such a group or file, which can take minutes. If it started last, all others
     would wait for it.
     """
-    items.sort(key=lambda item: item.get_closest_marker("xdist_group") is None)
+    with_etcd = {item.path for item in items if "etcd_binaries" in item.fixturenames}
+    items.sort(key=lambda item: (not item.get_closest_marker("xdist_group"), item.path not in with_etcd, item.path))
 
 
 @pytest.fixture(scope="session", autouse=True)
