@@ -9,7 +9,7 @@ import pytest
 from xdist import get_xdist_worker_id, is_xdist_worker
 
 from etcdmeta.consensus.etcd import EtcdStrategy
-from etcdmeta.embedded import Binaries, Cluster
+from etcdmeta.embedded import Binaries, Cluster, member
 from etcdmeta.records.transaction import DeleteRange, Transaction
 from etcdmeta.store import passwords
 from tests.docker.leftovers import remove_dead_projects
@@ -75,9 +75,20 @@ def _temporary_cache_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.fixture(scope="session", autouse=True)
 def _cheap_password_hashes() -> Iterator[None]:
-    """A hash with the real cost takes 50 ms. The processes that tests start still use that cost."""
+    """A hash with the real cost takes 50 ms, also in etcd. The Python processes that tests start use that cost."""
+    etcd_environment = member._environment
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(passwords, "BCRYPT_COST", 4)
+        patch.setattr(member, "_environment", lambda: {**etcd_environment(), "ETCD_BCRYPT_COST": "4"})
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _thrifty_go_programs() -> Iterator[None]:
+    """With one running thread and fewer garbage collections, etcd needs a fifth less CPU time."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GOMAXPROCS", "1")
+        patch.setenv("GOGC", "400")
         yield
 
 
