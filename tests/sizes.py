@@ -9,6 +9,7 @@ The option ``--soak`` adds the repetitions to any size: the tests that are marke
 Hypothesis. `scripts/soak tests` passes it, and CI does not.
 """
 
+import itertools
 import multiprocessing.process
 import os
 import subprocess
@@ -32,6 +33,17 @@ _is_left_out = False
 def examples(number):
     """Returns ``max_examples`` for a Hypothesis test that has this number of examples with ``--soak``."""
     return max(1, number * settings.default.max_examples // 100)
+
+
+def soak(*values, **options):
+    """Returns a case for ``parametrize`` that runs only with ``--soak``."""
+    return pytest.param(*values, marks=pytest.mark.soak, **options)
+
+
+def each_value_once(*axes):
+    """Returns all combinations as cases for ``parametrize``. CI runs just so many that each value is in one of them."""
+    diagonal = [tuple(axis[number % len(axis)] for axis in axes) for number in range(max(map(len, axes)))]
+    return [case if case in diagonal else soak(*case) for case in itertools.product(*axes)]
 
 
 def pytest_addoption(parser):

@@ -14,6 +14,7 @@ from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.model.entities import MAX_FAILED_COPIES
 from etcdmeta.report.plan_review import describe_short_downtimes, describe_stalled_copy
 from tests.cli.sites import TIMEOUT, OperatedSite, SecuredSite, _nodes_are_not_new, secure, secured, site
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 __all__ = ["_nodes_are_not_new", "secure", "secured", "site"]
@@ -42,7 +43,7 @@ def test_forced_removal_names_the_lost_data_and_assigns_empty_owners(site: Opera
     site.check_healthy()
 
 
-@pytest.mark.parametrize("verb", ["drain", "remove"])
+@pytest.mark.parametrize("verb", ["drain", soak("remove")])
 def test_overlapping_drains_use_the_free_nodes(site: OperatedSite, verb: str) -> None:
     """Both owners of a shard leave, and so does the first target."""
     site.create(nodes=2)

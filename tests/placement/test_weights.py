@@ -10,6 +10,7 @@ from etcdmeta.model.shares import MAX_SHARDS_PER_GROUP, find_shares, shares_of_a
 from etcdmeta.placement import find_underused_nodes, plan_decommission, plan_rebalance, plan_repair
 from etcdmeta.placement.new_groups import choose_group_owners
 from tests.placement.disks import NOON, Cluster
+from tests.sizes import examples, soak
 
 MIXED = [1, 1, 1.5, 2, 2, 3, 4, 4]
 WEIGHTS = st.sampled_from([0.5, 1, 1, 1.5, 2, 4, 10])
@@ -33,7 +34,7 @@ def test_shares_follow_the_weights_as_far_as_zones_and_replicas_allow(weights, z
 
 @pytest.mark.parametrize(
     ("weights", "replicas", "zones"),
-    [([1, 1, 2, 4], 1, ""), (MIXED, 2, ""), (MIXED, 2, "abcabcab"), ([1, 3, 7], 1, "")],
+    [([1, 1, 2, 4], 1, ""), soak(MIXED, 2, ""), (MIXED, 2, "abcabcab"), soak([1, 3, 7], 1, "")],
 )
 def test_each_node_has_its_share_after_90_groups_and_a_rebalance_has_nothing_to_do(weights, replicas, zones):
     cluster = Cluster(weights, replicas=replicas, zones=zones, gate=True)
@@ -142,7 +143,7 @@ def test_a_node_without_the_gate_gets_no_hot_copy():
     assert sorted(cluster.copies_on(0)[:5]) == [2, 2, 2, 3, 3]
 
 
-@settings(deadline=None, max_examples=40)
+@settings(deadline=None, max_examples=examples(40))
 @given(
     st.lists(st.tuples(WEIGHTS, st.sampled_from(["", "a", "b"]), st.booleans()), min_size=3, max_size=6),
     st.integers(1, 3),

@@ -48,21 +48,14 @@ def as_stored(record: Record, value: bytes) -> Record:
 
 @pytest.mark.parametrize("kind", RECORDS, ids=lambda kind: kind.__name__)
 @given(data=st.data())
-def test_record_survives_encoding_and_decoding(kind: type[Record], data: st.DataObject) -> None:
-    record = data.draw(RECORDS[kind])
+def test_record_survives_encoding_and_rewriting(kind: type[Record], data: st.DataObject) -> None:
+    record, successor = data.draw(RECORDS[kind]), data.draw(RECORDS[kind])
     value = encode_record(record)
     found = decode(record, value)
     assert found == as_stored(record, value)
     assert encode_record(found) == value, "encoding again must give the same bytes"
-
-
-@pytest.mark.parametrize("kind", RECORDS, ids=lambda kind: kind.__name__)
-@given(data=st.data())
-def test_rewritten_record_keeps_nothing_of_the_old_one(kind: type[Record], data: st.DataObject) -> None:
-    """Encodes one record over the stored bytes of another one."""
-    before, after = data.draw(RECORDS[kind]), data.draw(RECORDS[kind])
-    rewritten = encode_record(after.model_copy(update={"stored": encode_record(before)}))
-    assert decode(after, rewritten) == as_stored(after, rewritten)
+    rewritten = encode_record(successor.model_copy(update={"stored": value}))
+    assert decode(successor, rewritten) == as_stored(successor, rewritten), "nothing of the old record is kept"
 
 
 def test_strategies_cover_every_record_class() -> None:

@@ -69,10 +69,10 @@ def test_every_error_survives_the_conversion(cls: type[EtcdMetaError]) -> None:
     assert getattr(arrived, "operation_id", None) == getattr(error, "operation_id", None)
 
 
-@pytest.mark.parametrize("cls", ERROR_CLASSES, ids=lambda cls: cls.__name__)
-def test_missing_texts_stay_missing(cls: type[EtcdMetaError]) -> None:
-    arrived = send(create_error(cls))
-    assert (arrived.value, arrived.rule, arrived.remedy) == (None, None, None)
+def test_missing_texts_stay_missing() -> None:
+    for cls in ERROR_CLASSES:
+        arrived = send(create_error(cls))
+        assert (arrived.value, arrived.rule, arrived.remedy) == (None, None, None), cls
 
 
 def test_reasons_are_unique() -> None:

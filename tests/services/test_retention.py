@@ -18,6 +18,7 @@ from etcdmeta.services.election import LeaderLock
 from etcdmeta.services.retention import RetentionService, max_groups_per_pass
 from etcdmeta.store import MetaStore
 from tests.services.support import NOW, TIMEOUT, PassContexts, WrongClock, create_groups, deleted_groups, local_and_etcd
+from tests.sizes import soak
 from tests.store.worlds import HOUR, World, new_deadline
 
 
@@ -152,7 +153,7 @@ def test_paused_leader_commits_nothing_after_it_lost_the_lock(
     assert RetentionService().run(new_context(etcd_store, "retention")).startswith("marked")
 
 
-@pytest.mark.parametrize("world", ["etcd"], indirect=True)
+@pytest.mark.parametrize("world", ["local", soak("etcd")], indirect=True)
 @pytest.mark.parametrize(
     ("databases", "keep", "hours_ago", "marked", "left"),
     [

@@ -6,10 +6,18 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.sizes import soak
 from tests.store.worlds import World, agent_world, etcd_world, local_world, running_threads, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+
+KINDS = ("local", "etcd", "agent")
+
+
+def runs_on(*kinds: str) -> pytest.MarkDecorator:
+    """Runs a test with the fixture `world` on these kinds only. ``--soak`` adds the others."""
+    return pytest.mark.parametrize("world", [kind if kind in kinds else soak(kind) for kind in KINDS], indirect=True)
 
 
 @pytest.fixture
@@ -18,7 +26,7 @@ def local(etcd_prefix: str) -> Iterator[World]:
     yield from _use(lambda: local_world(etcd_prefix))
 
 
-@pytest.fixture(params=["local", "etcd", "agent"])
+@pytest.fixture(params=KINDS)
 def world(request: pytest.FixtureRequest, etcd_prefix: str) -> Iterator[World]:
     """A test with this fixture runs three times: without etcd, on a real etcd, and through agents."""
     if request.param == "local":

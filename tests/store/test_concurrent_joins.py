@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.errors import EtcdMetaError
+from tests.store.conftest import runs_on
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import TIMEOUT, new_deadline, run_concurrently
 
@@ -33,6 +34,7 @@ def join(store: MetaStore, number: int, host: str) -> Callable[[], Node]:
     return lambda: store.join_node(host, identity(number), {"rack": str(number)})
 
 
+@runs_on("etcd")
 def test_fifty_nodes_join_concurrently(world: World) -> None:
     """Each node gets its own id, and all get the same cluster id. A node that joins twice has one of its two hosts."""
     stores = itertools.cycle([world.open() for _ in range(STORES)])
@@ -56,6 +58,7 @@ def test_fifty_nodes_join_concurrently(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("agent")
 def test_one_node_joins_with_ten_hosts_concurrently(world: World) -> None:
     stores = [world.open() for _ in range(3)]
     answers = run_concurrently([join(stores[n % 3], 0, f"n{n}:1") for n in range(10)])
@@ -64,6 +67,7 @@ def test_one_node_joins_with_ten_hosts_concurrently(world: World) -> None:
     check_cache(world, stores[0])
 
 
+@runs_on("local")
 def test_ten_nodes_join_with_one_host_concurrently(world: World) -> None:
     stores = [world.open() for _ in range(3)]
     answers = run_concurrently([join(stores[n % 3], n, "n:1") for n in range(10)])

@@ -7,6 +7,7 @@ import pytest
 from etcdmeta import MetaStore, errors
 from etcdmeta.cache.diff import list_records
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
+from tests.store.conftest import runs_on
 from tests.store.worlds import DAY, NOW, World
 
 
@@ -57,6 +58,7 @@ def test_unknown_generation_is_refused(world: World) -> None:
             store.snapshot_at(wrong)
 
 
+@runs_on("etcd", "agent")
 def test_compacted_generation_error_names_the_oldest_one(world: World) -> None:
     store = world.open()
     fill_store(store)
@@ -75,6 +77,7 @@ def test_compacted_generation_error_names_the_oldest_one(world: World) -> None:
         store.snapshot_at(newest - 1)
 
 
+@runs_on("local")
 def test_owner_history_shows_the_owners_after_each_operation(world: World) -> None:
     store = world.open()
     shard_id = fill_store(store)

@@ -12,6 +12,7 @@ from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.store import HistoryEntry, history, touched_keys
 from etcdmeta.store.ledger import TouchedKey
+from tests.store.conftest import runs_on
 from tests.store.test_earlier_snapshots import fill_store
 from tests.store.worlds import TIMEOUT, World
 
@@ -47,6 +48,7 @@ def commands(entries: list[HistoryEntry]) -> list[str]:
     return [entry.command for entry in entries]
 
 
+@runs_on("local", "agent")
 def test_filters(world: World) -> None:
     store = world.open(actor="ann")
     other = world.open(actor="bob")

@@ -9,6 +9,7 @@ from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import MAX_UNTRUNCATED_PER_STEP, UntruncateShardGroups
 from etcdmeta.records import keys
 from etcdmeta.store import MetaStore
+from tests.store.conftest import runs_on
 from tests.store.worlds import DAY, NOW, World
 
 STEP = 600 * 10**9
@@ -25,6 +26,7 @@ def create_truncated_group(store: MetaStore) -> int:
     return group.id
 
 
+@runs_on("etcd")
 def test_untruncation_restores_the_end(world: World) -> None:
     store = world.open()
     group_id = create_truncated_group(store)

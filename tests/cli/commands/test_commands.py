@@ -21,6 +21,7 @@ from etcdmeta.errors import DatabaseNotFound
 from etcdmeta.model.times import parse_time
 from etcdmeta.report.databases import make_database_listing
 from tests.cli.conftest import Cli
+from tests.sizes import soak
 
 NOW = "2026-11-23T12:00:00Z"
 
@@ -131,7 +132,7 @@ def test_databases(etcd_cli: Cli) -> None:
     ]
 
 
-@pytest.mark.parametrize("name", ["", "a/b", "..", "x" * 256, "a\0b", "a\nb", "\udcff", "\u200fעברית"])
+@pytest.mark.parametrize("name", ["", "\udcff", *map(soak, ["a/b", "..", "x" * 256, "a\0b", "a\nb", "\u200fעברית"])])
 def test_invalid_database_names(etcd_cli: Cli, name: str) -> None:
     etcd_cli("cluster", "init")
     before = generation(etcd_cli)
@@ -139,7 +140,7 @@ def test_invalid_database_names(etcd_cli: Cli, name: str) -> None:
     assert generation(etcd_cli) == before
 
 
-@pytest.mark.parametrize("name", ["x" * 255, "עברית", "😀", "a.b", 'quo"te', "-dash", "a b", "%2F="])
+@pytest.mark.parametrize("name", ["a.b", 'quo"te', "-dash", *map(soak, ["x" * 255, "עברית", "😀", "a b", "%2F="])])
 def test_unusual_database_names(etcd_cli: Cli, name: str) -> None:
     etcd_cli("cluster", "init")
     assert etcd_cli("db", "create", "--", name).code == 0
@@ -335,9 +336,10 @@ def test_dry_run_writes_nothing(metrics: Cli) -> None:
     assert generation(metrics) == before
 
 
-def test_every_list_in_every_format(metrics: Cli) -> None:
+@pytest.mark.parametrize("forms", [("wide", "json", "csv", "name"), soak(("table", "jsonl", "yaml", "tsv"))])
+def test_every_list_in_every_format(metrics: Cli, forms: tuple[str, ...]) -> None:
     for noun in ("node", "db", "rp", "group", "cq", "sub", "user"):
-        for form in ("table", "wide", "json", "jsonl", "yaml", "csv", "tsv", "name"):
+        for form in forms:
             result = metrics(noun, "list", "-o", form)
             assert result.code == 0, (noun, form)
             assert "\x1b" not in result.out

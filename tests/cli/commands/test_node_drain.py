@@ -136,6 +136,7 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
     assert (cluster.owned(1), cluster.plans()[0].state) == ({lost}, "done")
 
 
+@pytest.mark.soak
 def test_ctrl_c_pauses_the_plan_if_this_process_executes_it(cluster: SmallCluster) -> None:
     with Process("node", "drain", "--yes", "1", env=cluster.environ, terminal=(100, 40)) as drains:
         assert any(b"Ctrl-C pauses it" in line for line in drains.process.stderr)

@@ -9,6 +9,7 @@ import pytest
 from etcdmeta.embedded import Cluster
 from tests.cli.conftest import Cli
 from tests.cli.small_cluster import SmallCluster, simulated_copies, small_cluster
+from tests.sizes import soak
 
 
 @pytest.fixture
@@ -96,7 +97,7 @@ def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: 
 
 
 @pytest.mark.parametrize(
-    "verb", [("replace", "1", "5"), ("remove", "1"), ("drain", "1")], ids=lambda verb: str(verb[0])
+    "verb", [("replace", "1", "5"), ("remove", "1"), soak(("drain", "1"))], ids=lambda verb: str(verb[0])
 )
 def test_a_dry_run_changes_nothing(cluster: SmallCluster, verb: tuple[str, ...]) -> None:
     before = cluster.revision()

@@ -264,6 +264,7 @@ def test_a_legend_explains_exactly_the_marks_that_are_drawn(screen: str, height:
     assert marks & set(legend) == marks & set("".join(lines[: lines.index(legend)]))
 
 
+@pytest.mark.long
 def test_a_map_column_shows_the_worst_of_its_shards() -> None:
     view = large()
     lines = map_lines(list(view.statuses.outlines()), make_map(view), RenderOptions(width=80))

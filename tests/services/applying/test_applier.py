@@ -31,6 +31,7 @@ from tests.services.applying.plans import (
     running_applier,
     start_plan,
 )
+from tests.store.conftest import runs_on
 from tests.store.invariants import check_snapshot
 from tests.store.worlds import TIMEOUT, World, wait_until
 
@@ -117,6 +118,7 @@ def start_mixed_plan(store: MetaStore) -> tuple[list[int], MovePlan]:
     return shards, start_plan(store, make_draft(*moves), limits=PlanLimits(per_target=2, per_source=1, at_once=2))
 
 
+@runs_on("etcd", "agent")
 def test_plan_is_applied(world: World) -> None:
     store = world.open()
     history = SnapshotHistory(store)
@@ -189,6 +191,7 @@ def test_another_applier_continues_after_each_step(local: World, committed: bool
     assert killed >= (9 if committed else 10)
 
 
+@runs_on("local")
 def test_applier_on_another_store_continues(world: World) -> None:
     store, other = world.open(), world.open()
     shards, plan = start_mixed_plan(store)
@@ -201,6 +204,7 @@ def test_applier_on_another_store_continues(world: World) -> None:
     history.check_service(shards[:3])
 
 
+@runs_on("etcd")
 def test_two_appliers_at_once(world: World) -> None:
     """Even without a leader lock, no step is done twice, and no shard loses service."""
     one, two = world.open(), world.open()

@@ -24,6 +24,7 @@ from tests.services.applying.plans import (
     start_plan,
 )
 from tests.services.support import delete_liveness, report_live
+from tests.store.conftest import runs_on
 from tests.store.worlds import TIMEOUT
 
 FAST_RETRIES = RetryPolicy(first_delay=0.001)
@@ -33,6 +34,7 @@ def next_copy(store, shard, node):
     return store.wait_for(lambda s: (o := s.shard(shard).owner(node)) and o.status == "copying" and o, TIMEOUT)
 
 
+@runs_on("etcd")
 def test_drain_copies_only_from_the_drained_node(world):
     store = world.open()
     shards = create_shards(store, 6)
@@ -46,6 +48,7 @@ def test_drain_copies_only_from_the_drained_node(world):
     assert history.check_limits(plan) == 1
 
 
+@runs_on("local")
 @pytest.mark.parametrize(("trouble", "sources"), [("mark", [1, 1, 1, 1]), ("failure behind gates", [1, 2, 1, 2])])
 def test_copy_is_not_given_up(world, trouble, sources):
     store = world.open()
@@ -81,6 +84,7 @@ def test_moves_use_another_source_when_the_old_owner_goes_down(local):
             store.wait_for(lambda s: not (s.shard(failed).owner(1) or s.shard(waiting).owner(1)), TIMEOUT)
 
 
+@runs_on("local")
 def test_neither_abort_nor_repair_touches_the_marked_target_of_a_finished_move(world):
     store = world.open()
     (shard,), (new,) = create_shards(store, 1), add_nodes(store, 1)
@@ -96,6 +100,7 @@ def test_neither_abort_nor_repair_touches_the_marked_target_of_a_finished_move(w
     assert owner_statuses(store.snapshot(), shard) == {2: "active", new: "failed"}
 
 
+@runs_on("local")
 @pytest.mark.parametrize(("replicas", "nodes"), [(1, [1, 2]), (2, [1, 2]), (3, [1, 2, 3])])
 def test_new_and_precreated_groups_avoid_a_node_that_is_down(world, replicas, nodes):
     store, now = world.open(), time.time_ns()

@@ -23,8 +23,10 @@ from etcdmeta.services.repair import RepairService
 from tests.placement.test_missed_writes import active_on, mark
 from tests.services.applying.plans import HOUR, add_nodes, create_shards, make_draft, owner_statuses, start_plan
 from tests.services.support import NOW, TIMEOUT, delete_liveness, report_live
+from tests.sizes import soak
 
-pytestmark = pytest.mark.parametrize("world", ["etcd"], indirect=True)
+on_etcd = pytest.mark.parametrize("world", ["etcd"], indirect=True)
+without_etcd = pytest.mark.parametrize("world", ["local", soak("etcd")], indirect=True)
 
 
 class Scene:
@@ -91,6 +93,7 @@ def scene(world):
     scene.rounds.close()
 
 
+@without_etcd
 @pytest.mark.parametrize("loss", ["node", "copy", "writes"])
 def test_repair_passes_over_full_nodes(scene, loss):
     store, scene.full = scene.create(free=3), {2, 3, 4}
@@ -112,6 +115,7 @@ def test_repair_passes_over_full_nodes(scene, loss):
     assert scene.result() == active_on(1, 5)
 
 
+@on_etcd
 def test_blocked_plan_tries_rarely_and_continues(scene):
     store, scene.full = scene.create(3, free=2), {3, 4}
     start_plan(store, make_draft(*(Move(shard, 1, 3) for shard in (1, 2, 3))))
@@ -129,6 +133,7 @@ def test_blocked_plan_tries_rarely_and_continues(scene):
     assert scene.result() == active_on(2, 4)
 
 
+@without_etcd
 def test_target_is_not_replaced_or_avoided_because_its_source_fails(scene):
     store, scene.faulty_sources = scene.create(free=2), {1}
     start_plan(store, make_draft(Move(1, 1, 3)))
@@ -141,6 +146,7 @@ def test_target_is_not_replaced_or_avoided_because_its_source_fails(scene):
     assert not store.latest().shard(1).owner(3).faulty_source
 
 
+@without_etcd
 def test_full_node_is_avoided_for_an_hour(scene):
     store, scene.full = scene.create(free=2), {3, 4}
     start_plan(store, make_draft(Move(1, 1, 3)))
@@ -153,6 +159,7 @@ def test_full_node_is_avoided_for_an_hour(scene):
     assert scene.result() == active_on(2, 3)
 
 
+@without_etcd
 @pytest.mark.parametrize("stage", ["waiting", "copying", "copied", "marked"])
 def test_target_dies_for_good(scene, stage):
     store = scene.create(free=1)
@@ -176,6 +183,7 @@ def test_target_dies_for_good(scene, stage):
     assert scene.result() == active_on(2, 4)
 
 
+@on_etcd
 @pytest.mark.parametrize("trouble", ["down", "full"])
 def test_target_in_maintenance_is_kept_until_that_ends(scene, trouble):
     store, scene.full = scene.create(free=2), {3}
@@ -189,6 +197,7 @@ def test_target_in_maintenance_is_kept_until_that_ends(scene, trouble):
     assert scene.result() == active_on(2, 4)
 
 
+@without_etcd
 def test_only_complete_copy_on_a_dead_target_stays(scene):
     store = scene.create(free=2, replicas=1)
     start_plan(store, make_draft(Move(1, 1, 2)))
@@ -200,6 +209,7 @@ def test_only_complete_copy_on_a_dead_target_stays(scene):
     assert owner_statuses(store.latest(), 1)[2] == "active"
 
 
+@without_etcd
 @pytest.mark.parametrize(("drains", "owners"), [(True, [2, 4]), (False, [1, 2])])
 def test_removal_whose_remaining_owner_is_dead(scene, drains, owners):
     store = scene.create(free=1, replicas=3)
@@ -213,6 +223,7 @@ def test_removal_whose_remaining_owner_is_dead(scene, drains, owners):
     assert scene.result() == active_on(*owners) | {3: "failed"}
 
 
+@without_etcd
 def test_move_and_repair_do_not_wait_for_each_other(scene):
     store = scene.create(free=1)
     start_plan(store, plan_decommission(store.latest(), [1]))
@@ -224,6 +235,7 @@ def test_move_and_repair_do_not_wait_for_each_other(scene):
     assert scene.result() == active_on(2, 3)
 
 
+@without_etcd
 def test_blocked_repair_does_not_block_the_next(scene, new_context):
     store, scene.full = scene.create(2, free=0), {2}
     context, service = new_context(store, "repair"), RepairService(delay=0)
@@ -237,6 +249,7 @@ def test_blocked_repair_does_not_block_the_next(scene, new_context):
     assert owner_statuses(store.latest(), 2) == active_on(1, 2)
 
 
+@without_etcd
 @pytest.mark.parametrize("node", [1, 2], ids=["source", "target"])
 def test_reasons_name_a_database_that_is_down(scene, node):
     store = scene.create(free=1, replicas=1)
@@ -248,6 +261,7 @@ def test_reasons_name_a_database_that_is_down(scene, node):
     assert "start its database" in scene.obstacles()[0]
 
 
+@without_etcd
 def test_owner_on_a_full_disk_tries_one_shard_at_a_time(scene):
     store, scene.full = scene.create(3, free=0), {2}
     catching_up = CatchingUp(JobContext(store, 2, None, monotonic=lambda: scene.seconds), RequestedCopies(store, 2), 2)
@@ -269,6 +283,7 @@ def test_owner_on_a_full_disk_tries_one_shard_at_a_time(scene):
     assert store.latest().shard(1).owner(2).retries == 0
 
 
+@without_etcd
 def test_repair_spares_a_node_in_maintenance(scene):
     store = scene.create(free=1)
     store.execute(StartMaintenance(node_id=2, duration=Duration(HOUR), reason="new disk"))
@@ -278,6 +293,7 @@ def test_repair_spares_a_node_in_maintenance(scene):
     assert plan_repair(store.latest(), now=NOW + HOUR).moves == (Move(1, 2, 3),)
 
 
+@on_etcd
 def test_more_moves_change_their_target_than_fit_a_transaction(scene):
     store = scene.create(110, free=2)
     start_plan(store, make_draft(*(Move(shard, 1, 3) for shard in range(1, 111))))
@@ -291,6 +307,7 @@ def obstacle_kinds(scene):
     return [o[:3] for found in find_blocked_plans(scene.store.latest(), scene.now()).values() for o in found]
 
 
+@without_etcd
 def test_needed_owner_leaves_when_a_node_joins(scene):
     store = scene.create(free=0, replicas=3)
     store.alter_policy("d", "autogen", replicas=2)
@@ -304,6 +321,7 @@ def test_needed_owner_leaves_when_a_node_joins(scene):
     assert scene.result() == active_on(2, 4) | {3: "failed"}
 
 
+@without_etcd
 def test_move_waits_for_a_complete_copy(scene):
     store = scene.create(free=1, replicas=1)
     start_plan(store, make_draft(Move(1, 1, 2)))
@@ -315,6 +333,7 @@ def test_move_waits_for_a_complete_copy(scene):
     assert scene.result() == active_on(2)
 
 
+@without_etcd
 def test_removal_waits_for_the_shards_that_it_left_out(scene):
     store = scene.create(free=0)
     start_plan(store, plan_decommission(store.latest(), [1], remove=True))

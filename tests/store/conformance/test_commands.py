@@ -10,6 +10,8 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege
+from tests.sizes import each_value_once
+from tests.store.conftest import KINDS, runs_on
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import DAY, HOUR, NOW, World, create_nodes
 
@@ -300,7 +302,7 @@ REFUSALS: dict[str, tuple[type[errors.EtcdMetaError], Callable[[MetaStore], Any]
 }
 
 
-@pytest.mark.parametrize("case", REFUSALS)
+@pytest.mark.parametrize(("world", "case"), each_value_once(KINDS, list(REFUSALS)), indirect=["world"])
 def test_refusal_has_its_own_error_and_writes_nothing(world: World, case: str) -> None:
     kind, refused = REFUSALS[case]
     store = world.open()
@@ -315,6 +317,7 @@ def test_refusal_has_its_own_error_and_writes_nothing(world: World, case: str) -
     assert len(world.ledger()) == ledger
 
 
+@runs_on("local", "agent")
 def test_refusal_is_based_on_current_data(world: World) -> None:
     """The local cache may be behind. Something that another store has just created must not be "not found"."""
     store, other = world.open(), world.open()

@@ -11,6 +11,7 @@ from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.states import NodeState
 from etcdmeta.store import Outcome
+from tests.store.conftest import runs_on
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import HOUR, NOW, World, create_nodes, run_concurrently
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     import pytest
 
 
+@runs_on("agent")
 def test_32_clients_create_one_shard_group_together(world: World) -> None:
     stores = [world.open() for _ in range(4)]
     create_nodes(stores[0])
@@ -34,18 +36,7 @@ def test_32_clients_create_one_shard_group_together(world: World) -> None:
     check_ledger(world)
 
 
-def test_50_nodes_join_at_once(world: World) -> None:
-    stores = [world.open() for _ in range(5)]
-    nodes = run_concurrently(lambda n=n: stores[n % 5].add_node(f"host{n}:1") for n in range(50))
-    assert all(isinstance(node, Node) for node in nodes), nodes
-    assert len({node.id for node in nodes if isinstance(node, Node)}) == 50
-    snapshots = [store.read_consistent() for store in stores]
-    assert len({snapshot.cluster.cluster_id for snapshot in snapshots if snapshot.cluster is not None}) == 1
-    assert len(snapshots[0].nodes()) == 50
-    check_cache(world, stores[0])
-    check_ledger(world)
-
-
+@runs_on("etcd")
 def test_node_is_removed_while_groups_are_created(world: World) -> None:
     """A group that was prepared before the removal began must not be placed on the removed node."""
     makers, remover = [world.open() for _ in range(2)], world.open()
@@ -87,6 +78,7 @@ def test_ids_have_no_gaps_and_are_never_reused(world: World) -> None:
     assert (group.id, [shard.id for shard in group.shards]) == (1, [1, 2, 3, 4])
 
 
+@runs_on("etcd")
 def test_16_threads_commit_together_and_get_their_own_outcomes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """One command is refused, one has nothing to change, and two use the same name."""
     store, other = world.open(), world.open()
@@ -136,6 +128,7 @@ def test_16_threads_commit_together_and_get_their_own_outcomes(world: World, mon
     check_ledger(world)
 
 
+@runs_on("local")
 def test_many_threads_change_the_same_record(world: World) -> None:
     stores = [world.open() for _ in range(3)]
     stores[0].init_cluster()

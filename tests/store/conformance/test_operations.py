@@ -11,6 +11,8 @@ from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.node import AddNode
 from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.store import new_operation_id
+from tests.sizes import each_value_once
+from tests.store.conftest import KINDS, runs_on
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import NOW, World, create_nodes, run_concurrently
 
@@ -104,8 +106,8 @@ def test_outcome_of_an_unknown_operation(world: World) -> None:
     assert caught.value.operation_id == operation_id
 
 
-@pytest.mark.parametrize("stores", [1, 2])
 @pytest.mark.parametrize("there_before", [False, True])
+@pytest.mark.parametrize(("world", "stores"), each_value_once(KINDS, (2, 1)), indirect=["world"])
 def test_operation_submitted_concurrently_is_executed_once(world: World, stores: int, there_before: bool) -> None:
     opened = [world.open() for _ in range(stores)]
     opened[0].init_cluster()
@@ -155,6 +157,7 @@ def test_history_shows_actors_and_generations(world: World) -> None:
     assert compacted[0].generation is None or world.kind == "agent", "agents remember earlier generations"
 
 
+@runs_on("etcd")
 def test_concurrent_submissions_of_a_drop_all_succeed(world: World) -> None:
     """When the second submission is prepared, the first one may already have dropped the database."""
     stores = [world.open() for _ in range(2)]
