@@ -169,6 +169,7 @@ class InstalledSite:
         """Starts etcd with the guide's flags, and creates its users."""
         flags = find_block("--peer-cert-file") + find_block("--auto-compaction-mode")
         flags = flags.replace("/etc/etcd", str(self.authority))
+        flags += " --bcrypt-cost=4"  # with the default, each sign-in costs as much as the rest of a command
         # The guide's flags come later and win, so only etcdctl and the health check use the certificate of root.
         tls = TlsFiles(*(self.authority / name for name in ("ca.pem", "root.pem", "root.key")), between_members=True)
         self.etcd = factory(members, tls=tls, extra_args=[*flags.split(), *options.pop("extra_args", ())], **options)
