@@ -7,7 +7,7 @@ import json
 import jsonschema
 import pytest
 
-from tests.benchmarks.measure import Scale
+from tests.benchmarks.measure import Result, Scale
 from tests.benchmarks.report import as_json, as_markdown
 from tests.benchmarks.run import measure
 
@@ -46,7 +46,26 @@ SCHEMA = {
 }
 
 
+SHORT = {"cold_start": {4}, "snapshot": {5, 6}, "routing": {6, 40}, "planning": {14}, "importing": {13}}
+"""Benchmarks that need little time, with their rows."""
+
+
+def assert_reported(results: list[Result]) -> None:
+    jsonschema.validate(json.loads(json.dumps(as_json(results, TINY))), SCHEMA)
+    table = as_markdown(results, TINY)
+    assert all(f"| {result.what} | {result.setting} |" in table for result in results)
+
+
 @pytest.mark.long
+@pytest.mark.parametrize("name", SHORT)
+def test_a_short_benchmark_is_measured_and_reported(name: str) -> None:
+    results = list(measure(TINY, [name]))
+    assert {result.row for result in results} == SHORT[name]
+    assert_reported(results)
+
+
+@pytest.mark.long
+@pytest.mark.soak
 def test_every_row_is_measured_and_reported() -> None:
     results = list(measure(TINY))
     goals = [result.row for result in results if result.goal is not None]
@@ -54,6 +73,4 @@ def test_every_row_is_measured_and_reported() -> None:
     # Rows 5, 6 and 10 have two results with a goal, row 9 has three.
     assert {row: goals.count(row) for row in ROWS} == ROWS
     assert [result.goal for result in results if result.row == 1] == [None, None]  # one command has no goal
-    jsonschema.validate(json.loads(json.dumps(as_json(results, TINY))), SCHEMA)
-    table = as_markdown(results, TINY)
-    assert all(f"| {result.what} | {result.setting} |" in table for result in results)
+    assert_reported(results)

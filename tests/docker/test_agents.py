@@ -31,7 +31,7 @@ from tests.docker.compose import AGENTS, NAMES, Compose, run
 from tests.docs.pages import ROOT
 from tests.store.worlds import wait_until
 
-pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("docker"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("docker-agents"), pytest.mark.timeout(600)]
 """The long timeout includes building the images."""
 
 HEADER = (ROOT / "docker-compose.yml").read_text().partition("\n\n")[0]
@@ -224,6 +224,7 @@ def test_an_agent_without_etcd_follows_a_peer(agents: Compose, store: MetaStore)
     assert store.read_consistent().database(DATABASE).find_query("through it")
 
 
+@pytest.mark.soak
 def test_an_agent_without_peers_follows_etcd(agents: Compose, store: MetaStore) -> None:
     with open_store(agents, "agent-1") as own_store, network_failure(agents) as repairs:
         connect_separately(agents, repairs, "agent-1", *NAMES)

@@ -32,6 +32,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_random_mutations_of_all_files(seed: int) -> None:
     """Runs in its own process, because the memory limit applies to the whole process."""
     command = [sys.executable, "-m", "tests.influxdb.damage", "--mutations", str(MUTATIONS), "--seed", str(seed)]

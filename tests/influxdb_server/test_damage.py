@@ -20,6 +20,7 @@ MUTATIONS = int(os.environ.get("ETCDMETA_MUTATIONS", "60"))
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_damaged_files_are_read_like_a_real_server_reads_them(
     start_server: Callable[..., InfluxServer], seed: int
 ) -> None:

@@ -26,8 +26,14 @@ pytestmark = pytest.mark.xdist_group("influxdb-server")
 FILES = [path for path, _ in MESSAGE_FILES] + [FIXTURES / "v1.6-upgraded-from-0.9" / "meta.db"]
 
 
+def make_case(path: Path) -> object:
+    """Each version has a rich file. Its other sizes reach the server in the same form as those of the newest one."""
+    is_repetition = path.stem in ("zero", "small", "large") and path.parent.name != "v1.6-go"
+    return pytest.param(path, id=fixture_name(path), marks=[pytest.mark.soak] if is_repetition else [])
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("path", FILES, ids=[fixture_name(path) for path in FILES])
+@pytest.mark.parametrize("path", [make_case(path) for path in FILES])
 def test_a_server_shows_the_metadata_of_a_written_file(path: Path, start_server: Callable[..., InfluxServer]) -> None:
     """Some of the files have nodes. Version 1.x has no nodes, but everything else must be kept."""
     metadata, problems = read_metadata(path.read_bytes(), now=1)

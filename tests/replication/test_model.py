@@ -20,6 +20,7 @@ def test_the_protocol_loses_no_point():
 
 @pytest.mark.long
 @pytest.mark.parametrize("ingredient", INGREDIENTS)
+@pytest.mark.soak
 def test_each_ingredient_is_needed(ingredient):
     if ingredient in NEED_THREE_NODES:
         lost, _ = check(nodes=3, attempts=1, without=ingredient, first=first_states(3)[1:2])
@@ -43,5 +44,6 @@ def test_damage_during_a_write_loses_no_point():
 
 @pytest.mark.long
 @pytest.mark.parametrize("ingredient", FOR_DAMAGE)
+@pytest.mark.soak
 def test_each_ingredient_against_damage_is_needed(ingredient):
     assert check_damage_ingredient(ingredient) != []

@@ -34,6 +34,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.transaction import Compare, KeyValue
 from etcdmeta.store.ledger import decode_entry
 from tests.commands.conftest import SimulatedCluster
+from tests.sizes import examples
 from tests.store.every_command import create_base
 from tests.store.interleaving import KEYSPACE, Fault, Submission, advance_snapshot, run_interleaved
 from tests.store.invariants import check_copies_kept, check_snapshot
@@ -256,14 +257,14 @@ def test_every_pair_of_requests() -> None:
 @pytest.mark.long
 def test_three_requests(rng: random.Random) -> None:
     """Each is prepared on some snapshot since the beginning."""
-    for _ in range(800):
+    for _ in range(examples(800)):
         check_race(sample_conflicting(rng, 3), (0, rng.randint(0, 1), rng.randint(0, 2)))
 
 
 @pytest.mark.long
 def test_random_batches(rng: random.Random) -> None:
     """A random batch meets a request that conflicts with a part of it."""
-    for _ in range(400):
+    for _ in range(examples(400)):
         one, other, third = sample_conflicting(rng, 3)
         check_race(rng.sample([one + other, third], 2), (0, 0))
 

@@ -19,7 +19,7 @@ from tests.rigs.nodes import HOUR, TIMEOUT, NodeRig
 from tests.rigs.waiting import wait_until
 from tests.stress.full_disks import small_disk
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("unequal-disks")]  # slow, so they must start early
 
 START = 1_600_002_000 * 10**9
 SERIES = 300
@@ -89,7 +89,10 @@ class Client:
 
 @pytest.mark.parametrize(
     ("has_weights", "replicas"),
-    [pytest.param(True, 2, id="weights, 2 replicas"), pytest.param(False, 1, id="watermarks alone, 1 replica")],
+    [
+        pytest.param(True, 2, id="weights, 2 replicas"),
+        pytest.param(False, 1, id="watermarks alone, 1 replica", marks=pytest.mark.soak),
+    ],
 )
 def test_cluster_takes_writes_until_it_is_nearly_full(has_weights, replicas, etcd_cluster, etcd_prefix, tmp_path):
     sizes = (1, 1, 2, 4)
