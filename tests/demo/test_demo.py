@@ -207,6 +207,7 @@ def test_sigterm_while_nodes_and_commands_run(demo: Callable[..., Demo]) -> None
 
 
 @pytest.mark.long
+@pytest.mark.xdist_group("demo")  # slow, so it must start early
 def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
     """A complete run, because it takes half a minute. CI also runs the demo without ``--keep``."""
     run = demo("--keep")

@@ -121,6 +121,7 @@ def test_a_reader_can_start_over(follow):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.xdist_group("tutorial")  # slow, so it must start early
 def test_part_2_builds_a_node(follow):
     install = read_steps("### Install", "### Start etcd")
     follow([*install, *read_steps("## Part 2: build a node", "## Start over")])
