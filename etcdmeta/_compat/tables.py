@@ -92,6 +92,8 @@ _NODE = "etcdmeta.node.DatabaseNode"
 _EXPORT = "etcdmeta.influxdb.export_data"
 _RESTORE, _IMPORT = "etcdmeta's commands `backup` and `restore`", "etcdmeta's command `import`"
 _READ, _METADATA = "etcdmeta.influxdb.read_metadata", "etcdmeta.cache.metadata.ClusterMetadata"
+_ROW_JSON = "etcdmeta's wire as `etcdmeta help wire` describes it"
+_DURABLE_FILES = "etcdmeta's internal module durable_files, or better a function of your own"
 
 NAMES: dict[str, Successor] = {
     "archive.backup:Header": ("archive:Header", _RESTORE),
@@ -154,8 +156,8 @@ NAMES: dict[str, Successor] = {
     "model.moveplans:NodeStates": ("members:NodeStates", "etcdmeta.model.plans.MovePlan"),
     "model.owners:Status": "model.states:StoredOwnerStatus",
     "model.planqueries:Pictures": "model.snapshot:Snapshot",
-    "node.wire:decode_rows": "node.row_json:decode_rows",
-    "node.wire:encode_rows": "node.row_json:encode_rows",
+    "node.wire:decode_rows": ("internals:decode_rows", _ROW_JSON),
+    "node.wire:encode_rows": ("internals:encode_rows", _ROW_JSON),
     "records.keys:Kind": "records.keys:RecordKind",
     "records.keys:Place": "records.keys:RecordRef",
     "records.transaction:Counter": "records.transaction:CompareTarget",
@@ -178,8 +180,8 @@ NAMES: dict[str, Successor] = {
     "reference.node:report_errors": ("reference_node:report_errors", _NODE),
     "reference.storage:PAGE_ROWS": ("reference_storage:PAGE_ROWS", _NODE),
     "replica.changes:Action": "cache.changes:ChangeAction",
-    "store.cache_file:is_out_of_space": "durable_files:is_out_of_space",
-    "store.cache_file:sync_folder": "durable_files:sync_folder",
+    "store.cache_file:is_out_of_space": ("internals:is_out_of_space", _DURABLE_FILES),
+    "store.cache_file:sync_folder": ("internals:sync_folder", _DURABLE_FILES),
     "store.importing.maps:Reads": "store:MetaStore",
     "store.importing.running:Importer": "store:MetaStore",
     "store.importing.running:Report": ("importing:Report", "etcdmeta.store.importer.run_import"),
