@@ -9,7 +9,7 @@ import pytest
 from xdist import get_xdist_worker_id, is_xdist_worker
 
 from etcdmeta.consensus.etcd import EtcdStrategy
-from etcdmeta.embedded import Binaries, Cluster, member
+from etcdmeta.embedded import Binaries, Cluster
 from etcdmeta.records.transaction import DeleteRange, Transaction
 from etcdmeta.store import passwords
 from tests.docker.leftovers import remove_dead_projects
@@ -76,10 +76,10 @@ def _temporary_cache_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterato
 @pytest.fixture(scope="session", autouse=True)
 def _cheap_password_hashes() -> Iterator[None]:
     """A hash with the real cost takes 50 ms, also in etcd. The Python processes that tests start use that cost."""
-    etcd_environment = member._environment
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(passwords, "BCRYPT_COST", 4)
-        patch.setattr(member, "_environment", lambda: {**etcd_environment(), "ETCD_BCRYPT_COST": "4"})
+        # A test with flags of its own must repeat this one. etcd refuses to get both the flag and its variable.
+        patch.setitem(Cluster.__init__.__kwdefaults__, "extra_args", ("--bcrypt-cost=4",))
         yield
 
 
