@@ -19,10 +19,7 @@ from etcdmeta.report.compaction import find_compaction_warnings
 from etcdmeta.report.etcd_warnings import find_member_warnings
 from etcdmeta.report.hold_notices import find_file_warnings, summarise_hold
 from etcdmeta.report.plan_troubles import find_plan_troubles
-from etcdmeta.report.shard_troubles import (
-    count_shard_troubles,
-    count_troubled_shards,
-)
+from etcdmeta.report.shard_troubles import count_shard_troubles, count_troubled_shards
 from etcdmeta.report.troubles import find_health_troubles
 from etcdmeta.report.verdicts import Trouble, tolerate
 

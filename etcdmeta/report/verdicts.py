@@ -18,7 +18,6 @@ class Screen(Flag):
 
     HEALTH = auto()
     SHARD_STATUS = auto()
-    ALL = HEALTH | SHARD_STATUS
 
 
 class TroubleKind(Enum):
