@@ -14,49 +14,63 @@ from etcdmeta.hang_timer import HangTimer
 log = logging.getLogger("etcdmeta.agent")
 
 
-class DiskWatch:
-    """Belongs to one event loop. Each look runs in a thread, because it may hang, and the next one waits for it.
+_Part = Callable[[], None]
 
-    A look has two parts, and either may be missing:
+
+class DiskWatch:
+    """Belongs to one event loop. A look has two parts, and either may be missing:
 
     - ``check_room``: finds out whether the disk is full. A `DatabaseNode` sets it before the start.
     - ``monitor``: measures the usage. It needs the metadata, so the agent sets it after it has joined.
+
+    Either part may hang, and they may look at different mounts. So each runs in a thread, and does not wait for the
+    other. A part that has not returned yet is left out of the next looks.
     """
 
     def __init__(self, times: AgentTimes) -> None:
-        self.check_room: Callable[[], None] | None = None
+        self.check_room: _Part | None = None
         self.monitor: DiskMonitor | None = None
         self._times = times
-        self._turn = asyncio.Lock()
-        self._has_failed = False
+        self._running: dict[_Part, asyncio.Task[None]] = {}
+        self._failing: set[_Part] = set()
 
     async def run(self) -> None:
         """Looks again and again, until it is cancelled."""
-        while True:
-            await self.look()
-            await asyncio.sleep(self._times.look)
+        try:
+            while True:
+                self._start_parts()
+                await asyncio.sleep(self._times.look)
+        finally:
+            for task in self._running.values():
+                task.cancel()
 
     async def look(self) -> None:
-        async with self._turn:
-            looking = asyncio.ensure_future(run_in_daemon_thread(self._look_in_thread))
-            timer = HangTimer(looking, lambda: self._times.disk_hang, self._times.look)
-            timer.hung.add_done_callback(lambda _: self._forget_usage("a look at it hangs"))
-            try:
-                await looking
-            except Exception as error:  # the agent must outlast it
-                if not self._has_failed:
-                    log.exception("unexpected error while looking at the disk")
-                self._has_failed = True
-                self._forget_usage(type(error).__name__)
-            else:
-                self._has_failed = False
+        """Looks now, and waits for all parts."""
+        self._start_parts()
+        if self._running:
+            await asyncio.wait(self._running.values())
 
-    def _look_in_thread(self) -> None:
+    def _start_parts(self) -> None:
         if self.check_room is not None:
-            self.check_room()
+            self._start(self.check_room, on_problem=lambda _: None)  # The node reports a storage that hangs.
         if self.monitor is not None:
-            self.monitor.look()
+            self._start(self.monitor.look, on_problem=self.monitor.forget)
 
-    def _forget_usage(self, problem: str) -> None:
-        if self.monitor is not None:
-            self.monitor.forget(problem)
+    def _start(self, part: _Part, on_problem: Callable[[str], None]) -> None:
+        last = self._running.get(part)
+        if last is None or last.done():
+            self._running[part] = asyncio.ensure_future(self._run_part(part, on_problem))
+
+    async def _run_part(self, part: _Part, on_problem: Callable[[str], None]) -> None:
+        looking = asyncio.ensure_future(run_in_daemon_thread(part))
+        timer = HangTimer(looking, lambda: self._times.disk_hang, self._times.look)
+        timer.hung.add_done_callback(lambda _: on_problem("a look at it hangs"))
+        try:
+            await looking
+        except Exception as error:  # The agent must outlast it.
+            if part not in self._failing:
+                log.exception("unexpected error while looking at the disk")
+            self._failing.add(part)
+            on_problem(type(error).__name__)
+        else:
+            self._failing.discard(part)

@@ -16,7 +16,7 @@ class AgentTimes:
     """The longest pause before the next attempt."""
 
     look: float = 1.0
-    """The pause between two looks at the disk, and the longest one between two checks of the database."""
+    """The time between two looks at the disk, and the longest pause between two checks of the database."""
 
     first_look: float = 1.0
     """How long the start waits for each of them, so that the first liveness record has their results."""

@@ -1,7 +1,7 @@
 """`NodeJob`: when the jobs of a node work.
 
 A job repeats one step: it looks at the metadata and the node, does or starts what is due, and says how long it may
-sleep. News from the metadata wake it earlier. If a step fails, the job logs that and repeats it after a pause.
+sleep. News from the metadata wakes it earlier. If a step fails, the job logs that and repeats it after a pause.
 
 To add a job, derive from `NodeJob`, write `NodeJob.step` and `NodeJob.notice`, and list it in `copying._make_jobs`.
 """
@@ -31,8 +31,8 @@ log = logging.getLogger(__name__)
 class Sleep(NamedTuple):
     """What a job does after a step.
 
-    - ``seconds``: until the next step, if there are no news.
-    - ``rest``: the least time until the next step, unless news are urgent. With it, a job that looks at all shards
+    - ``seconds``: until the next step, if there is no news.
+    - ``rest``: the least time until the next step, unless news is urgent. With it, a job that looks at all shards
       does not do so for each change of the metadata.
     """
 
@@ -41,7 +41,7 @@ class Sleep(NamedTuple):
 
 
 class Urgency(IntEnum):
-    """When news lead to a step: never, after the job's rest, after a tenth of it, or at once."""
+    """When news leads to a step: never, after the job's rest, after a tenth of it, or at once."""
 
     NONE = 0
     USUAL = 1
@@ -60,7 +60,7 @@ class NodeJob(ABC):
     def __init__(self, context: JobContext) -> None:
         self._context = context
         self._alarms = {urgency: asyncio.Event() for urgency in Urgency}
-        """Each is set if there are news of at least this urgency."""
+        """Each is set if there is news of at least this urgency."""
         self._failed_steps = 0
         self._last_problem = ""
 
@@ -68,7 +68,7 @@ class NodeJob(ABC):
 
     @abstractmethod
     async def step(self) -> Sleep:
-        """Does or starts what is due. News that arrive meanwhile lead to another step."""
+        """Does or starts what is due. News that arrives meanwhile leads to another step."""
 
     @abstractmethod
     def notice(self, publication: Publication, /) -> Urgency:
@@ -87,13 +87,13 @@ class NodeJob(ABC):
     # --- What a job can use
 
     def wake(self, urgency: Urgency = Urgency.USUAL) -> None:
-        """There are news, from the metadata or from a task of the job."""
+        """There is news, from the metadata or from a task of the job."""
         for least, alarm in self._alarms.items():
             if least <= urgency:
                 alarm.set()
 
     async def wait_for_news(self, seconds: float) -> None:
-        """For a long step. It takes the news, so it must act on them, or end with a `Sleep` that is not endless."""
+        """For a long step. It takes the news, so it must act on it, or end with a `Sleep` that is not endless."""
         await self._wait(Urgency.USUAL, seconds)
         self._take_news()
 

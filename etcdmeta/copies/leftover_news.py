@@ -40,7 +40,7 @@ class LeftoverNews:
         self._news = News()
 
     def note(self, publication: Publication) -> Urgency:
-        """News of a restore count at once, those by an operator soon, and all else after the rest."""
+        """News of a restore counts at once, that of an operator soon, and all else after the rest."""
         with self._lock:
             urgency = max(map(self._try_to_note, publication.changes), default=Urgency.NONE)
             self._news.is_by_operator |= urgency >= Urgency.SOON

@@ -153,10 +153,26 @@ def test_a_look_that_hangs_is_unknown_until_it_returns_and_is_not_repeated(disk,
     assert caplog.messages == [f"the usage of the disk is unknown: cannot measure {disk.folder}: a look at it hangs"]
 
 
-def test_the_watch_outlasts_an_unexpected_error_and_logs_it_once(scene, caplog):
+def test_a_measurement_that_hangs_does_not_hold_up_the_check_for_room(disk, scene):
+    may_return, returned = threading.Event(), []
+    disk.before_look = lambda: returned.append(may_return.wait(TIMEOUT))
+    watch = DiskWatch(AgentTimes(look=0.01, disk_hang=TIMEOUT))
+    watch.monitor, watch.check_room = scene.monitor, Mock()
+
+    async def watch_for_a_while():
+        running = asyncio.create_task(watch.run())
+        await asyncio.to_thread(wait_until, lambda: watch.check_room.call_count >= 3, "three checks")
+        assert not returned
+        running.cancel()
+        may_return.set()
+
+    asyncio.run(watch_for_a_while())
+
+
+def test_the_watch_outlasts_an_unexpected_error_and_logs_it_once(disk, scene, caplog):
     scene.look()
     watch = DiskWatch(AgentTimes(disk_hang=TIMEOUT))
-    watch.monitor, watch.check_room = scene.monitor, Mock(side_effect=[KeyError(), KeyError(), None])
+    watch.monitor, disk.before_look = scene.monitor, Mock(side_effect=[KeyError(), KeyError(), None])
 
     async def look_three_times():
         for _ in range(3):
