@@ -38,9 +38,11 @@ from tests.copies.shard_files import (
     write_shard_files,
 )
 from tests.rigs.waiting import TIMEOUT
+from tests.store.conftest import runs_on
 from tests.store.worlds import World, etcd_world, new_deadline, wait_until
 
 
+@runs_on("etcd", "agent")
 def test_copy_and_serve(world: World, tmp_path: Path) -> None:
     """With each kind of store: without etcd, on etcd, and through an agent."""
     place = rig_with_files(world, tmp_path, shards=3)
@@ -137,6 +139,7 @@ def progress_key(world: World, node_id: int, shard_id: int = 1) -> bytes:
     return world.keyspace.absolute(keys.progress(group.database_id, group.policy_id, shard_id, node_id))
 
 
+@runs_on("etcd")
 def test_copy_without_a_progress_record(world: World, tmp_path: Path) -> None:
     """Only the owner's status counts. The missing record is created again, because limits count these records."""
     place, gate = rig_with_files(world, tmp_path), CopyGate()
@@ -154,6 +157,7 @@ def test_copy_without_a_progress_record(world: World, tmp_path: Path) -> None:
     assert place.store.snapshot().shard(1).last_attempt == 1
 
 
+@runs_on("agent")
 def test_deleted_progress_record_is_created_again_while_copying(world: World, tmp_path: Path) -> None:
     place = rig_with_files(world, tmp_path, nodes=2)
     replace_liveness(place, 1)

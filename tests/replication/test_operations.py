@@ -10,9 +10,11 @@ from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
 from etcdmeta.copies.copying import Copying
 from etcdmeta.placement import plan_decommission, plan_rebalance
 from tests.replication.database import NOW, TIMEOUT, WEEK
+from tests.sizes import each_value_once, soak
 from tests.store.worlds import wait_until
 
-both_ways = pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
+WAYS = ("threads", "asyncio through an agent")
+both_ways = pytest.mark.parametrize("db", WAYS, indirect=True)
 
 
 @both_ways
@@ -25,7 +27,7 @@ def test_drain_under_writes(db):
     db.check()
 
 
-@both_ways
+@pytest.mark.parametrize("db", [soak("threads"), "asyncio through an agent"], indirect=True)
 def test_rebalance_under_writes(db):
     db.create(nodes=2, replicas=2)
     db.write(at=NOW - WEEK)
@@ -60,9 +62,9 @@ def test_returning_node_serves_only_after_it_has_caught_up(db):
     db.check()
 
 
-@both_ways
-@pytest.mark.parametrize("drained", [1, 2], ids=["its partner", "itself"])
+@pytest.mark.parametrize(("db", "drained"), each_value_once(WAYS, (1, 2)), indirect=["db"])
 def test_drain_after_a_node_missed_writes(db, drained):
+    """The drained node is its partner, or the node itself."""
     _, away = db.create(nodes=2, replicas=2)
     away.crash()
     db.write()
