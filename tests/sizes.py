@@ -3,7 +3,8 @@
 - ``long`` runs the tests that are marked ``long`` or use one of `LONG_FIXTURES`.
 - ``normal`` runs all other tests.
 - ``quick`` is like ``normal``, without the tests that start a process or an agent. Nobody marks them: a test is left
-  out if it uses one of `PROCESS_FIXTURES`, or as soon as it tries to start one.
+  out if it uses one of `PROCESS_FIXTURES`, or as soon as it tries to start one. Unless paths are given, it does
+  not even import the tests in `NOT_QUICK`.
 
 The option ``--soak`` adds the repetitions to any size: the tests that are marked ``soak``, and all examples of
 Hypothesis. `scripts/soak tests` passes it, and CI does not.
@@ -14,6 +15,7 @@ import multiprocessing.process
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -25,6 +27,22 @@ LONG_FIXTURES = {
     "own_compose",  # agents in containers
 }
 PROCESS_FIXTURES = {"etcd_binaries", "docker"}
+
+NOT_QUICK = (
+    # Most tests in these folders run agents, nodes or other programs.
+    *("admin", "agent", "alerts", "benchmarks", "campaign", "copies", "damage", "demo", "docker", "embedded", "faults"),
+    *("foreign", "hold", "influxdb_server", "leftovers", "nodetest", "page", "points_campaign", "reference", "story"),
+    *("stress", "year"),
+    # These work through large clusters or files.
+    "cli/display/test_plan_screens.py",
+    "importing",
+    "influxdb/test_damage.py",
+    "placement/test_past_reliefs.py",
+    "placement/test_watermarks.py",
+    "placement/test_weights.py",
+    "services/applying",
+)
+_NOT_QUICK_PATHS = {Path(__file__).parent / name for name in NOT_QUICK}
 
 _LEFT_OUT = "starts a process or an agent"
 _is_left_out = False
@@ -68,6 +86,11 @@ def _percent_of_examples(config):
     if config.getoption("--soak"):
         return 100
     return 5 if config.getoption("--size") == "quick" else 20
+
+
+def pytest_ignore_collect(collection_path, config):
+    is_whole_quick_run = config.getoption("--size") == "quick" and not config.getoption("file_or_dir")
+    return True if is_whole_quick_run and collection_path in _NOT_QUICK_PATHS else None
 
 
 def pytest_collection_modifyitems(config, items):
