@@ -88,6 +88,7 @@ def pass_grace_period(disaster, store):
     assert {node.id: node.host for node in store.snapshot().nodes()} == {node.id: node.host for node in disaster.nodes}
 
 
+@pytest.mark.long
 def test_every_point_is_readable_after_a_recovery_from_the_agents(disaster):
     site, nodes, logs = disaster.site, disaster.nodes, (disaster.old.log, disaster.new.log)
     site.etcd.wipe()

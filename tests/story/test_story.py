@@ -209,6 +209,8 @@ def stored_files(nodes: NodeProcesses) -> set[tuple[int, int]]:
     }
 
 
+@pytest.mark.long
+@pytest.mark.xdist_group("story")  # so that it starts early
 @pytest.mark.timeout(300)
 def test_story(
     etcd_cluster: Cluster,
