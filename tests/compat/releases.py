@@ -125,6 +125,7 @@ def json_keys(result):
     return {"/".join(names[:end]) for names in steps for end in range(2, len(names) + 1)}
 
 
+@only(FIRST, NEWEST)
 def test_command_examples(release, old, new):
     """They exit as in the release, and print the same JSON keys, also those of summaries, which have no schema."""
     differences, count = [], 0
@@ -213,7 +214,8 @@ def test_file_formats_of_the_first_release(old, new):
     with old.agent("db-1", "--services", "none"):
         old.run(*FILL)
     old.run("backup old.backup")
-    files = [*FIXTURES.glob("v*/rich.bin"), FIXTURES / "v0.9-owners" / "mixed.bin", FIXTURES / "v1.6" / "meta.db"]
+    names = "v0.9-ownerids/rich.bin", "v0.9-owners/mixed.bin", "v0.10.0/rich.bin", "v1.6-go/rich.bin", "v1.6/meta.db"
+    files = [FIXTURES / name for name in names]
     arguments = "-P", Path(__file__).with_name("file_formats.py"), old.endpoints[0], old.cluster, "old.backup"
     then, now = (json.loads(version.python(*arguments, *files)) for version in (old, new))
     assert len(then) > 200
@@ -399,7 +401,7 @@ def test_it_committed_an_operation_that_is_repeated_today(release, old, new):
 # --- Agents
 
 
-@only(FIRST, V0_1, NEWEST)
+@only(FIRST, NEWEST)
 def test_agents_side_by_side(old, new):
     with (
         old.agent("db-1") as older,

@@ -117,7 +117,6 @@ OTHER_VERDICTS = ("shard status", "shard explain 1", "node list --exit-code", "n
 
 
 def test_exit_codes_in_each_state(new, check_out):
-    """It is one test, because each version then starts only once."""
     for name, state in STATES.items():
         with MetaStore.open(new.endpoints, cluster=f"{new.cluster}-{name}", timeout=SECONDS) as store:
             cluster = TwoNodes(store)

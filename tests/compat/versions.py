@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import re
@@ -29,6 +30,15 @@ RELEASES = [file.stem for file in sorted(SURFACES.glob("*.txt"), key=lambda file
 """The commits, from the oldest to the newest."""
 FIRST, V0_1, V0_2, V0_3 = "7e1ce21", "88be9b4", "db753f9", "c2861b2"
 NEWEST = RELEASES[-1]
+
+_RUNNERS = {}
+"""One process for the command lines of each version, because its start takes longer than most of them."""
+
+
+@atexit.register
+def _stop_runners():
+    for runner in _RUNNERS.values():
+        runner.communicate(timeout=SECONDS)
 
 
 @dataclass
@@ -118,11 +128,20 @@ class Version:
 
     def run(self, *lines, check=True):
         """Runs command lines, given without ``etcdmeta``. ``check``: all must succeed."""
-        output = self.python("-P", Path(__file__).with_name("run_commands.py"), *lines)
-        results = [Result(*result) for result in json.loads(output)]
+        runner = _RUNNERS[self.path] = _RUNNERS.get(self.path) or self._start_runner()
+        try:
+            print(json.dumps([str(self.directory), self.environ, lines]), file=runner.stdin, flush=True)
+            results = [Result(*result) for result in json.loads(runner.stdout.readline())]
+        except BaseException:  # also the timeout of the test, after which the next one would get this answer
+            _RUNNERS.pop(self.path).kill()
+            raise
         for result in results:
             assert not check or result.code == 0, f"{result.line}: {result.code}\n{result.err}"
         return results
+
+    def _start_runner(self):
+        command = [sys.executable, "-P", Path(__file__).with_name("run_commands.py")]
+        return subprocess.Popen(command, env=self.environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def start_node(self, node, *options):
         """Starts this version's reference node in the place of a `ReferenceNode`. Does not wait."""
