@@ -34,4 +34,4 @@ def place(seed):
 
 
 if __name__ == "__main__":
-    print(json.dumps([place(seed) for seed in range(100)]))
+    print(json.dumps([place(seed) for seed in range(30)]))

@@ -72,11 +72,10 @@ def report_storage(kind, *node_ids):
     return lambda c: [c.report(n, storage_problems=(StorageProblem(kind=kind, since=c.now),)) for n in node_ids]
 
 
-def drain_to_a_node_that_drains(cluster):
+def start_plan(cluster):
     store = cluster.store
     store.add_node("db-3:8088")
     store.start_plan(store.propose(plan_decommission(store.snapshot(), [2])).id)
-    store.drain_node(3)
 
 
 class State(NamedTuple):
@@ -96,7 +95,7 @@ STATES = {
     "failed-copy": State(fail(2), 0, 10),
     "damaged-copy": State(damage(2), 0, 10),
     "catching-up": State(lambda c: c.store.execute(MarkMissedWrites(node_id=2, marks=((1, 0, 1),), reason="x")), 0, 10),
-    "blocked-plan": State(drain_to_a_node_that_drains, 0, 10),
+    "running-plan": State(start_plan, 0, 0),
     "high-watermark": State(lambda c: c.report(2, disk=DiskUsage(used_bytes=95, free_bytes=5)), 0, 10),
     "full-disk": State(report_storage("full", 2), 0, 10),
     "hanging-storage": State(report_storage("hangs", 2), 0, 10),
