@@ -214,8 +214,8 @@ def test_file_formats_of_the_first_release(old, new):
     with old.agent("db-1", "--services", "none"):
         old.run(*FILL)
     old.run("backup old.backup")
-    names = "v0.9-ownerids/rich.bin", "v0.9-owners/mixed.bin", "v0.10.0/rich.bin", "v1.6-go/rich.bin", "v1.6/meta.db"
-    files = [FIXTURES / name for name in names]
+    files = [FIXTURES / name / "rich.bin" for name in ("v0.9-ownerids", "v0.10.0", "v1.0.0", "v1.6-go")]
+    files += [FIXTURES / "v0.9-owners" / "mixed.bin", FIXTURES / "v1.6" / "meta.db"]
     arguments = "-P", Path(__file__).with_name("file_formats.py"), old.endpoints[0], old.cluster, "old.backup"
     then, now = (json.loads(version.python(*arguments, *files)) for version in (old, new))
     assert len(then) > 200
