@@ -30,11 +30,12 @@ PROCESS_FIXTURES = {"etcd_binaries", "docker"}
 
 NOT_QUICK = (
     # Most tests in these folders run agents, nodes or other programs.
-    *("admin", "agent", "alerts", "benchmarks", "campaign", "copies", "damage", "demo", "docker", "embedded", "faults"),
-    *("foreign", "hold", "influxdb_server", "leftovers", "nodetest", "page", "points_campaign", "reference", "story"),
-    *("stress", "year"),
-    # These work through large clusters or files.
+    *("admin", "agent", "alerts", "benchmarks", "campaign", "consensus", "copies", "damage", "demo", "docker"),
+    *("embedded", "faults", "foreign", "hold", "influxdb_server", "leftovers", "nodetest", "page"),
+    *("points_campaign", "reference", "story", "stress", "year"),
+    # These work through large clusters, files or schemas.
     "cli/display/test_plan_screens.py",
+    "cli/test_schema.py",
     "importing",
     "influxdb/test_damage.py",
     "placement/test_past_reliefs.py",
