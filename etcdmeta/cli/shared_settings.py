@@ -24,6 +24,7 @@ from etcdmeta.cli.commands.agent import AgentOptions
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.settings import DEFAULT_CLUSTER, DEFAULT_ENDPOINT, SETTING_NAMES, CliSettings, find_file
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, WrongCluster
+from etcdmeta.model.names import is_loopback
 from etcdmeta.reading import MAX_SETTINGS_BYTES, expand_home, read_file, read_pem
 from etcdmeta.records.keys import Keyspace
 
@@ -37,6 +38,8 @@ _BELONG_TOGETHER = (_FILE, _CERTIFICATES, _USER, ("listen", "advertise"), ("metr
 """A node follows all settings of a group, or none. These come first, because others depend on them."""
 _PROTECTION = ("tls-", "allow-")
 """The beginnings of the settings that keep strangers from the node's ports. A node never starts without them."""
+_CHOICE_OF_CLUSTER = ("cluster", "endpoints", "join")
+"""A new node never starts without these, because it would stay in the wrong cluster for ever."""
 
 
 class SharedSettings:
@@ -97,22 +100,39 @@ class SharedSettings:
             log.warning("starting without the setting %s: %s", names, problem)
 
     def _find_optional_groups(self) -> list[tuple[str, ...]]:
+        binding = _PROTECTION if self._has_joined() else (*_PROTECTION, *_CHOICE_OF_CLUSTER)
         grouped = {name for group in _BELONG_TOGETHER for name in group}
-        others = [(name,) for name in SETTING_NAMES if name not in grouped and not name.startswith(_PROTECTION)]
+        others = [(name,) for name in SETTING_NAMES if name not in grouped and not name.startswith(binding)]
         groups = [*_BELONG_TOGETHER, *others]
-        if self._given.tls_cert or self._file_mentions_protection():
+        if self._given.tls_cert or self._may_file_have(binding):
             groups.remove(_FILE)
         return groups
 
-    def _file_mentions_protection(self) -> bool:
+    def _may_file_have(self, binding: tuple[str, ...]) -> bool:
         """Searches the text, because the file may be invalid. Zeros are what UTF-16 adds to ASCII."""
         try:
             path = find_file(self._session.flags, self._session.environ).value
             content = b"" if path is None else read_file(expand_home(path), MAX_SETTINGS_BYTES)
         except OSError:
-            return False
+            # The file may have anything. Only a member of a cluster that no other machine reaches can do without it.
+            return not (self._has_joined() and self._is_on_loopback())
         text = content.replace(b"\0", b"").decode(errors="replace")
-        return re.search(rf"(?m)^[^#\n]*\b(?:{'|'.join(_PROTECTION)})", text) is not None
+        return re.search(rf"(?m)^[^#\n]*\b(?:{'|'.join(binding)})", text) is not None
+
+    def _has_joined(self) -> bool:
+        return self._find_own_cluster() is not None
+
+    def _find_own_cluster(self) -> str | None:
+        """None for a new node, and for a damaged identity, which the start reports."""
+        try:
+            identity = find_identity(self._directory)
+        except (ConfigurationInvalid, OSError):
+            return None
+        return None if identity is None else identity.cluster
+
+    def _is_on_loopback(self) -> bool:
+        host, _, _ = (self._given.host or "").rpartition(":")
+        return is_loopback(host.strip("[]"))
 
     def _use(self, ignored: set[str]) -> None:
         self._ignored = ignored
@@ -125,6 +145,7 @@ class SharedSettings:
             with _without_warnings():
                 config = self._configure()
             self._check_cluster(config)
+            self._check_password_is_protected(config)
             self._check_ports(config)
             _check_connections(config)
         except EtcdMetaError as error:
@@ -135,12 +156,13 @@ class SharedSettings:
 
     def _check_cluster(self, config: AgentConfig) -> None:
         Keyspace(config.cluster)  # checks the name
-        if config.cluster == DEFAULT_CLUSTER:
-            return
-        with suppress(ConfigurationInvalid):  # The start reports a damaged identity.
-            identity = find_identity(self._directory)
-            if identity is not None and identity.cluster == DEFAULT_CLUSTER:
-                raise WrongCluster(f"the node belongs to cluster {identity.cluster!r}, not {config.cluster!r}")
+        if config.cluster != DEFAULT_CLUSTER and self._find_own_cluster() == DEFAULT_CLUSTER:
+            raise WrongCluster(f"the node belongs to cluster {DEFAULT_CLUSTER!r}, not {config.cluster!r}")
+
+    def _check_password_is_protected(self, config: AgentConfig) -> None:
+        lacks_certificates = any(name in self._session.settings.ignored for name in _CERTIFICATES)
+        if config.user and lacks_certificates:
+            raise ConfigurationInvalid("the certificates are left out, so the password might be sent without TLS")
 
     def _check_ports(self, config: AgentConfig) -> None:
         """Checks those of the file. The start reports a port of a flag, with a remedy."""

@@ -8,11 +8,12 @@ import pytest
 
 from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.datadir import NodeIdentity, save_identity
-from etcdmeta.agent.sources import MetadataSources, save_sources
+from etcdmeta.agent.sources import MetadataSources, connect_etcd, save_sources
 from etcdmeta.cli import node_program
 from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.errors import WrongCluster
+from etcdmeta.records.keys import Keyspace
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.storage import Storage
 
@@ -43,6 +44,12 @@ def start(monkeypatch, tmp_path):
         return Start(node_program.run_node_program(Storage, make_routes), started[-1], log.getvalue())
 
     return call
+
+
+def connect(config):
+    """The first thing that a real node does with its cluster and its endpoints is to check them."""
+    Keyspace(config.cluster)
+    connect_etcd(config, config.endpoints).close()
 
 
 @pytest.fixture
@@ -119,6 +126,42 @@ def test_a_new_node_follows_the_settings_and_a_flag_wins(start):
 def test_flags_a_named_file_and_the_protection_of_the_ports_are_binding(start, file, flags, text):
     code, config, log = start(file=file, flags=flags)
     assert (code, config, text in log, "starting without" in log) == (2, None, True, False), log
+
+
+@pytest.mark.parametrize(
+    ("variables", "file", "text"),
+    [
+        ({}, 'cluster = "prod"\ntimout = "5s"', "timout"),
+        ({}, 'endpoints = "etcd-1:2379"\n[agent', "not valid TOML"),
+        ({"ETCDMETA_CONFIG": "gone"}, "", "cannot read gone"),
+        ({"ETCDMETA_CLUSTER": "prod/eu"}, "", "prod/eu"),
+        ({"ETCDCTL_ENDPOINTS": "ftp://a:1"}, "", "ftp"),
+    ],
+)
+def test_a_mistake_does_not_make_a_new_node_join_another_cluster(start, variables, file, text):
+    code, config, log = start(variables, file, run_node=connect)
+    assert (code, config, text in log, "starting without" in log) == (2, None, True, False), log
+
+
+def test_a_new_node_leaves_out_a_broken_file_that_names_no_cluster(start):
+    code, config, log = start(file='timout = "5s"')
+    assert (code, config.cluster, "starting without" in log) == (0, "default", True), log
+
+
+@pytest.mark.usefixtures("member")
+def test_a_file_that_cannot_be_read_may_protect_a_port_that_others_reach(start):
+    code, config, log = start({"ETCDMETA_CONFIG": "gone"}, flags="--data-dir db --host db-1:8088")
+    assert (code, config, "cannot read gone" in log) == (2, None, True), log
+
+
+@pytest.mark.usefixtures("member")
+def test_no_password_is_sent_without_the_certificates(start):
+    code, config, log = start({"ETCDCTL_CACERT": "gone", "ETCDCTL_USER": "root:geheim"})
+    assert (code, config.user, config.password, "without TLS" in log) == (0, None, None, True), log
+
+    variables = {"ETCDCTL_CACERT": "gone", "ETCDMETA_PASSWORD": "geheim"}
+    _, config, log = start(variables, flags=f"{REQUIRED} --user root")
+    assert (config.cacert, "starting without" in log) == ("gone", False), log
 
 
 @pytest.mark.parametrize(("last", "expected"), [("localhost:2379", ("localhost:2379",)), ("third:1", None)])
