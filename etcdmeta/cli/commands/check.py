@@ -91,14 +91,15 @@ def describe_health(found: ClusterHealth, troubles: Sequence[Trouble]) -> tuple[
 
     A risk turns OK into WARNING. Other warnings, such as what a lenient verdict does not count, are only named.
     """
-    kinds = {trouble.kind for trouble in troubles}
+    risks = [trouble for trouble in troubles if trouble.kind is TroubleKind.RISK]
+    others = [trouble for trouble in troubles if trouble.kind not in (TroubleKind.RISK, TroubleKind.UNCHECKED)]
     status = _VERDICT_STATUS.get(judge(troubles), _WARNING)
-    if status == _OK and TroubleKind.RISK in kinds:
+    if status == _OK and risks:
         status = _WARNING
     problems = list_reasons(troubles)
-    if TroubleKind.DISK in kinds:
+    if any(trouble.kind is TroubleKind.DISK for trouble in troubles):
         problems.append(_RELIEF)
-    problems += list_warnings(trouble for trouble in troubles if trouble.kind is not TroubleKind.UNCHECKED)
+    problems += list_warnings([*risks, *others])
     if problems:
         return status, "; ".join(problems)
     facts = [f"{len(found.answering)} of {len(found.members)} {'agents' if found.are_agents else 'members'} answer"]

@@ -15,6 +15,7 @@ from etcdmeta.errors import EtcdMetaError, PermissionDenied, Unavailable
 from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts
 from etcdmeta.report.etcd_warnings import find_known_defects
 from etcdmeta.report.troubles import find_health_troubles
+from etcdmeta.report.verdicts import tolerate
 from etcdmeta.store import Freshness
 from tests.cli.commands.test_health import Member, answers
 from tests.cli.conftest import Cli, CliResult
@@ -55,6 +56,12 @@ HEALTHY = replace(FOUND, members=answers(Member("a:1", is_leader=True)), nodes=N
 )
 def test_exit_code_and_text(found: ClusterHealth, code: int, text: str) -> None:
     assert check.describe_health(found, find_health_troubles(found, None, 0)) == (code, text)
+
+
+def test_a_lenient_warning_begins_with_its_cause() -> None:
+    found = replace(HEALTHY, plan_troubles=["plan 3 is blocked"], warnings=["an old release"])
+    troubles = tolerate(find_health_troubles(found, None, 0))
+    assert check.describe_health(found, troubles) == (1, "an old release; not counted: plan 3 is blocked")
 
 
 def test_performance_data() -> None:
