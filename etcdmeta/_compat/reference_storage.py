@@ -24,7 +24,7 @@ def _create(storage: node.ShardStorage, shard_id: int) -> None:
 def pages(storage: node.ShardStorage, shard_id: int, start: int, end: int) -> Iterator[list[Row]]:
     _create(storage, shard_id)
     after = node.RowKey(start, "", "")
-    while rows := storage.scan(shard_id, after, end, PAGE_ROWS):
+    while rows := list(storage.scan(shard_id, after, end, PAGE_ROWS)):
         yield [(row.time, row.series, row.field, row.version, row.value) for row in rows]
         after = rows[-1].key
 
