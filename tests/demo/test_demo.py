@@ -208,8 +208,9 @@ def test_sigterm_while_nodes_and_commands_run(demo: Callable[..., Demo]) -> None
 
 @pytest.mark.long
 @pytest.mark.xdist_group("demo")  # slow, so it must start early
+@pytest.mark.soak
 def test_complete_run_with_keep(demo: Callable[..., Demo]) -> None:
-    """A complete run, because it takes half a minute. CI also runs the demo without ``--keep``."""
+    """A complete run, because it takes half a minute. CI runs the demo without ``--keep``."""
     run = demo("--keep")
     run.wait_for_text("the cluster is still running")
     run.wait_for_text("export ETCDMETA_CLUSTER=demo")  # from another pipe, so it may arrive later
