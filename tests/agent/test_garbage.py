@@ -26,6 +26,7 @@ from etcdmeta.rpc.pb import agent_pb2_grpc
 from tests.agent import http2
 from tests.agent.certs import Authority, client_credentials, write
 from tests.agent.client import SECONDS, wait_until
+from tests.sizes import soak
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -170,7 +171,7 @@ SLOW_START_AND_BYTE = {
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["plain", "secure"])
+@pytest.mark.parametrize("kind", [soak("plain"), "secure"])
 def test_500_slow_connections_cost_little_memory_and_others_are_served(
     kind: str, request: pytest.FixtureRequest
 ) -> None:

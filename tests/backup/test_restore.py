@@ -25,6 +25,7 @@ from etcdmeta.store import MetaStore
 from etcdmeta.testing import local_store
 from tests.backup.sample_cluster import NOW, fill_cluster, read_records, read_store_records, visible_lists
 from tests.importing.crashing_strategy import CrashingStrategy, CrashPoint, ProcessKilled
+from tests.sizes import soak
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -114,7 +115,7 @@ def test_a_restored_cluster_is_the_same(source: MetaStore, backup: Backup) -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("crash_point", CrashPoint)
+@pytest.mark.parametrize("crash_point", [soak(CrashPoint.BEFORE), soak(CrashPoint.AFTER), CrashPoint.ANSWER_LOST])
 @pytest.mark.usefixtures("small_transactions")
 def test_an_interrupted_restore_is_continued(crash_point: CrashPoint, source: MetaStore, backup: Backup) -> None:
     for at in itertools.count():

@@ -80,7 +80,7 @@ def test_overlapping_drains_without_a_free_node(secured: SecuredSite) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("give_up", [False, True])
+@pytest.mark.parametrize("give_up", [soak(False), True])
 def test_nobody_can_copy(secured: SecuredSite, give_up: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("etcdmeta.model.health.COPY_STALL_TIMEOUT", 0)
     secured.create(nodes=1, replicas=1, services=("plans",))

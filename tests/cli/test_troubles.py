@@ -45,6 +45,7 @@ from tests.cli.sites import (
 )
 from tests.docs.pages import read_blocks
 from tests.docs.test_pages import page
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 __all__ = ["_nodes_are_not_new", "secure", "secured", "site"]
@@ -73,7 +74,7 @@ def test_node_down(secured: SecuredSite) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("way_out", ["node remove", "node replace"])
+@pytest.mark.parametrize("way_out", [soak("node remove"), "node replace"])
 def test_node_gone_for_good(secured: SecuredSite, way_out: str) -> None:
     node, _ = secured.create(nodes=4 if way_out == "node remove" else 2)
     secured.stop(node)
@@ -101,7 +102,7 @@ def test_node_rebuilt(secured: SecuredSite) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("by_plan", [False, True])
+@pytest.mark.parametrize("by_plan", [soak(False), True])
 def test_copy_without_progress(secured: SecuredSite, monkeypatch: pytest.MonkeyPatch, by_plan: bool) -> None:
     monkeypatch.setattr(health, "COPY_STALL_TIMEOUT", 0)
     node, source = secured.create(nodes=2, services=("plans",) if by_plan else ())
@@ -121,7 +122,7 @@ def test_copy_without_progress(secured: SecuredSite, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("add_node", [False, True])
+@pytest.mark.parametrize("add_node", [soak(False), True])
 def test_too_few_nodes(secured: SecuredSite, add_node: bool) -> None:
     secured.create(nodes=1, replicas=2)
     status = secured.check_row("Too few nodes for the replication factor", node=1)

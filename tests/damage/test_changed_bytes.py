@@ -25,6 +25,7 @@ def has_only_lost_rows(shard, rows):
     return rows is not None and rows.items() < shard.acknowledged.items()
 
 
+@pytest.mark.soak
 def test_a_changed_byte_gives_no_wrong_value_and_heals(cluster, rng):
     victim, intact = ReferenceNode(cluster), ReferenceNode(cluster)
     shards = [CheckedShard(cluster, f"db{number}") for number in range(SHARDS)]

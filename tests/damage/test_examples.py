@@ -211,6 +211,7 @@ def test_a_verification_heals_an_older_version_of_a_file(cluster):
     assert victim.stored(shard) == shard.acknowledged
 
 
+@pytest.mark.soak
 def test_a_verification_brings_a_forced_owner_and_the_other_one_together(cluster):
     shard, forced, other = make_shard(cluster, 2)
     forced.stop()

@@ -14,6 +14,7 @@ from tests.damage import faults
 from tests.damage.checked_shards import CheckedShard
 from tests.damage.faults import FAULTS, OLDER_VERSION
 from tests.damage.reference_node import ReferenceNode
+from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
@@ -35,9 +36,20 @@ class Cell(NamedTuple):
 
 
 CELLS = [Cell(file, fault, is_running) for file in FILES for fault in FAULTS for is_running in (False, True)]
+CELLS_OF_CI = {
+    # Each fault in a shard, and each other file at both moments. The gate also with the one fault that lets it start.
+    *(Cell("shard", fault, is_running=number % 2 == 0) for number, fault in enumerate(FAULTS)),
+    Cell("gate", "deleted", is_running=False),
+    Cell("gate", "changed byte", is_running=True),
+    Cell("gate", OLDER_VERSION, is_running=False),
+    Cell("identity", "emptied", is_running=False),
+    Cell("identity", "deleted", is_running=True),
+    Cell("cache", "block of zeros", is_running=False),
+    Cell("cache", "read errors", is_running=True),
+}
 
 
-@pytest.mark.parametrize("cell", CELLS, ids=str)
+@pytest.mark.parametrize("cell", [cell if cell in CELLS_OF_CI else soak(cell) for cell in CELLS], ids=str)
 def test_cell(cell, cluster, rng):
     Trial(cell, cluster, rng).run()
 

@@ -184,6 +184,7 @@ def test_nodes_take_over_the_identities_and_shards_of_bare_agents(agents: Compos
 
 
 @pytest.mark.parametrize("network", ["etcd", "agents"])
+@pytest.mark.soak
 def test_nodes_reach_each_other_without_one_network(agents: Compose, network: str) -> None:
     with network_failure(agents) as repairs:
         disconnect(agents, repairs, "agent-1", network)
@@ -237,6 +238,7 @@ def test_an_agent_without_peers_follows_etcd(agents: Compose, store: MetaStore) 
         wait_for(agents, "agent-1", follows_etcd)
 
 
+@pytest.mark.soak
 def test_an_agent_without_etcd_and_peers_serves_old_data(agents: Compose) -> None:
     with open_store(agents, "agent-1") as own_store, open_store(agents, *others("agent-1")) as other_store:
         create(other_store, "before")
@@ -296,6 +298,7 @@ def test_an_agent_that_only_reaches_an_isolated_etcd_leader(agents: Compose) -> 
             assert found is None
 
 
+@pytest.mark.soak
 def test_rolling_restarts_with_active_clients(agents: Compose) -> None:
     points = write_everywhere(agents, "before_restarts")
     with never_goes_back(agents), Traffic(agents) as traffic:

@@ -29,6 +29,7 @@ def count_objects(project):
 @pytest.mark.long
 @pytest.mark.docker
 @pytest.mark.xdist_group("docker")
+@pytest.mark.soak
 def test_the_next_run_removes_what_a_terminated_one_has_left(docker):
     next_run = [sys.executable, "-m", "pytest", "--collect-only", __file__]
     with subprocess.Popen(

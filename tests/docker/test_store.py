@@ -118,7 +118,7 @@ def write(store: MetaStore, names: list[str]) -> None:
         ("kill", "watched"),
         pytest.param("pause", "watched", marks=[pytest.mark.long, pytest.mark.soak]),
         pytest.param("stop", "leader", marks=[pytest.mark.long, pytest.mark.soak]),
-        pytest.param("network", "leader", marks=pytest.mark.long),
+        pytest.param("network", "leader", marks=[pytest.mark.long, pytest.mark.soak]),
     ],
 )
 def test_a_store_loses_and_repeats_nothing_while_a_member_fails(

@@ -18,6 +18,7 @@ from etcdmeta.store.importer import ImportRequest, abort_import, make_steps, pre
 from etcdmeta.testing import local_store
 from tests.importing.crashing_strategy import CrashingStrategy, CrashPoint, ProcessKilled, read_records
 from tests.importing.sample_sources import RICH, make_metadata, make_request, request_from_file, visible_metadata
+from tests.sizes import soak
 
 RICH_REQUEST = request_from_file(RICH)
 
@@ -57,7 +58,7 @@ def test_progress_counts_each_record_once() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("crash_point", CrashPoint)
+@pytest.mark.parametrize("crash_point", [soak(CrashPoint.BEFORE), soak(CrashPoint.AFTER), CrashPoint.ANSWER_LOST])
 def test_an_interrupted_import_is_continued(crash_point: CrashPoint, expected: dict[str, object]) -> None:
     """Interrupts the import at each transaction in turn."""
     at = 0

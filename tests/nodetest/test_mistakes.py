@@ -19,12 +19,14 @@ from tests.foreign.mistakes import MISTAKES
 
 TIMEOUT = 1200
 """For all tests of one stage."""
+REPETITIONS = {"write-never-enters-gate", "export-is-read", "checksum-is-not-checked"}
+"""CI has another mistake for each of their rules."""
 
 
 def list_cases(*, checked):
     """In the order of the scenarios, because the last one restores etcd."""
     return [
-        pytest.param(name, scenario, id=name)
+        pytest.param(name, scenario, id=name, marks=[pytest.mark.soak] if name in REPETITIONS else [])
         for scenario in SCENARIOS
         for name, mistake in MISTAKES.items()
         if mistake.rule == scenario.name and issubclass(mistake.node, CheckedNode) == checked
@@ -73,4 +75,4 @@ class TestCheckedNodes:
 
 
 def test_each_rule_has_a_mistake_that_proves_it():
-    assert {mistake.rule for mistake in MISTAKES.values()} == {scenario.name for scenario in SCENARIOS}
+    assert {MISTAKES[name].rule for name in MISTAKES.keys() - REPETITIONS} == {scenario.name for scenario in SCENARIOS}

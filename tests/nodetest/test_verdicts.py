@@ -13,6 +13,7 @@ import pytest
 from etcdmeta.nodetest import run_node_test
 from etcdmeta.nodetest.scenarios import SCENARIOS
 from tests.docs.pages import ROOT, read_blocks
+from tests.sizes import soak
 
 DOCS = ROOT / "etcdmeta" / "docs"
 EMBEDDED = ["--host", "{host}", "--data-dir", "{folder}", "--endpoints", "{etcd}"]
@@ -38,6 +39,7 @@ def assert_passes(command, rules):
 
 @pytest.mark.long
 @pytest.mark.xdist_group("foreign-node")
+@pytest.mark.soak
 def test_the_foreign_node_passes():
     assert_passes(FOREIGN, ALL_RULES)
 
@@ -62,7 +64,7 @@ def test_a_node_with_another_storage_passes(module):
 @pytest.mark.parametrize(
     ("kind", "statuses", "reason"),
     [
-        ("unchecked", ["not tested", "not tested"], "it needs can_salvage and can_share"),
+        soak("unchecked", ["not tested", "not tested"], "it needs can_salvage and can_share"),
         ("one-file", ["passed", "not tested"], "no file of its own"),
     ],
 )
@@ -74,19 +76,29 @@ def test_a_rule_that_does_not_fit_the_node_is_named_with_the_reason(kind, status
     assert reason in str(result)
 
 
-@pytest.mark.long
-def test_the_node_of_the_readme_works_until_all_owners_crash(tmp_path):
+@pytest.fixture
+def node_of_the_readme(tmp_path):
     [program] = [block.text for block in read_blocks(DOCS.parents[1] / "README.md") if "MyStorage" in block.text]
     (tmp_path / "my_node.py").write_text(program)
-    command = [sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED]
-    assert run_node_test(command, only=["storage", "copy", "versions"], timeout=TIMEOUT).passed
-    result = run_node_test(command, only="durability", timeout=TIMEOUT)
+    return [sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED]
+
+
+@pytest.mark.long
+def test_the_node_of_the_readme_works(node_of_the_readme):
+    assert run_node_test(node_of_the_readme, only=["storage", "copy", "versions"], timeout=TIMEOUT).passed
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_the_node_of_the_readme_loses_points_if_all_owners_crash(node_of_the_readme):
+    result = run_node_test(node_of_the_readme, only="durability", timeout=TIMEOUT)
     assert not result.passed
     shutil.rmtree(result.logs)
     assert result.failure.name == "durability"
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_scan_that_continues_without_the_field_breaks_its_rule(tmp_path):
     correct = next(read_blocks(DOCS / "storage.md")).text
     wrong = correct.replace("(time, series, field) > (?, ?, ?)", "(time, series, '') > (?, ?, ?)")

@@ -16,6 +16,7 @@ from etcdmeta.consensus import channels
 from etcdmeta.embedded import Cluster
 from etcdmeta.testing.stores import serve_agent
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, times
+from tests.sizes import soak
 
 NEVER = 3600
 PING_OPTIONS = ("grpc.keepalive_time_ms", "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms")
@@ -159,7 +160,7 @@ def test_no_member_is_given_up_while_all_are_slow(etcd, proxy_factory, monkeypat
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("role", ["follower", "leader"])
+@pytest.mark.parametrize("role", [soak("follower"), "leader"])
 def test_nodes_read_and_write_and_nobody_is_marked(etcd, role, tmp_path, monkeypatch):
     etcd.choose(role)
     open_store = MetaStore.open

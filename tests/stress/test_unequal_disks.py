@@ -91,9 +91,10 @@ class Client:
     ("has_weights", "replicas"),
     [
         pytest.param(True, 2, id="weights, 2 replicas"),
-        pytest.param(False, 1, id="watermarks alone, 1 replica", marks=pytest.mark.soak),
+        pytest.param(False, 1, id="watermarks alone, 1 replica"),
     ],
 )
+@pytest.mark.soak
 def test_cluster_takes_writes_until_it_is_nearly_full(has_weights, replicas, etcd_cluster, etcd_prefix, tmp_path):
     sizes = (1, 1, 2, 4)
     with ExitStack() as stack:

@@ -16,6 +16,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.report.printed_commands import has_command
 from tests.cli.conftest import Cli
 from tests.cli.processes import DEADLINE, PROGRAM, Process
+from tests.sizes import soak
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 0), (signal.SIGTERM, -signal.SIGTERM)])
@@ -43,7 +44,13 @@ def test_a_missing_pager_does_not_swallow_the_output() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "code"),
-    [("shard status", 10), ("shard status --watch", 10), ("watch", 0), ("history --follow", 0), ("db show none", 3)],
+    [
+        ("shard status --watch", 10),
+        ("watch", 0),
+        soak("shard status", 10),
+        soak("history --follow", 0),
+        ("db show none", 3),
+    ],
 )
 def test_exit_code_without_a_reader(
     line: str, code: int, etcd_cli: Cli, environ: dict[str, str], etcd_cluster: Cluster, etcd_prefix: str

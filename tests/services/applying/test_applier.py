@@ -31,6 +31,7 @@ from tests.services.applying.plans import (
     running_applier,
     start_plan,
 )
+from tests.sizes import soak
 from tests.store.conftest import runs_on
 from tests.store.invariants import check_snapshot
 from tests.store.worlds import TIMEOUT, World, wait_until
@@ -162,7 +163,7 @@ def test_limits_hold_at_each_generation(local: World, limits: PlanLimits, larges
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("committed", [False, True], ids=["before the commit", "after the commit"])
+@pytest.mark.parametrize("committed", [soak(False), True], ids=["before the commit", "after the commit"])
 def test_another_applier_continues_after_each_step(local: World, committed: bool) -> None:
     """The first applier is killed at its first commit, then at its second one, and so on."""
     killed = 0
@@ -256,7 +257,7 @@ def test_plan_is_undone(local: World) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("steps", range(1, 13))  # a few more than there are
+@pytest.mark.parametrize("steps", [n if n % 3 == 1 else soak(n) for n in range(1, 13)])  # more than there are
 def test_plan_is_undone_after_each_step(local: World, steps: int) -> None:
     """The plan is aborted after a number of steps, and so is the plan that undoes it. A third plan undoes the rest."""
     store = local.open()
