@@ -50,6 +50,7 @@ def test_every_successor_exists():
         assert {new for new in members.values() if isinstance(new, str)} <= find_members(cls).keys(), path
 
 
+@pytest.mark.long
 def test_a_program_is_warned_at_its_own_lines_and_shims_are_loaded_on_use():
     script = """if 1:
         import sys, etcdmeta

@@ -42,7 +42,7 @@ from tests.store.conftest import runs_on
 from tests.store.worlds import World, etcd_world, new_deadline, wait_until
 
 
-@runs_on("etcd", "agent")
+@runs_on("agent")
 def test_copy_and_serve(world: World, tmp_path: Path) -> None:
     """With each kind of store: without etcd, on etcd, and through an agent."""
     place = rig_with_files(world, tmp_path, shards=3)
@@ -85,6 +85,7 @@ def test_copy_requested_during_a_search_is_found_by_the_next_one(
     assert [copy.shard.id for copy in requested_copies.find_all()] == [1]
 
 
+@runs_on("etcd")
 def test_progress_is_visible(world: World, tmp_path: Path) -> None:
     """The first report is written immediately."""
     place, gate = rig_with_files(world, tmp_path), CopyGate()
@@ -157,6 +158,7 @@ def test_copy_without_a_progress_record(world: World, tmp_path: Path) -> None:
     assert place.store.snapshot().shard(1).last_attempt == 1
 
 
+@pytest.mark.long
 @runs_on("agent")
 def test_deleted_progress_record_is_created_again_while_copying(world: World, tmp_path: Path) -> None:
     place = rig_with_files(world, tmp_path, nodes=2)
@@ -372,6 +374,7 @@ def test_draining_node_cancels_its_copies(local: World, tmp_path: Path) -> None:
 # --- Crash
 
 
+@pytest.mark.long
 def test_copy_continues_after_a_crash(
     etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

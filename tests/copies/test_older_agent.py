@@ -13,6 +13,7 @@ from etcdmeta.replication.marks import commit_marks
 from etcdmeta.testing.stores import serve_agent
 from tests.rigs.parts import PartsRig
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.sizes import soak
 from tests.store.worlds import World
 
 TIMES = CopyTimes(check=0.02, first_retry=0.02)
@@ -78,7 +79,7 @@ def test_a_node_catches_up_after_the_upgrade(rig, monkeypatch):
     rig.wait_until_all_serve()
 
 
-@pytest.mark.parametrize("error", [Refused, UnknownCommand])
+@pytest.mark.parametrize("error", [soak(Refused), UnknownCommand])
 def test_a_copy_whose_result_is_not_accepted_lets_the_next_one_run(rig, monkeypatch, error):
     source, target = rig.populate(nodes=2, shards=2).nodes.values()
     prepare = FinishCopy.prepare

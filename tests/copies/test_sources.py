@@ -13,6 +13,7 @@ from etcdmeta.services.applier import PlanApplier, RetryPolicy
 from tests.copies.shard_files import CopyGate, copying_node, has_same_files, make_transfer, rig_with_files
 from tests.rigs.waiting import TIMEOUT
 from tests.services.applying.plans import SnapshotHistory, make_draft, running_applier, start_plan
+from tests.sizes import soak
 from tests.store.worlds import World, wait_until
 
 if TYPE_CHECKING:
@@ -89,7 +90,8 @@ class SlowStore:
         return self._store.execute(command, **named)
 
 
-@pytest.mark.parametrize("limits", [PlanLimits(per_target=2, per_source=2), PlanLimits(per_target=9, at_once=2)])
+@pytest.mark.long
+@pytest.mark.parametrize("limits", [PlanLimits(per_target=2, per_source=2), soak(PlanLimits(per_target=9, at_once=2))])
 def test_limits_hold_when_a_source_goes_down(local: World, tmp_path: Path, limits: PlanLimits) -> None:
     """Six shards are copied to node 3, first from node 1, and after it went down from node 2."""
     limit, gate = 2, CopyGate()

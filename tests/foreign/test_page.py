@@ -64,6 +64,7 @@ def project(tmp_path):
     return tmp_path
 
 
+@pytest.mark.long
 def test_all_schemas_compile_for_go_without_a_warning(tmp_path):
     done = run(f"protoc --go_out='{tmp_path}' {' '.join(SCHEMAS)}", ROOT / "schemas", "protoc", "protoc-gen-go")
     assert done.stderr == ""
@@ -71,6 +72,7 @@ def test_all_schemas_compile_for_go_without_a_warning(tmp_path):
     assert "\npackage agentv1\n" in (tmp_path / "etcdmeta/agent/v1/node.pb.go").read_text()
 
 
+@pytest.mark.long
 def test_all_schemas_compile_for_java_with_the_same_names_and_only_the_documented_warnings(tmp_path):
     done = run(f"protoc --java_out='{tmp_path}' {' '.join(SCHEMAS)}", ROOT / "schemas", "protoc")
     assert warned_fields(done.stderr) == set(JAVA_GETTERS)

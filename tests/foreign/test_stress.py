@@ -43,6 +43,7 @@ def owners(etcd_store, stack, start_agent, start_node):
     return sorted(nodes, key=lambda node: node.id != shard.owners[0].node_id)
 
 
+@pytest.mark.long
 def test_slow_owners_are_awaited_and_only_a_silent_one_is_marked(etcd_store, owners, monkeypatch):
     router, other = owners
     (shard_id,) = router.shards()
@@ -63,6 +64,7 @@ def test_slow_owners_are_awaited_and_only_a_silent_one_is_marked(etcd_store, own
     assert router.calls == ["merge"]
 
 
+@pytest.mark.long
 def test_read_passes_a_hanging_owner(owners, monkeypatch):
     hanging, healthy = owners
     monkeypatch.setattr(foreign, "READ_PATIENCE_SECONDS", 0.05)

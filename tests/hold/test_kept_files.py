@@ -26,6 +26,7 @@ from tests.hold.restores import (
     running,
     wait_kept,
 )
+from tests.sizes import soak
 from tests.store.worlds import TIMEOUT, etcd_world
 
 
@@ -38,7 +39,7 @@ def lose_changes(site):
     return created
 
 
-@pytest.mark.parametrize("kind", ["restore", "through an agent", "accept", "older restore", "older accept"])
+@pytest.mark.parametrize("kind", ["restore", soak("through an agent"), "accept", "older restore", soak("older accept")])
 def test_files_stay_until_they_are_released(site, kind):
     created = lose_changes(site)
     if "accept" in kind:
@@ -60,6 +61,7 @@ def test_files_stay_until_they_are_released(site, kind):
             assert disk.settled() == {1}
 
 
+@pytest.mark.long
 def test_a_snapshot_of_etcd_is_restored_under_a_running_node(etcd_cluster_factory, tmp_path):
     etcd = etcd_cluster_factory(1)
     with restorable_rig(etcd_world(etcd, "c"), tmp_path) as site:
@@ -74,6 +76,7 @@ def test_a_snapshot_of_etcd_is_restored_under_a_running_node(etcd_cluster_factor
             assert disk.settled() == {1}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("agent", ["current", "older"])
 def test_space_is_freed_as_usual(site, agent, monkeypatch):
     backup(site)
@@ -128,7 +131,7 @@ def test_files_stay_kept_while_their_disk_is_away(site):
         assert disk.settled() == {1, created, 10**9}
 
 
-@pytest.mark.parametrize("through_agent", [False, True])
+@pytest.mark.parametrize("through_agent", [soak(False), True])
 def test_the_ids_of_files_are_skipped_after_a_second_restore_of_one_backup(site, through_agent):
     backup(site)
     restore(site)

@@ -69,6 +69,7 @@ def test_files_of_a_lost_shard_are_not_merged_into_a_new_one_with_its_id(site):
     assert site.nodes[1].points[reused] == {"first"}
 
 
+@pytest.mark.long
 def test_a_silent_node_is_named_and_merged_after_the_release(site):
     one, two, _ = diverge(site)
     with gated(site, 1, 2):
@@ -82,6 +83,7 @@ def test_a_silent_node_is_named_and_merged_after_the_release(site):
     assert site.store.snapshot().is_held
 
 
+@pytest.mark.long
 def test_failed_steps_are_repeated(site):
     one, two, three = diverge(site)
     with gated(site, 1, 2, 3):
@@ -94,6 +96,7 @@ def test_failed_steps_are_repeated(site):
     assert one.points[1] == two.points[1] == ALL
 
 
+@pytest.mark.long
 def test_a_source_that_goes_down_does_not_block_the_others(site):
     one, two, three = diverge(site)
     three.hangs = True

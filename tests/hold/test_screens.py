@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from etcdmeta.model.entities import Liveness
 from etcdmeta.page.documents import read_state
 from etcdmeta.records import keys
@@ -11,6 +13,7 @@ from tests.hold.restores import create_group, running, wait_kept
 from tests.hold.test_kept_files import lose_changes
 
 
+@pytest.mark.long
 def test_from_the_restore_to_the_release(site):
     assert site.run("cluster", "files", "-o", "json").items == []
     created = lose_changes(site)

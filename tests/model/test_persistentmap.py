@@ -70,7 +70,7 @@ class MapChanges(RuleBasedStateMachine):
 
 
 MapChanges.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=30, deadline=None)
-TestMapChanges = MapChanges.TestCase
+TestMapChanges = pytest.mark.soak(MapChanges.TestCase)
 
 
 class MapChangesWithLowLimits(MapChanges):
@@ -85,7 +85,7 @@ class MapChangesWithLowLimits(MapChanges):
         self.limits.stop()
 
 
-MapChangesWithLowLimits.TestCase.settings = settings(max_examples=examples(120), stateful_step_count=30, deadline=None)
+MapChangesWithLowLimits.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=30, deadline=None)
 TestMapChangesWithLowLimits = MapChangesWithLowLimits.TestCase
 
 

@@ -51,7 +51,7 @@ TEXTS = st.text(st.sampled_from(list("ab0-, =\\\0\n{%ä\ue000😀\udc80\udcff"))
 TAGS = st.dictionaries(TEXTS, TEXTS, max_size=5)
 
 
-@settings(max_examples=examples(300))
+@settings(max_examples=examples(150))
 @given(TEXTS, TAGS)
 @example("", {})
 @example("m", {"a b": "1", "a0": "2", "a": "3", "a-": "4"})

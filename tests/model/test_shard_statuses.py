@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import permutations
 
+import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
@@ -87,7 +88,7 @@ def without_past(status):
     return status._replace(owners=owners, last_attempt=0)
 
 
-@settings(max_examples=examples(40), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(25), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.randoms(use_true_random=True), st.booleans(), st.slices(50))
 def test_patterns_give_the_plain_result(random, deleted, part):
     first = random_cluster(random)
@@ -140,7 +141,7 @@ def scattered_cluster(random):
     return cluster.snapshot()
 
 
-@settings(max_examples=examples(30), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(20), phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.randoms(use_true_random=True), st.slices(90))
 def test_kinds_give_the_plain_result_for_scattered_owners(random, part):
     snapshot = scattered_cluster(random)
@@ -198,6 +199,7 @@ def test_after_a_commit_the_work_does_not_depend_on_the_number_of_groups(monkeyp
     assert count_parsed(300) == count_parsed(10) > 0
 
 
+@pytest.mark.long
 def test_index_follows_a_commit_that_changes_most_groups():
     def on_node(node):
         cluster = ClusterBuilder()

@@ -31,6 +31,7 @@ from etcdmeta.model.states import NodeState, Privilege, SubscriptionMode
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_name_ref
 from tests.model.snapshots import INVALID_VALUE, SnapshotBuilder, apply_events, make_group
+from tests.sizes import each_value_once
 
 
 @pytest.fixture
@@ -453,8 +454,7 @@ UNREADABLE: dict[str, tuple[bytes, Callable[[Snapshot], object]]] = {
 }
 
 
-@pytest.mark.parametrize("case", UNREADABLE)
-@pytest.mark.parametrize("arrival", ["listed", "watched"])
+@pytest.mark.parametrize(("case", "arrival"), each_value_once(tuple(UNREADABLE), ("listed", "watched")))
 def test_unreadable_record_is_not_missing(builder: SnapshotBuilder, case: str, arrival: str) -> None:
     key, look_up = UNREADABLE[case]
     builder.user(5, "alice")

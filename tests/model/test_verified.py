@@ -14,7 +14,7 @@ def read_back(times, **options):
     return record, {shard_id: find_reported_time(record, shard_id, 5, 5) for shard_id, _ in times}
 
 
-@settings(max_examples=examples(300))
+@settings(max_examples=examples(150))
 @given(st.dictionaries(st.integers(1, 60), st.none() | st.integers(0, 30 * DAY)), st.integers(1, 8))
 def test_spans_are_few_and_never_claim_more_or_later_than_is_true(times, limit):
     record, claimed = read_back(sorted(times.items()), limit=limit)

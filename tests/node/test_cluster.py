@@ -18,6 +18,7 @@ from etcdmeta import errors
 from etcdmeta.node import DataPoint, KeyedPoint, Row, writing
 from etcdmeta.node.rows import FIRST_KEY
 from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 pytestmark = pytest.mark.xdist_group("node-cluster")
@@ -260,7 +261,7 @@ def test_refused_points_mark_nobody(site, is_local):
 @pytest.mark.parametrize(
     ("error", "text"),
     [
-        (KeyError("secret"), "KeyError"),
+        soak(KeyError("secret"), "KeyError"),
         (OSError(errno.EACCES, "secret"), "Permission denied"),
         (SystemExit("secret"), "SystemExit"),
     ],
@@ -311,6 +312,7 @@ def test_wrong_scan_is_refused(site, monkeypatch, mistake):
         list(islice(node.read(shard.database, NOW, NOW + 15), 100))
 
 
+@pytest.mark.long
 def test_vanished_shard_is_marked_and_catches_up(site):
     shard = site.create_shard(replicas=2, points=25)
     node = shard.owners[0]
@@ -328,7 +330,7 @@ def test_vanished_shard_is_marked_and_catches_up(site):
 # --- Reads
 
 
-@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("is_local", [soak(True), False])
 def test_read_yields_rows_before_the_scan_has_ended(site, is_local):
     shard = site.create_shard(replicas=1, points=25)
     rows = (shard.owners if is_local else shard.others)[0].read(shard.database)
@@ -390,7 +392,7 @@ def test_read_joins_truncated_groups(site):
     assert [(row.time, row.value) for row in node.read(shard.database)] == sorted(expected.items())
 
 
-@pytest.mark.parametrize("how", ["closed", "forgotten", "cancelled"])
+@pytest.mark.parametrize("how", [soak("closed"), "forgotten", "cancelled"])
 def test_abandoned_read_lets_the_shard_be_deleted(site, how):
     shard = site.create_shard(replicas=1, points=25)
     (node,) = shard.owners
@@ -435,6 +437,7 @@ def test_receiver_and_sender_that_disconnect(site):
 # --- Moves
 
 
+@pytest.mark.soak
 def test_move_under_writes_and_the_deletion_afterwards(site, caplog):
     shard = site.create_shard(replicas=2, points=200)
     (source, stays), (target,) = shard.owners, shard.others

@@ -215,6 +215,7 @@ def settling_site(etcd_cluster, etcd_prefix, tmp_path):
         yield site
 
 
+@pytest.mark.long
 def test_a_row_that_is_on_its_way_is_no_difference(settling_site, monkeypatch):
     site = settling_site
     shard = site.create_shard(replicas=2, points=3)

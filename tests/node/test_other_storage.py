@@ -1,8 +1,9 @@
-"""The interface of a storage is not SQLite's. `scripts/soak tests` also runs this one through `node test`."""
+"""The interface of a storage is not SQLite's. `scripts/soak tests` runs these tests, and also `node test`."""
 
 import time
 from contextlib import ExitStack
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,11 +18,13 @@ TEXTS = st.text("\0a\x7fé😀", max_size=3)
 KEYS = st.builds(RowKey, st.sampled_from([-(2**63), -1, 0, 1, 2**63 - 1]), TEXTS, TEXTS)
 
 
+@pytest.mark.soak
 @given(KEYS, KEYS)
 def test_binary_keys_have_the_order_of_rows(one, other):
     assert (encode_key(one) < encode_key(other)) == (one < other)
 
 
+@pytest.mark.soak
 def test_a_shard_moves_between_nodes_on_lmdb(etcd_cluster, etcd_store, tmp_path):
     def start(name, port):
         config = AgentConfig(

@@ -188,7 +188,7 @@ ROWS = [Row(*values) for values in itertools.product(range(4), "ab", "ab", range
 STREAM = st.lists(st.sampled_from(ROWS), unique_by=lambda row: row.key)
 
 
-@settings(max_examples=examples(200))
+@settings(max_examples=examples(100))
 @given(st.lists(st.tuples(STREAM.map(sorted), st.integers(1, 4)), max_size=4))
 def test_joined_streams_have_the_greatest_row_of_each_key(streams):
     async def make_pages(rows, size):

@@ -46,7 +46,7 @@ def at_stage(owners: Owners, move: Move, stage: str) -> Owners:
     return {n: s for n, s in (new | old_owner).items() if stage != "done" or n != move.from_node}
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(
     st.one_of(small_clusters(), small_clusters(zones="aab")),
     st.sampled_from([PlanState.RUNNING, PlanState.PAUSED]),

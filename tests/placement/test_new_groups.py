@@ -10,6 +10,7 @@ from etcdmeta import MetaStore
 from etcdmeta.model.durations import HOUR
 from etcdmeta.placement import new_groups, plan_rebalance
 from etcdmeta.placement.new_groups import shards_per_group
+from tests.sizes import soak
 
 EVEN: dict[int, int] = {}
 
@@ -104,10 +105,10 @@ def test_load_differs_by_at_most_one_after_many_groups(nodes, replicas, position
 @pytest.mark.parametrize(
     ("zones", "replicas", "load"),
     [
-        ("aabbcc", 2, [400] * 6),
+        soak("aabbcc", 2, [400] * 6),
         ("abcabc", 3, [400] * 6),
         ("aab", 2, [200, 200, 400]),  # each shard needs an owner in zone b
-        ("aaab", 2, [267, 267, 266, 800]),  # so node 4 gets both shards of each group
+        soak("aaab", 2, [267, 267, 266, 800]),  # so node 4 gets both shards of each group
         ("aaabbcc", 2, [343, 343, 343, 343, 343, 343, 342]),
         ("aabb", 3, [300] * 4),  # there are more owners than zones
     ],

@@ -11,6 +11,7 @@ from etcdmeta.records import keys
 from etcdmeta.store.command_methods import proposal_command
 from tests.commands.conftest import MONDAY
 from tests.placement.disks import NOON, Cluster
+from tests.sizes import each_value_once
 
 SMALL = 1
 
@@ -59,15 +60,19 @@ TWO_LARGE_GROUPS = small_days(11, 1) | {-1: 232, 0: 232}
 TWO_LARGE_COLD_GROUPS = {day - 1: size for day, size in TWO_LARGE_GROUPS.items()}
 
 
-@pytest.mark.parametrize("knows_database", [True, False])
-@pytest.mark.parametrize("large_disk", [4000, 1900])
+LARGE_SHARDS = {
+    "hot": LARGE_HOT_SHARDS,
+    "cold": LARGE_COLD_SHARDS,
+    "hot and cold": TWO_LARGE_GROUPS,
+    "two cold": TWO_LARGE_COLD_GROUPS,
+}
+
+
 @pytest.mark.parametrize(
-    "sizes",
-    [LARGE_HOT_SHARDS, LARGE_COLD_SHARDS, TWO_LARGE_GROUPS, TWO_LARGE_COLD_GROUPS],
-    ids=["hot", "cold", "hot and cold", "two cold"],
+    ("kind", "large_disk", "knows_database"), each_value_once(tuple(LARGE_SHARDS), (4000, 1900), (True, False))
 )
-def test_a_relieved_disk_is_not_filled_again(sizes, large_disk, knows_database):
-    cluster = UnevenCluster(sizes, large_disk=large_disk, knows_database=knows_database)
+def test_a_relieved_disk_is_not_filled_again(kind, large_disk, knows_database):
+    cluster = UnevenCluster(LARGE_SHARDS[kind], large_disk=large_disk, knows_database=knows_database)
     assert cluster.percent_used() == 95
     cluster.rebalance()
     assert cluster.percent_used() < 70, "the relief should free far more than it has estimated"

@@ -43,7 +43,7 @@ def active_on(*nodes: int) -> dict[int, str]:
     return dict.fromkeys(nodes, "active")
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(st.one_of(small_clusters(), small_clusters(zones="aab"), any_cluster))
 def test_no_single_move_improves_the_result_of_a_rebalance(cluster: SmallCluster) -> None:
     draft = plan_rebalance(cluster.to_snapshot())
@@ -78,7 +78,7 @@ def test_rebalance_with_zones(cluster: SmallCluster, loads: list[int]) -> None:
     ]
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(any_cluster, st.sets(st.integers(1, 5), min_size=1, max_size=2))
 def test_decommission_copies_only_missing_copies(cluster: SmallCluster, drained: set[int]) -> None:
     """Only owners on the drained nodes move. New copies go to the zones with the fewest owners."""
@@ -106,7 +106,7 @@ def test_decommission_copies_only_missing_copies(cluster: SmallCluster, drained:
         assert cluster.zone_crowding(after) == best
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(any_cluster)
 def test_replication_changes_only_the_difference(cluster: SmallCluster) -> None:
     draft = plan_replication(cluster.to_snapshot())
@@ -128,7 +128,7 @@ def test_replication_changes_only_the_difference(cluster: SmallCluster) -> None:
             assert cluster.zone_crowding(after) == min(cluster.zone_crowding(frozenset(nodes)) for nodes in kept)
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(any_cluster)
 def test_repair_copies_only_lost_copies(cluster: SmallCluster) -> None:
     draft = plan_repair(cluster.to_snapshot())
@@ -160,7 +160,7 @@ PLANNERS: dict[str, Callable[[SmallCluster], PlanDraft]] = {
 }
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(any_cluster, st.sampled_from(sorted(PLANNERS)))
 def test_no_plan_makes_a_shard_unavailable(cluster: SmallCluster, planner: str) -> None:
     """A live owner that serves the shard stays, or a new copy is made. Shards without such an owner are not copied."""

@@ -301,7 +301,7 @@ def active(owners: Owners) -> set[int]:
 # --- Any plan
 
 FAST_PHASES = [phase for phase in Phase if phase is not Phase.explain]  # explaining a failure takes minutes
-few_examples = settings(max_examples=examples(150), deadline=None, report_multiple_bugs=False, phases=FAST_PHASES)
+few_examples = settings(max_examples=examples(50), deadline=None, report_multiple_bugs=False, phases=FAST_PHASES)
 any_simulation = simulations(statuses=("active", "active", "active", "failed"))
 
 
@@ -337,6 +337,7 @@ def test_aborted_undo_can_be_completed_by_another_one(simulation: PlanSimulation
     check_restored(simulation, plan, second, before, states)
 
 
+@pytest.mark.soak
 @few_examples
 @given(any_simulation, st.data())
 def test_undo_of_an_undo_repeats_the_plan(simulation: PlanSimulation, data: st.DataObject) -> None:

@@ -9,6 +9,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_moves
 from etcdmeta.records.transaction import Put
 from tests.placement.disks import NOON, Cluster
+from tests.sizes import soak
 
 
 @pytest.mark.parametrize(
@@ -117,7 +118,7 @@ def test_a_node_is_not_emptied_because_of_other_files(database, moves):
     assert len(moved_from(plan_rebalance(cluster.snapshot, now=NOON), 1)) == moves
 
 
-@pytest.mark.parametrize(("used", "shards"), [(300, 7), (790, 8), (890, 8)])
+@pytest.mark.parametrize(("used", "shards"), [(300, 7), (790, 8), soak(890, 8)])
 def test_levelling_fills_a_small_disk_beyond_three_quarters_only_from_disks_that_are_as_full(used, shards):
     """Each shard takes a tenth of the small disk."""
     cluster = Cluster([1, 1])
@@ -128,7 +129,7 @@ def test_levelling_fills_a_small_disk_beyond_three_quarters_only_from_disks_that
     assert plan_rebalance(cluster.snapshot, now=NOON).after[3] == shards
 
 
-@pytest.mark.parametrize(("used", "is_refilled"), [(830, False), (780, False), (745, False), (400, True)])
+@pytest.mark.parametrize(("used", "is_refilled"), [(830, False), soak(780, False), (745, False), (400, True)])
 def test_a_relieved_node_gets_no_shards_back_while_its_disk_is_the_fullest(used, is_refilled):
     """The hot shards that filled it may be far larger than the estimate. Only real room justifies their return."""
     cluster = Cluster([1, 1], shards=6, gate=True)

@@ -34,7 +34,7 @@ def test_shares_follow_the_weights_as_far_as_zones_and_replicas_allow(weights, z
 
 @pytest.mark.parametrize(
     ("weights", "replicas", "zones"),
-    [([1, 1, 2, 4], 1, ""), soak(MIXED, 2, ""), (MIXED, 2, "abcabcab"), soak([1, 3, 7], 1, "")],
+    [soak([1, 1, 2, 4], 1, ""), soak(MIXED, 2, ""), (MIXED, 2, "abcabcab"), soak([1, 3, 7], 1, "")],
 )
 def test_each_node_has_its_share_after_90_groups_and_a_rebalance_has_nothing_to_do(weights, replicas, zones):
     cluster = Cluster(weights, replicas=replicas, zones=zones, gate=True)
@@ -80,13 +80,13 @@ def test_number_of_shards(weights, wanted, shards):
     assert len(group.shards) == shards
 
 
-@pytest.mark.parametrize("weight", [0, -1, float("nan"), float("inf")])
+@pytest.mark.parametrize("weight", [0, soak(-1), float("nan"), float("inf")])
 def test_values_that_another_program_has_stored_do_not_stop_new_groups(weight):
     (group,) = Cluster([1, weight], shards=2**32 - 1).add_days([0])
     assert len(group.shards) == MAX_SHARDS_PER_GROUP
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("replicas", [soak(1), 2])
 def test_a_rebalance_follows_weights_that_were_set_later(replicas):
     cluster = Cluster([1] * 8, replicas=replicas)
     cluster.add_days(range(-40, 0))
@@ -100,7 +100,7 @@ def test_a_rebalance_follows_weights_that_were_set_later(replicas):
     assert plan_rebalance(cluster.snapshot, now=NOON).moves == ()
 
 
-@pytest.mark.parametrize("planner", ["drain", "repair"])
+@pytest.mark.parametrize("planner", [soak("drain"), "repair"])
 def test_the_shards_of_a_lost_node_go_to_the_others_by_weight(planner):
     cluster = Cluster(MIXED, replicas=2)
     cluster.add_days(range(-30, 0))
@@ -143,6 +143,7 @@ def test_a_node_without_the_gate_gets_no_hot_copy():
     assert sorted(cluster.copies_on(0)[:5]) == [2, 2, 2, 3, 3]
 
 
+@pytest.mark.soak
 @settings(deadline=None, max_examples=examples(40))
 @given(
     st.lists(st.tuples(WEIGHTS, st.sampled_from(["", "a", "b"]), st.booleans()), min_size=3, max_size=6),

@@ -21,6 +21,7 @@ from etcdmeta.node import ShardStorage
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.storage import Storage
 from tests.docs.pages import CommandLine
+from tests.sizes import soak
 
 REQUIRED = "--data-dir", "db", "--host", "127.0.0.1:8088"
 
@@ -49,7 +50,7 @@ def program(monkeypatch, tmp_path):
     ("arguments", "expected"),
     [
         ((), {"listen": "127.0.0.1:0", "ttl": 10, "delegate": False, "metrics_listen": None, "data_url": None}),
-        (("--ttl", "60"), {"ttl": 60}),
+        soak(("--ttl", "60"), {"ttl": 60}),
         (("--ttl", "2.5"), {"ttl": 2.5}),
         (("--ttl", "1m"), {"ttl": 60}),
         (("--http", "127.0.0.1:8086"), {"metrics_listen": "127.0.0.1:8086", "data_url": "http://127.0.0.1:8088"}),

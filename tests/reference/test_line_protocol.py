@@ -65,7 +65,7 @@ VALUES = st.sampled_from([b"1", b"-2i", b"t", b'"a b,c=\\"\n"', b"1e999", b"x"])
 TIMES = st.sampled_from([b"", b" 5", b" -0", b" " + b"9" * 19, b" 1.0"])
 
 
-@settings(max_examples=examples(300))
+@settings(max_examples=examples(150))
 @given(NAMES, st.lists(st.tuples(NAMES, NAMES), max_size=3), st.lists(st.tuples(NAMES, VALUES), max_size=2), TIMES)
 @example(b"m", [(b"b", b"1"), (b"a", b"2")], [(b"v", b"1")], b" 5")
 @example(b"m", [(b"a", b"1"), (b"a", b"2")], [(b"v", b"1")], b" 5")

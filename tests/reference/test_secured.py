@@ -54,6 +54,7 @@ def write_to_all_owners(client, machine, line):
     wait_until(lambda: ask(client, machine.node.host, path, line).status == 204, f"{line} has two copies", SECONDS)
 
 
+@pytest.mark.long
 def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tmp_path):
     site = install(3)
     site.start()

@@ -16,6 +16,7 @@ from etcdmeta.errors import WrongCluster
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.storage import Storage
+from tests.sizes import soak
 
 REQUIRED = "--data-dir db --host 127.0.0.1:8088"
 FOLLOWED = {"ETCDMETA_NO_SYNC": "true"}
@@ -65,20 +66,20 @@ def member(tmp_path):
     ("variables", "file", "named"),
     [
         ({"ETCDMETA_CLUSTER": "prod"}, "", "cluster (ETCDMETA_CLUSTER)"),
-        ({"ETCDMETA_CLUSTER": "prod"}, 'cluster = "test"', "cluster (ETCDMETA_CLUSTER)"),
+        soak({"ETCDMETA_CLUSTER": "prod"}, 'cluster = "test"', "cluster (ETCDMETA_CLUSTER)"),
         ({}, 'cluster = "a/b"', "cluster (config.toml)"),
         ({"ETCDCTL_USER": "root"}, "", "user (ETCDCTL_USER)"),
         ({"ETCDCTL_USER": "root:geheim"}, 'password-file = "gone"', "user (ETCDCTL_USER), password-file"),
         ({"ETCDCTL_CACERT": "gone"}, "", "cacert (ETCDCTL_CACERT)"),
-        ({"ETCDCTL_CERT": "alone"}, "", "cert (ETCDCTL_CERT)"),
+        soak({"ETCDCTL_CERT": "alone"}, "", "cert (ETCDCTL_CERT)"),
         ({"ETCDCTL_ENDPOINTS": "ftp://root:geheim@a:1"}, "", "endpoints (ETCDCTL_ENDPOINTS)"),
-        ({"ETCDMETA_ENDPOINTS": "agents://a:1"}, "", "endpoints (ETCDMETA_ENDPOINTS)"),
+        soak({"ETCDMETA_ENDPOINTS": "agents://a:1"}, "", "endpoints (ETCDMETA_ENDPOINTS)"),
         ({"ETCDMETA_OUTPUT": "xml"}, "", "output (ETCDMETA_OUTPUT)"),
-        ({"ETCDMETA_LOG_FORMAT": "xml"}, "", "log-format (ETCDMETA_LOG_FORMAT)"),
-        ({"ETCDMETA_TIMEOUT": "30"}, "", "timeout (ETCDMETA_TIMEOUT)"),
+        soak({"ETCDMETA_LOG_FORMAT": "xml"}, "", "log-format (ETCDMETA_LOG_FORMAT)"),
+        soak({"ETCDMETA_TIMEOUT": "30"}, "", "timeout (ETCDMETA_TIMEOUT)"),
         ({"ETCDMETA_CONTEXT": "gone"}, "", "context 'gone'"),
         ({"ETCDMETA_CONFIG": "gone"}, "", "cannot read gone"),
-        ({"ETCDMETA_CONFIG": "db"}, "", "cannot read db"),
+        soak({"ETCDMETA_CONFIG": "db"}, "", "cannot read db"),
         ({}, "[agent\n# tls-cert = 'a'", "not valid TOML"),
         ({}, 'password = "geheim"', "contains a password"),
         ({}, '[agent]\nlisten = "0.0.0.0:0"\nadvertise = "a:1"', "listen (config.toml, table agent), advertise"),

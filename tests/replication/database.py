@@ -5,14 +5,22 @@ import itertools
 import threading
 from typing import NamedTuple
 
+import pytest
+
 from etcdmeta import AsyncMetaStore, MetaStore
 from etcdmeta.replication import AsyncRouter, Router
 from etcdmeta.services.applier import PlanApplier
 from tests.rigs.parts import PartsRig
 from tests.rigs.waiting import TIMEOUT
+from tests.sizes import soak
 
 NOW = 1_795_392_000 * 10**9
 WEEK = 7 * 86400 * 10**9
+
+WAYS = ("threads", "asyncio through an agent")
+both_ways = pytest.mark.parametrize("db", WAYS, indirect=True)
+one_way = pytest.mark.parametrize("db", ["threads", soak("asyncio through an agent")], indirect=True)
+"""For a decision of `Write`, which both routers share. Only ``--soak`` repeats it with the other router."""
 
 
 class Point(NamedTuple):

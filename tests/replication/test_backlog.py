@@ -6,6 +6,7 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.replication.backlog import Backlog
+from tests.sizes import each_value_once
 
 
 class Disk:
@@ -37,8 +38,7 @@ def test_twelve_clients_that_wait_for_a_slow_disk_are_never_refused(first_write_
         disk.add()
 
 
-@pytest.mark.parametrize("seconds", [0.02, 0.25, 1.0])
-@pytest.mark.parametrize("load", [2, 4])
+@pytest.mark.parametrize(("load", "seconds"), each_value_once((2, 4), (0.02, 0.25, 1.0)))
 def test_overload_keeps_the_disk_at_work_and_writes_within_their_timeout(load, seconds):
     disk, latencies = Disk(), []
     while disk.now < 120:

@@ -10,9 +10,8 @@ from etcdmeta import errors
 from etcdmeta.replication import remote_error
 from etcdmeta.replication.sends import SendMonitor
 from etcdmeta.replication.write import Write
-from tests.replication.database import NOW, TIMEOUT, WEEK
+from tests.replication.database import NOW, TIMEOUT, WEEK, both_ways, one_way
 
-pytestmark = pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
 ALL_ACTIVE = {1: "active", 2: "active"}
 
 
@@ -33,6 +32,7 @@ def has_waited(monkeypatch):
     return event
 
 
+@both_ways
 def test_running_send_is_awaited_and_not_repeated(db, has_waited):
     db.create(nodes=1, replicas=1)
     calls = []
@@ -48,6 +48,7 @@ def test_running_send_is_awaited_and_not_repeated(db, has_waited):
     db.check()
 
 
+@one_way
 def test_many_waiting_writes_look_at_their_sends_less_often(db):
     db.create(nodes=1, replicas=1)
     monitor = SendMonitor(2.0)
@@ -57,6 +58,7 @@ def test_many_waiting_writes_look_at_their_sends_less_often(db):
     assert sum(1 / write.seconds_to_wait() for write in writes) < 1000
 
 
+@one_way
 def test_running_send_outlasts_the_rounds_of_a_failing_owner(db):
     db.create(nodes=2, replicas=2)
     calls, has_failed_twice = Counter(), threading.Event()
@@ -75,6 +77,7 @@ def test_running_send_outlasts_the_rounds_of_a_failing_owner(db):
     db.check()
 
 
+@both_ways
 def test_write_stops_waiting_for_an_owner_that_has_left_the_route(db):
     db.create(nodes=2, replicas=2)
     end = threading.Event()
@@ -93,6 +96,7 @@ def test_write_stops_waiting_for_an_owner_that_has_left_the_route(db):
     db.check()
 
 
+@one_way
 def test_silent_node_that_has_caught_up_gets_the_writes_of_other_shards(db, monkeypatch):
     monkeypatch.setattr("etcdmeta.replication.sends.SILENCE_SECONDS", TIMEOUT)
     _, two = db.create(nodes=2, replicas=2)
@@ -113,6 +117,7 @@ def test_silent_node_that_has_caught_up_gets_the_writes_of_other_shards(db, monk
     assert (2, 2) in sent_to
 
 
+@both_ways
 def test_refusal_of_a_busy_owner_marks_nobody(db):
     db.create(nodes=2, replicas=2)
     calls = Counter()
@@ -128,6 +133,7 @@ def test_refusal_of_a_busy_owner_marks_nobody(db):
     db.check()
 
 
+@one_way
 @pytest.mark.parametrize("busy", [{2}, {1, 2}], ids=["one", "all"])
 def test_owner_that_only_refuses_is_marked_if_its_peer_stores(db, busy):
     db.create(nodes=2, replicas=2)
@@ -148,6 +154,7 @@ def test_owner_that_only_refuses_is_marked_if_its_peer_stores(db, busy):
     db.check()
 
 
+@both_ways
 @pytest.mark.long
 def test_write_that_times_out_behind_others_is_told_that_the_owner_is_busy(db):
     db.create(nodes=1, replicas=1)
@@ -166,6 +173,7 @@ def test_write_that_times_out_behind_others_is_told_that_the_owner_is_busy(db):
     assert (type(raised.value.__cause__), others[0].result()) == (errors.NodeBusy, None)
 
 
+@one_way
 def test_write_beyond_the_backlog_is_refused_without_a_send(db, monkeypatch):
     db.create(nodes=1, replicas=1)
     monkeypatch.setattr("etcdmeta.replication.sends.MAX_SENDS_PER_NODE", 1)

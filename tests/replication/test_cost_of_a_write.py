@@ -7,9 +7,7 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.store.ids import IdReserver
-from tests.replication.database import NOW, TIMEOUT, WEEK, Point
-
-pytestmark = pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
+from tests.replication.database import NOW, TIMEOUT, WEEK, Point, one_way
 
 
 @pytest.fixture
@@ -36,6 +34,8 @@ def refused(router, database, points, **options):
     return raised.value
 
 
+@pytest.mark.long
+@one_way
 def test_many_new_groups_share_their_commits_and_reservations(db, calls, monkeypatch):
     db.create(nodes=2, replicas=2)
     reserve = IdReserver.reserve
@@ -48,6 +48,7 @@ def test_many_new_groups_share_their_commits_and_reservations(db, calls, monkeyp
     db.check()
 
 
+@one_way
 def test_write_ends_at_its_limit_and_a_repetition_continues(db, calls, monkeypatch):
     db.create(nodes=1, replicas=1)
     monkeypatch.setattr("etcdmeta.replication.write.MAX_ETCD_CALLS", 2)
@@ -62,6 +63,7 @@ def test_write_ends_at_its_limit_and_a_repetition_continues(db, calls, monkeypat
     db.check()
 
 
+@one_way
 def test_points_of_many_expired_groups_cost_one_read(db, calls):
     db.create(nodes=1, replicas=1)
     db.store.create_database("short", duration="1d")
@@ -70,6 +72,7 @@ def test_points_of_many_expired_groups_cost_one_read(db, calls):
     assert (calls, len(error.points), error.is_retryable) == ({"read_consistent": 1}, 500, False)
 
 
+@one_way
 def test_rounds_without_any_owner_cost_one_read(db, calls):
     (node,) = db.create(nodes=1, replicas=1)
     tries = []
@@ -85,6 +88,7 @@ def test_rounds_without_any_owner_cost_one_read(db, calls):
     assert calls == {"read_consistent": 1}
 
 
+@one_way
 @pytest.mark.parametrize("at", [NOW, NOW - WEEK], ids=["group exists", "no group"])
 def test_more_copies_than_replicas_can_never_succeed(db, at):
     db.create(nodes=2, replicas=2)
@@ -94,6 +98,7 @@ def test_more_copies_than_replicas_can_never_succeed(db, at):
     assert len(list(db.store.read_consistent().groups())) == 1
 
 
+@one_way
 def test_copies_that_only_lack_nodes_are_retryable(db):
     db.create(nodes=1, replicas=2)
     assert refused(db.router, "metrics", [Point(NOW, "m")], min_copies=2).is_retryable

@@ -10,7 +10,7 @@ from etcdmeta.commands.damage import AcceptDamage, ReportDamage
 from etcdmeta.commands.replication import Mark, MarkMissedWrites
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.snapshot import Snapshot
-from tests.replication.database import TIMEOUT
+from tests.replication.database import TIMEOUT, one_way
 
 
 def passing(gate, ticket):
@@ -70,7 +70,7 @@ def test_a_damaged_last_copy_is_no_source_and_does_not_block_a_forced_owner(db):
     assert db.statuses() == {1: "failed", 2: "active"}
 
 
-@pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
+@one_way
 def test_a_damaged_copy_is_salvaged_after_its_mark_and_catches_up(db):
     node, _ = db.create(nodes=2, replicas=2)
     seen = []

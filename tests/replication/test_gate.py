@@ -77,6 +77,7 @@ def test_request_that_is_never_entered_warns(db):
         assert [warning.filename for warning in caught] == [__file__]
 
 
+@pytest.mark.long
 def test_request_that_is_entered_or_refused_does_not_warn(db):
     (node,) = db.create(nodes=1, replicas=1)
     gate, ticket = node.gate, db.ticket(1)

@@ -12,6 +12,7 @@ from tests.replication.model import (
 NEED_THREE_NODES = ("new round after a mark", "tombstone")
 
 
+@pytest.mark.long
 def test_the_protocol_loses_no_point():
     lost, states = check(nodes=2, attempts=2)
     assert lost == []

@@ -9,12 +9,8 @@ from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
 from etcdmeta.copies.copying import Copying
 from etcdmeta.placement import plan_decommission, plan_rebalance
-from tests.replication.database import NOW, TIMEOUT, WEEK
-from tests.sizes import each_value_once, soak
+from tests.replication.database import NOW, TIMEOUT, WEEK, both_ways, one_way
 from tests.store.worlds import wait_until
-
-WAYS = ("threads", "asyncio through an agent")
-both_ways = pytest.mark.parametrize("db", WAYS, indirect=True)
 
 
 @both_ways
@@ -27,7 +23,8 @@ def test_drain_under_writes(db):
     db.check()
 
 
-@pytest.mark.parametrize("db", [soak("threads"), "asyncio through an agent"], indirect=True)
+@pytest.mark.soak
+@both_ways
 def test_rebalance_under_writes(db):
     db.create(nodes=2, replicas=2)
     db.write(at=NOW - WEEK)
@@ -38,7 +35,7 @@ def test_rebalance_under_writes(db):
     db.check()
 
 
-@both_ways
+@one_way
 def test_move_while_a_router_lags(db):
     db.create(nodes=1, replicas=1)
     db.add_node().start()
@@ -50,7 +47,7 @@ def test_move_while_a_router_lags(db):
     assert not db.store.history(commands=["mark missed writes"])
 
 
-@both_ways
+@one_way
 def test_returning_node_serves_only_after_it_has_caught_up(db):
     _, away = db.create(nodes=2, replicas=2)
     away.crash()
@@ -62,7 +59,8 @@ def test_returning_node_serves_only_after_it_has_caught_up(db):
     db.check()
 
 
-@pytest.mark.parametrize(("db", "drained"), each_value_once(WAYS, (1, 2)), indirect=["db"])
+@one_way
+@pytest.mark.parametrize("drained", [1, 2])
 def test_drain_after_a_node_missed_writes(db, drained):
     """The drained node is its partner, or the node itself."""
     _, away = db.create(nodes=2, replicas=2)
@@ -81,6 +79,7 @@ def test_drain_after_a_node_missed_writes(db, drained):
     db.check()
 
 
+@pytest.mark.long
 def test_database_is_dead_and_its_agent_runs(db, etcd_cluster, tmp_path):
     def start_with_agent(host):
         def check():

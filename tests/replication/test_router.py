@@ -14,9 +14,9 @@ from etcdmeta.commands.join import JoinNode
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication import remote_error
 from etcdmeta.rpc import commands
-from tests.replication.database import NOW, TIMEOUT, WEEK, Point
+from tests.replication.database import NOW, TIMEOUT, WAYS, WEEK, Point, both_ways, one_way
+from tests.sizes import each_value_once
 
-pytestmark = pytest.mark.parametrize("db", ["threads", "asyncio through an agent"], indirect=True)
 ALL_ACTIVE = {1: "active", 2: "active"}
 
 
@@ -26,6 +26,7 @@ def refused(db, *arguments, **options):
     return raised.value
 
 
+@both_ways
 def test_owners_get_their_points_in_parallel(db):
     db.create(nodes=4, replicas=2)
     together = threading.Barrier(4, timeout=TIMEOUT)
@@ -33,6 +34,7 @@ def test_owners_get_their_points_in_parallel(db):
     db.check()
 
 
+@both_ways
 def test_silent_owner_is_marked_and_not_awaited_again(db, monkeypatch):
     monkeypatch.setattr("etcdmeta.replication.sends.SILENCE_SECONDS", TIMEOUT)
     db.create(nodes=2, replicas=2)
@@ -53,6 +55,7 @@ def test_silent_owner_is_marked_and_not_awaited_again(db, monkeypatch):
     db.check()
 
 
+@one_way
 def test_owner_without_a_lease_is_read_last_and_marked_only_if_it_fails(db):
     db.create(nodes=2, replicas=2)
     db.store.execute(JoinNode(host="n2:1", identity_hash=bytes(32), cluster_id=1, epoch=1))
@@ -64,6 +67,7 @@ def test_owner_without_a_lease_is_read_last_and_marked_only_if_it_fails(db):
     assert db.statuses() == {1: "active", 2: "catching up"}
 
 
+@one_way
 def test_many_routers_mark_each_shard_once_and_store_no_text_of_errors(db):
     _, full = db.create(nodes=2, replicas=2)
     full.error = OSError("http://user:secret@db-2 is full")
@@ -75,6 +79,7 @@ def test_many_routers_mark_each_shard_once_and_store_no_text_of_errors(db):
     assert len([entry for entry in db.store.history() if "must catch up" in entry.summary]) == 1
 
 
+@one_way
 def test_points_that_bring_their_series_need_no_tags(db):
     db.create(nodes=3, replicas=1)
     stored = {}
@@ -92,6 +97,7 @@ def test_points_that_bring_their_series_need_no_tags(db):
         assert (raised.value.points, raised.value.is_retryable, stored) == (batch, False, {})
 
 
+@one_way
 def test_points_of_wrong_types_are_refused_before_anything_is_sent(db):
     db.create(nodes=1, replicas=1)
     good = {"time": NOW, "measurement": "cpu", "tags": {"host": "a"}}
@@ -103,6 +109,7 @@ def test_points_of_wrong_types_are_refused_before_anything_is_sent(db):
     assert db.nodes[1].points == {1: set(db.acknowledged)}
 
 
+@one_way
 def test_bad_points_are_named_and_mark_nobody(db):
     db.create(nodes=2, replicas=2)
     good, bad = db.new_points(NOW - WEEK), db.new_points()
@@ -120,6 +127,7 @@ def test_bad_points_are_named_and_mark_nobody(db):
     db.check()
 
 
+@one_way
 def test_too_few_copies_acknowledge_nothing_and_mark_nobody(db):
     one, two = db.create(nodes=2, replicas=2)
     assert "min_copies" in str(refused(db, min_copies=3))
@@ -131,7 +139,7 @@ def test_too_few_copies_acknowledge_nothing_and_mark_nobody(db):
     assert db.statuses() == ALL_ACTIVE | {3: "copying"}
 
 
-@pytest.mark.parametrize("etcd", ["away", "read-only"])
+@pytest.mark.parametrize(("db", "etcd"), each_value_once(WAYS, ("away", "read-only")), indirect=["db"])
 def test_without_commits_writes_need_all_owners(db, etcd, etcd_cluster, proxy_factory):
     _, two = db.create(nodes=2, replicas=2)
     proxy = proxy_factory(etcd_cluster.endpoints[0])
@@ -143,6 +151,7 @@ def test_without_commits_writes_need_all_owners(db, etcd, etcd_cluster, proxy_fa
     db.check()
 
 
+@both_ways
 def test_write_does_not_wait_for_a_commit_beyond_its_timeout(db, monkeypatch):
     """A store waits longer than it was told for the outcome of a commit that it has sent."""
     _, two = db.create(nodes=2, replicas=2)
@@ -154,6 +163,7 @@ def test_write_does_not_wait_for_a_commit_beyond_its_timeout(db, monkeypatch):
     assert (error.is_retryable, ended) == (True, [])
 
 
+@one_way
 def test_another_node_at_the_address_does_not_count(db):
     one, two = db.create(nodes=2, replicas=2)
     lagging = db.lagging_router()
@@ -167,6 +177,7 @@ def test_another_node_at_the_address_does_not_count(db):
     db.check()
 
 
+@one_way
 def test_agent_without_marks_fails_the_owner(db, monkeypatch):
     _, two = db.create(nodes=2, replicas=2)
     db.store.set_owner_status(1, 2, OwnerStatus.LEAVING)
@@ -176,6 +187,7 @@ def test_agent_without_marks_fails_the_owner(db, monkeypatch):
     assert db.statuses() == {1: "active", 2: "failed" if db.is_async else "catching up"}
 
 
+@one_way
 def test_invalid_writes(db):
     db.create(nodes=1, replicas=1)
     lagging = db.lagging_router()
@@ -194,6 +206,7 @@ def test_invalid_writes(db):
         db.write(min_copies=0)
 
 
+@both_ways
 def test_reads_are_consistent_unless_the_cache_is_chosen(db):
     _, two = db.create(nodes=2, replicas=2)
     returning = db.lagging_router(local_node=2)
@@ -210,6 +223,7 @@ def test_reads_are_consistent_unless_the_cache_is_chosen(db):
         owners()
 
 
+@one_way
 def test_reads_cover_the_original_span_of_truncated_groups(db):
     db.create(nodes=1, replicas=1)
     db.store.truncate_shard_groups(NOW + 100)

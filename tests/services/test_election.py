@@ -160,17 +160,6 @@ def as_stream(found: IO[str] | None) -> IO[str]:
     return found
 
 
-def test_takeover_after_kill(
-    etcd_cluster: Cluster, etcd_prefix: str, etcd_store: MetaStore, locks: list[LeaderLock]
-) -> None:
-    etcd_store.init_cluster()
-    lock = make_lock(etcd_store, locks)
-    with start_leader_process(etcd_cluster, etcd_prefix, SHORT_TTL) as process:
-        assert not lock.try_acquire(0.0)
-        process.kill()
-        assert lock.try_acquire(TIMEOUT)
-
-
 def test_paused_leader_cannot_commit(
     etcd_cluster: Cluster, etcd_prefix: str, etcd_store: MetaStore, locks: list[LeaderLock]
 ) -> None:

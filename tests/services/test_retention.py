@@ -115,6 +115,7 @@ def test_lost_leader_lock_deletes_nothing(local: World, new_context: PassContext
     assert deleted_groups(store) == []
 
 
+@pytest.mark.long
 def test_paused_leader_commits_nothing_after_it_lost_the_lock(
     etcd_cluster: Cluster, etcd_prefix: str, etcd_store: MetaStore, new_context: PassContexts
 ) -> None:
@@ -158,7 +159,7 @@ def test_paused_leader_commits_nothing_after_it_lost_the_lock(
     ("databases", "keep", "hours_ago", "marked", "left"),
     [
         pytest.param(12, "2h", [3, 2, 1, 0], 12, 0, id="every hour"),
-        pytest.param(1, "2h", range(38), 35, 0, id="the service did not run"),
+        pytest.param(1, "2h", range(38), 35, 0, id="the service did not run", marks=pytest.mark.soak),
         pytest.param(5, "2h", [52, 51, 50, 0], 15, 0, id="nothing ran"),
         pytest.param(5, "2h", [52, 51, 50], 10, 5, id="the clock jumped"),
         pytest.param(1, "2d", [*range(500, 515), 0], 10, 5, id="the clocks of the writers jumped, too"),

@@ -32,6 +32,7 @@ def fail_copy(site, shard):
     return shard.record().owner(target.node_id)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pages_sent", [0, 1])
 def test_source_that_cannot_read_is_named(site, shard, pages_sent):
     (source,) = shard.owners

@@ -114,6 +114,7 @@ def test_watch_on_the_frozen_member_holds_up_nobody(etcd):
     assert committer.snapshot().find_database("own")
 
 
+@pytest.mark.long
 def test_requests_to_the_frozen_member_go_on_at_another(etcd, monkeypatch):
     monkeypatch.setattr("etcdmeta.consensus.transport._split_time", give_each_all_the_time)
     monkeypatch.setattr("etcdmeta.store.commit_thread._send_deadline", lambda deadline: deadline + NEVER)

@@ -23,6 +23,7 @@ from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, times
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import wait_until
+from tests.sizes import soak
 from tests.stress.full_disks import SimulatedDisk, small_disk
 
 FULL = StorageProblemKind.FULL
@@ -147,7 +148,8 @@ def test_full_disk_is_reported_once_and_ends_when_room_lasts(disk, lacks, detail
 # --- Nodes
 
 
-@pytest.mark.parametrize("lacks", ["blocks", pytest.param("inodes", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("lacks", ["blocks", soak("inodes")])
 def test_full_node_restarts_gives_its_shards_away_and_deletes_them(
     lacks, etcd_cluster, etcd_prefix, tmp_path, monkeypatch
 ):

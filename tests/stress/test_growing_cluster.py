@@ -50,7 +50,7 @@ class Writer:
 @pytest.mark.parametrize(
     ("databases", "options"),
     [
-        pytest.param(1, {"shards_per_group": 3}, id="three shards in a group"),
+        pytest.param(1, {"shards_per_group": 3}, id="three shards in a group", marks=pytest.mark.soak),
         pytest.param(3, {}, id="three databases with one shard each", marks=pytest.mark.long),
     ],
 )

@@ -20,6 +20,7 @@ from etcdmeta.node.storage.shards import LocalShards
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import TIMEOUT, make_points, shared_rig, times
 from tests.rigs.times import patient_times, without_patience
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 pytestmark = pytest.mark.xdist_group("hanging-storage")
@@ -61,7 +62,7 @@ def hanging(site, node, method, shard=None):
     wait_until(lambda: not find_hanging_nodes(), "the report ends")
 
 
-@pytest.mark.parametrize("method", ["merge", "scan"])
+@pytest.mark.parametrize("method", ["merge", soak("scan")])
 def test_writes_through_the_node_go_on_and_it_catches_up_only_afterwards(site, caplog, method):
     caplog.set_level(logging.INFO, "etcdmeta.copies.catching_up")
     shard, other_shard = site.create_shard(replicas=2, points=1), site.create_shard(replicas=2)

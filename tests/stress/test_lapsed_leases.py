@@ -73,6 +73,7 @@ def patient(monkeypatch):
         monkeypatch.setattr(f"etcdmeta.{module}.RETURN_TIME", int(2 * TIMEOUT) * SECOND)
 
 
+@pytest.mark.long
 def test_nobody_is_marked_and_nothing_is_copied(outage, patient):
     site = outage.site
     shard = site.create_shard(replicas=2, points=1)

@@ -80,6 +80,7 @@ def test_read_passes_a_frozen_node_in_the_middle_of_its_stream(site, freezer):
     freezing.result(TIMEOUT)
 
 
+@pytest.mark.long
 def test_read_fails_with_all_names_if_every_owner_hangs(etcd_cluster, etcd_prefix, tmp_path):
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
         site.start_nodes(2, verify_every=None, times=patient_times(page_timeout=0.2, read_patience=0.1))

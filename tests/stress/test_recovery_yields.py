@@ -32,6 +32,7 @@ from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import PAGE_ROWS, TIMEOUT, make_points, shared_rig, times
 from tests.rigs.parts import sharing_rig
 from tests.rigs.times import patient_times
+from tests.sizes import soak
 from tests.store.worlds import etcd_world, wait_until
 
 pytestmark = pytest.mark.xdist_group("recovery-yields")
@@ -139,7 +140,7 @@ def site(etcd_cluster, tmp_path_factory):
         yield site
 
 
-@pytest.mark.parametrize("old_rows", [4, 12, 20])
+@pytest.mark.parametrize("old_rows", [soak(4), 12, soak(20)])
 def test_a_catch_up_ends_although_writes_append_faster(site, monkeypatch, old_rows):
     monkeypatch.setattr("etcdmeta.node.transfer.RANGE_ROWS", 2)
     monkeypatch.setattr("etcdmeta.node.transfer._RANGES_PER_REQUEST", 4)
@@ -310,6 +311,7 @@ def test_a_verification_that_hangs_lets_the_next_shard_begin(cluster):
     assert "no progress" in finding.problem
 
 
+@pytest.mark.long
 def test_a_salvage_that_hangs_lets_the_next_shard_heal(cluster):
     stuck, other = cluster.create_shard(1), cluster.create_shard()
     one, _ = cluster.start(verify_every=None, times=CopyTimes(stall=0.01))

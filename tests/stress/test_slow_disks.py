@@ -21,6 +21,7 @@ from etcdmeta.reference.front import make_routes
 from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points
 from tests.rigs.times import patient_times
+from tests.sizes import soak
 
 CAN_WAIT = {encoding.CAN_WAIT_HEADER: "1"}
 
@@ -178,8 +179,9 @@ def test_waiting_write_hears_of_the_progress_before_its_result(site, accepted, e
             assert json.loads(answer.read()) == result
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    "body", ["", '{"progress":1}\n', '{"is_stored":', '{"is_stored":"yes"}\n', "x" * 2**20], ids=len
+    "body", [soak(""), '{"progress":1}\n', soak('{"is_stored":'), '{"is_stored":"yes"}\n', "x" * 2**20], ids=len
 )
 def test_accepted_write_without_a_result_is_not_stored(site, body, monkeypatch):
     async def answer(*_):

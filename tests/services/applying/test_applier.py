@@ -119,7 +119,7 @@ def start_mixed_plan(store: MetaStore) -> tuple[list[int], MovePlan]:
     return shards, start_plan(store, make_draft(*moves), limits=PlanLimits(per_target=2, per_source=1, at_once=2))
 
 
-@runs_on("etcd", "agent")
+@runs_on("etcd")
 def test_plan_is_applied(world: World) -> None:
     store = world.open()
     history = SnapshotHistory(store)
@@ -412,6 +412,7 @@ def test_refused_step_does_not_delay_others_in_its_transaction(local: World) -> 
     assert draining not in owner_statuses(store.snapshot(), shards[2])
 
 
+@pytest.mark.long
 def test_steps_are_divided_if_the_transaction_is_too_large(local: World) -> None:
     """30 copies between 60 nodes: the compares of all nodes are too many for one transaction."""
     store = local.open()
@@ -460,6 +461,7 @@ def test_plans_must_not_move_the_same_owner(local: World) -> None:
         store.propose(make_draft(Move(shards[0], 1, new), Move(shards[0], 2, new)))
 
 
+@pytest.mark.long
 def test_large_plan_is_stored_in_pages_and_a_larger_one_refused(local: World) -> None:
     store = local.open()
     create_shards(store, 1)

@@ -93,8 +93,9 @@ def scene(world):
     scene.rounds.close()
 
 
+@pytest.mark.long
 @without_etcd
-@pytest.mark.parametrize("loss", ["node", "copy", "writes"])
+@pytest.mark.parametrize("loss", ["node", soak("copy"), "writes"])
 def test_repair_passes_over_full_nodes(scene, loss):
     store, scene.full = scene.create(free=3), {2, 3, 4}
     if loss == "node":
@@ -115,6 +116,7 @@ def test_repair_passes_over_full_nodes(scene, loss):
     assert scene.result() == active_on(1, 5)
 
 
+@pytest.mark.long
 @on_etcd
 def test_blocked_plan_tries_rarely_and_continues(scene):
     store, scene.full = scene.create(3, free=2), {3, 4}
@@ -160,7 +162,7 @@ def test_full_node_is_avoided_for_an_hour(scene):
 
 
 @without_etcd
-@pytest.mark.parametrize("stage", ["waiting", "copying", "copied", "marked"])
+@pytest.mark.parametrize("stage", ["waiting", "copying", soak("copied"), "marked"])
 def test_target_dies_for_good(scene, stage):
     store = scene.create(free=1)
     start_plan(store, plan_decommission(store.latest(), [1]), limits=PlanLimits(per_source=1))
@@ -184,7 +186,7 @@ def test_target_dies_for_good(scene, stage):
 
 
 @on_etcd
-@pytest.mark.parametrize("trouble", ["down", "full"])
+@pytest.mark.parametrize("trouble", ["down", soak("full")])
 def test_target_in_maintenance_is_kept_until_that_ends(scene, trouble):
     store, scene.full = scene.create(free=2), {3}
     start_plan(store, make_draft(Move(1, 1, 3)))
@@ -293,6 +295,7 @@ def test_repair_spares_a_node_in_maintenance(scene):
     assert plan_repair(store.latest(), now=NOW + HOUR).moves == (Move(1, 2, 3),)
 
 
+@pytest.mark.long
 @on_etcd
 def test_more_moves_change_their_target_than_fit_a_transaction(scene):
     store = scene.create(110, free=2)
