@@ -9,8 +9,7 @@ import threading
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection
+from contextlib import contextmanager
 from importlib import resources
 from pathlib import Path
 
@@ -20,10 +19,12 @@ from google.protobuf.message_factory import GetMessageClass
 from etcdmeta import errors, point_hash
 from etcdmeta.agent import Agent
 from etcdmeta.copies.merging import merge_copies
-from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.model.files_after_restore_rules import kept_files
+from etcdmeta.reference.front import make_routes
+from etcdmeta.reference.storage import Storage
 from tests.agent.client import expect_error, wait_until
 from tests.foreign import node as foreign
+from tests.rigs.nodes import NodeRig
 
 NOW = time.time_ns()
 
@@ -101,38 +102,40 @@ def writing(acknowledged, *routers):
                 writer.result()
 
 
-def test_it_routes_points_and_takes_over_a_hot_shard(etcd_cluster, etcd_store, stack, start_agent, start_node):
+def test_it_routes_points_and_takes_over_a_hot_shard(
+    etcd_cluster, etcd_store, stack, start_agent, start_node, tmp_path
+):
     """From a node in Python to one of ours, and on to one whose agent delegates."""
     store, acknowledged = etcd_store, set()
-    (python,) = stack.enter_context(reference_nodes(1))
-    python.start("--endpoints", ",".join(etcd_cluster.endpoints), "--cluster", store.cluster_name, "--ttl", "60")
+    rig = stack.enter_context(NodeRig(etcd_cluster.endpoints, store.cluster_name, tmp_path))
+    (python,) = rig.start_nodes(1, storage=Storage, routes=make_routes)
     store.create_database("metrics")
     (shard,) = store.create_shard_group("metrics", "", NOW).shards
-    first, second = start_node(start_agent(), SlowNode), start_node(start_agent(python.agent), SlowNode)
+    first, second = start_node(start_agent(), SlowNode), start_node(start_agent(python.address), SlowNode)
 
     def write_in_python(number):
-        with closing(HTTPConnection(python.host, timeout=foreign.SECONDS)) as connection:
-            connection.request("POST", "/write?db=metrics", f"cpu,n={number} v=1 {NOW}")
-            assert connection.getresponse().status == 204
+        response, _ = python.request("POST", "/write?db=metrics", f"cpu,n={number} v=1 {NOW}")
+        assert response.status == 204
 
     routers = [lambda number, node=node: node.write(b"metrics", point(number)) for node in (first, second)]
     with writing(acknowledged, write_in_python, *routers) as wait_for_more:
-        for source, target in ((python, first), (first, second)):
+        for source_id, target in ((python.node_id, first), (first.id, second)):
             wait_for_more()
             lagging = target.map
-            store.begin_copy(shard.id, source.id, target.id)
+            store.begin_copy(shard.id, source_id, target.id)
             assert target.has_fetched.wait(foreign.SECONDS)
             assert target.write_round(lagging, b"metrics", [point(0)], foreign.Write()) == [point(0)]
             store.wait_for(lambda snapshot, node=target: snapshot.progress(shard.id, node.id).bytes_done)
             wait_for_more()
             target.may_finish.set()
             wait_serving(store, shard.id, target)
-            store.remove_owner(shard.id, source.id)
+            store.remove_owner(shard.id, source_id)
         wait_until(lambda: first.shards() == [], "the former owner has deleted its file")
         wait_for_more()
     assert numbers(second.rows(shard.id)) == numbers(first.read(b"metrics")) == acknowledged
 
 
+@pytest.mark.soak
 def test_it_puts_points_where_the_library_looks_for_them(etcd_store, start_agent, start_node):
     nodes = {node.id: node for node in (start_node(start_agent()) for _ in range(3))}
     etcd_store.create_database("metrics")
@@ -147,6 +150,7 @@ def test_it_puts_points_where_the_library_looks_for_them(etcd_store, start_agent
     assert numbers(nodes[2].read(b"metrics")) == set(range(12))
 
 
+@pytest.mark.long
 def test_it_catches_up_after_a_mark_and_after_a_lost_disk(etcd_store, stack, start_agent, start_node, client):
     store, agent = etcd_store, start_agent()
     node, router = start_node(agent), start_node(start_agent())

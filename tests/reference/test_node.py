@@ -1,4 +1,4 @@
-"""Reference nodes as processes, with InfluxDB's own clients."""
+"""Reference nodes, with InfluxDB's own clients."""
 
 import json
 import os
@@ -18,8 +18,11 @@ from influxdb import InfluxDBClient
 
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
-from etcdmeta.embedded.ports import PortLease
+from etcdmeta.node.storage.shards import PAGE_ROWS
+from etcdmeta.reference.front import make_routes
+from etcdmeta.reference.storage import Storage
 from tests.influxdb_server.conftest import influxd  # noqa: F401
+from tests.rigs.nodes import NodeRig
 
 pytestmark = pytest.mark.xdist_group("reference")
 
@@ -32,15 +35,13 @@ def folder(tmp_path_factory):
 @pytest.fixture(scope="module")
 def cluster(etcd_cluster, folder):
     """The addresses of two nodes, and the HTTP port of the first one's agent."""
-    lease = PortLease("127.0.0.1", 1)
-    options = "--cluster", "reference", "--ttl", "60"
-    with reference_nodes(2, folder) as (one, two):
-        one.start("--endpoints", etcd_cluster.endpoints[0], "--http", f"127.0.0.1:{lease.ports[0]}", *options)
-        two.start("--join", one.agent, *options)
-        yield one.host, two.host, lease.ports[0]
-        two.stop()
-        one.stop()
-    lease.release()
+    with NodeRig(etcd_cluster.endpoints, "reference", folder, page_rows=PAGE_ROWS) as rig:
+        host = rig.reserve_address()
+        with_http = {"host": host, "metrics_listen": "127.0.0.1:0", "data_url": f"http://{host}"}
+        (one,) = rig.start_nodes(1, config=with_http, storage=Storage, routes=make_routes)
+        joining = {"endpoints": (), "join": (one.address,), "delegate": True}
+        (two,) = rig.start_nodes(1, config=joining, storage=Storage, routes=make_routes)
+        yield one.config.host, two.config.host, one.metrics_port
 
 
 def request(url, body=None, headers=()):
