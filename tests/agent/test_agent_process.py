@@ -211,6 +211,7 @@ def test_without_etcd_an_agent_serves_its_cache_file(
     assert [node.id for node in etcd_store.read_consistent().nodes()] == [1]
 
 
+@pytest.mark.soak
 def test_an_agent_joins_with_the_address_of_another(
     start: Start,
     config: Callable[..., AgentConfig],

@@ -13,6 +13,7 @@ from etcdmeta.agent.database_check import DatabaseMonitor
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.errors import ConfigurationInvalid
 from tests.agent.processes import AgentProcess
+from tests.sizes import soak
 
 TIMEOUT = 60.0
 TIMES = AgentTimes(look=0.02)
@@ -51,7 +52,7 @@ def first_problems(check, count=1, ttl=TIMEOUT):
     return asyncio.run(collect())
 
 
-@pytest.mark.parametrize("delegate", [False, True])
+@pytest.mark.parametrize("delegate", [soak(False), True])
 def test_database_is_dead_and_its_agent_runs(etcd_cluster, etcd_prefix, tmp_path, delegate):
     def start(name, **options):
         config = AgentConfig(tmp_path / name, f"{name}:8088", "127.0.0.1:0", cluster=etcd_prefix, ttl=3600, **options)

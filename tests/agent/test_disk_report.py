@@ -24,6 +24,7 @@ from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NodeRig
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import wait_until
+from tests.sizes import soak
 
 TIMEOUT = 60.0
 
@@ -299,7 +300,7 @@ def test_a_restore_is_answered_with_a_revision_of_the_new_history(scene, monkeyp
 # --- Agents and nodes
 
 
-@pytest.mark.parametrize("delegate", [False, True])
+@pytest.mark.parametrize("delegate", [soak(False), True])
 def test_an_agent_reports_from_its_first_record_on(etcd_cluster, etcd_prefix, disk, reporting, delegate):
     def start(name, **options):
         folder = disk.folder.parent / name
@@ -321,7 +322,7 @@ def test_an_agent_reports_from_its_first_record_on(etcd_cluster, etcd_prefix, di
 
 @pytest.mark.parametrize(
     ("report", "is_named", "expected"),
-    [("on", False, (0.5, None)), ("on", True, (0.5, 0)), ("off", False, None), ("off", True, None)],
+    [("on", False, (0.5, None)), ("on", True, (0.5, 0)), soak("off", False, None), ("off", True, None)],
 )
 def test_a_database_node_reports_by_default(etcd_cluster, etcd_prefix, disk, monkeypatch, report, is_named, expected):
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", report)

@@ -7,12 +7,13 @@ import pytest
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.storage_problems import MAX_DETAIL_LENGTH
 from etcdmeta.model.entities import StorageProblemKind
+from tests.sizes import soak
 
 TIMEOUT = 60.0
 HANGS, FULL = StorageProblemKind.HANGS, StorageProblemKind.FULL
 
 
-@pytest.mark.parametrize("delegate", [False, True])
+@pytest.mark.parametrize("delegate", [soak(False), True])
 def test_each_problem_is_published_at_once_and_ends_by_itself(etcd_cluster, etcd_prefix, tmp_path, delegate):
     def make_agent(name, **options):
         # With this TTL, only a change that wakes the heartbeat arrives in time.

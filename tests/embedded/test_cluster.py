@@ -20,6 +20,7 @@ from etcdmeta.embedded import Binaries, Cluster, DataDirectoryMismatch, EtcdctlF
 from etcdmeta.embedded.member import run_etcdctl
 from etcdmeta.testing.plugin import ClusterFactory
 from etcdmeta.testing.stores import make_certificates
+from tests.sizes import soak
 
 TIMEOUT = 30.0
 
@@ -28,6 +29,7 @@ def get(cluster: Cluster, key: str, **options: object) -> str:
     return cluster.etcdctl("get", key, "--print-value-only", **options).strip()  # type: ignore[arg-type]
 
 
+@pytest.mark.soak
 def test_every_endpoint_serves(etcd_cluster_factory: ClusterFactory, etcd_prefix: str) -> None:
     etcd_cluster = etcd_cluster_factory()
     assert len(etcd_cluster.endpoints) == 3
@@ -61,6 +63,7 @@ def test_members_catch_up_after_kill_and_freeze(etcd_cluster_factory: ClusterFac
     assert get(cluster, "key", endpoints=[cluster.endpoints[leader]]) == "3"
 
 
+@pytest.mark.soak
 def test_no_member_serves_without_a_majority(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory()
     cluster.kill(0)
@@ -118,6 +121,7 @@ def test_restore_without_etcdutl_keeps_the_data(etcd_cluster_factory: ClusterFac
     assert get(cluster, "key") == "1"
 
 
+@pytest.mark.soak
 def test_compact(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory(1)
     cluster.etcdctl("put", "key", "1")
@@ -206,6 +210,7 @@ def test_tls_between_members_belongs_to_the_data_directory(tmp_path: Path) -> No
         Cluster(2, data_dir=tmp_path / "etcd", tls=replace(tls, between_members=False)).start()
 
 
+@pytest.mark.soak
 def test_options_are_passed_to_etcd(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory(1, quota_bytes=512 * 1024, extra_args=["--max-request-bytes=100000"])
     with pytest.raises(EtcdctlFailed, match="too large"):
@@ -293,7 +298,7 @@ def is_gone(pid: int) -> bool:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGKILL, soak(signal.SIGTERM), soak(signal.SIGINT)])
 def test_members_and_data_are_removed_when_the_owner_dies(number: signal.Signals) -> None:
     owner, directory, pid = run_owner()
     try:

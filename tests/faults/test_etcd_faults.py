@@ -17,6 +17,7 @@ from etcdmeta.store import MetaStore
 from etcdmeta.store.ledger import encode_generation
 from tests.faults.conftest import disconnect
 from tests.faults.replay import ChangeReplay
+from tests.sizes import soak
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import (
     HOUR,
@@ -62,6 +63,7 @@ def test_watched_member_is_killed(site: FaultyCluster) -> None:
     check_ledger(site.world)
 
 
+@pytest.mark.soak
 def test_watched_member_freezes(site: FaultyCluster) -> None:
     writer, follower = site.writer(), site.follower()
     replay = ChangeReplay(follower)
@@ -80,6 +82,7 @@ def test_watched_member_freezes(site: FaultyCluster) -> None:
     check_ledger(site.world)
 
 
+@pytest.mark.soak
 def test_all_members_restart(site: FaultyCluster) -> None:
     writer, follower = site.writer(), site.follower()
     replay = ChangeReplay(follower)
@@ -269,7 +272,7 @@ def test_cluster_record_or_generation_is_deleted(site: FaultyCluster, key: bytes
 # --- Restoring a backup.
 
 
-@pytest.mark.parametrize("watching", [False, True], ids=["away", "watching"])
+@pytest.mark.parametrize("watching", [False, soak(True)], ids=["away", "watching"])
 def test_older_backup_is_restored(site: FaultyCluster, tmp_path: Path, watching: bool) -> None:
     writer, follower = site.writer(), site.proxied()
     write_databases(writer, "kept", 3)

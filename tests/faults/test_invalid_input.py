@@ -12,6 +12,7 @@ import pytest
 
 from etcdmeta import MetaStore, errors
 from etcdmeta.commands.query import CreateContinuousQuery
+from tests.sizes import soak
 from tests.store.invariants import check_cache
 from tests.store.worlds import World, etcd_world
 
@@ -47,6 +48,11 @@ BAD_NAMES = {
     "an override of direction": "a\u202eb",
     "no-break space": "a\u00a0b",
 }
+
+
+def cases(names: dict[str, str], *in_ci: str) -> list[Any]:
+    """Returns the names as cases. CI runs only some of them here, because `tests/model` checks the rules."""
+    return [(pytest.param if key in in_ci else soak)(name, id=key) for key, name in names.items()]
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +91,7 @@ def expect_refusal(
 # --- Names.
 
 
-@pytest.mark.parametrize("name", GOOD_NAMES.values(), ids=GOOD_NAMES)
+@pytest.mark.parametrize("name", cases(GOOD_NAMES, "percent", "255 bytes", "emoji"))
 def test_names_in_any_script_are_stored_unchanged(world: World, store: MetaStore, name: str) -> None:
     store.create_database(name)
     store.create_policy(name, name, duration="1d")
@@ -105,7 +111,7 @@ def test_names_in_any_script_are_stored_unchanged(world: World, store: MetaStore
     check_cache(world, store)
 
 
-@pytest.mark.parametrize("name", BAD_NAMES.values(), ids=BAD_NAMES)
+@pytest.mark.parametrize("name", cases(BAD_NAMES, "empty", "slash", "not UTF-8", "256 bytes"))
 def test_invalid_names_of_databases_and_policies(world: World, store: MetaStore, name: str) -> None:
     for call in (
         lambda: store.create_database(name),
@@ -126,7 +132,9 @@ def test_invalid_names_of_queries_subscriptions_and_users(world: World, store: M
         expect_refusal(world, errors.InvalidName, call)
 
 
-@pytest.mark.parametrize("name", [*BAD_NAMES.values(), "none"], ids=[*BAD_NAMES, "unknown"])
+@pytest.mark.parametrize(
+    "name", cases({**BAD_NAMES, "unknown": "none"}, "empty", "not UTF-8", "half a surrogate pair", "unknown")
+)
 def test_invalid_name_is_not_found(world: World, store: MetaStore, name: str) -> None:
     before = world.records(), world.ledger()
     for call in (
@@ -156,7 +164,13 @@ def test_invalid_cluster_names(etcd_cluster: Cluster, world: World, cluster: str
 
 @pytest.mark.parametrize(
     "duration",
-    ["106752d", "9223372036854775808ns", "99999999999999999999w", "-1h", "h", "", "1 h", "1y", "1.5", 2**63, -1],
+    [
+        "106752d",
+        "",
+        2**63,
+        -1,
+        *map(soak, ["9223372036854775808ns", "99999999999999999999w", "-1h", "h", "1 h", "1y", "1.5"]),
+    ],
 )
 def test_invalid_durations(world: World, store: MetaStore, duration: str | int) -> None:
     for call in (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pkgutil
+from collections.abc import Iterator
 from importlib import import_module
 from types import UnionType
 from typing import Any, Union, get_args, get_origin
@@ -27,7 +28,7 @@ from etcdmeta.model.states import NodeState, SubscriptionMode
 from etcdmeta.rpc.commands import COMMANDS, TIME_FIELDS, command_from_wire, command_to_wire
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from tests.rpc.command_strategies import commands_of
-from tests.sizes import examples
+from tests.sizes import examples, soak
 
 HASH = b"$2a$04$" + b"x" * 53
 BY_NAME = pytest.mark.parametrize("kind", COMMANDS.values(), ids=COMMANDS)
@@ -38,6 +39,15 @@ def message_from_json(command_name: str, /, **fields: Any) -> pb.Command:
     message = pb.Command(name=command_name)
     json_format.ParseDict(fields, message.fields)
     return pb.Command.FromString(message.SerializeToString())
+
+
+def each_type_of_field_once() -> Iterator[Any]:
+    """Yields all commands as cases. CI runs only those with a type of field that no earlier one has."""
+    seen: set[str] = set()
+    for name, kind in COMMANDS.items():
+        types = {repr(field.annotation) for field in kind.model_fields.values()}
+        yield soak(kind, id=name) if types <= seen else pytest.param(kind, id=name)
+        seen |= types
 
 
 def send(command: Command) -> Command:
@@ -255,7 +265,7 @@ def set_value(into: struct_pb2.Value, value: Any) -> None:
                 set_value(into.struct_value.fields[key], part)
 
 
-@BY_NAME
+@pytest.mark.parametrize("kind", list(each_type_of_field_once()))
 def test_any_field_values_are_accepted_or_refused(kind: type[Command]) -> None:
     names = st.sampled_from([*kind.model_fields, *kind.model_fields, *kind.model_fields, "self", "plan", ""])
 

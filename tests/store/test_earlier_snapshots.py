@@ -49,6 +49,7 @@ def test_every_earlier_generation_can_be_read(world: World) -> None:
         assert store.generation_time(past) is not None
 
 
+@runs_on("local")
 def test_unknown_generation_is_refused(world: World) -> None:
     store = world.open()
     fill_store(store)
@@ -58,7 +59,7 @@ def test_unknown_generation_is_refused(world: World) -> None:
             store.snapshot_at(wrong)
 
 
-@runs_on("etcd", "agent")
+@runs_on("etcd")
 def test_compacted_generation_error_names_the_oldest_one(world: World) -> None:
     store = world.open()
     fill_store(store)

@@ -25,6 +25,7 @@ from etcdmeta.consensus.local import LocalStrategy
 from etcdmeta.records.transaction import Transaction
 from etcdmeta.store import MetaStore, new_operation_id
 from etcdmeta.testing.stores import serve_agent
+from tests.sizes import soak
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import (
     HOUR,
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
 # --- Without etcd: single faults.
 
 
-@pytest.fixture(params=["local", "agent"])
+@pytest.fixture(params=["local", soak("agent")])
 def faulty(request: pytest.FixtureRequest, local: World) -> tuple[MetaStore, LocalStrategy]:
     """A store, and the strategy that loses its transactions."""
     strategy = local.connect()
@@ -65,6 +66,10 @@ def faulty(request: pytest.FixtureRequest, local: World) -> tuple[MetaStore, Loc
     return store, strategy
 
 
+ALSO_THROUGH_AN_AGENT = pytest.mark.parametrize("faulty", ["local", "agent"], indirect=True)
+"""An agent resolves its transactions with the same code as a store, so CI runs only some tests through one."""
+
+
 @pytest.fixture
 def no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     """Stores give up at the deadline, for tests in which no answer can come."""
@@ -76,6 +81,7 @@ def query(name: str) -> CreateContinuousQuery:
     return CreateContinuousQuery(database="warm", name=name, query="select 1")
 
 
+@ALSO_THROUGH_AN_AGENT
 def test_lost_answer_is_found_in_the_ledger(local: World, faulty: tuple[MetaStore, LocalStrategy]) -> None:
     store, strategy = faulty
     strategy.lose_answer()
@@ -86,6 +92,7 @@ def test_lost_answer_is_found_in_the_ledger(local: World, faulty: tuple[MetaStor
     check_ledger(local)
 
 
+@ALSO_THROUGH_AN_AGENT
 @pytest.mark.parametrize("problem", [errors.ClusterRestored, errors.NoSpace, errors.TooManyRequests])
 def test_problem_of_the_cluster_does_not_refuse_a_committed_operation(
     faulty: tuple[MetaStore, LocalStrategy], problem: type[errors.EtcdMetaError], monkeypatch: pytest.MonkeyPatch
@@ -109,6 +116,7 @@ def test_invalid_call_does_not_refuse_a_committed_operation(
         store.execute(query("q"), operation_id=operation_id)
 
 
+@ALSO_THROUGH_AN_AGENT
 def test_committed_operation_is_found_after_the_clock_went_back(
     faulty: tuple[MetaStore, LocalStrategy], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,6 +137,7 @@ def test_workflow_continues_after_a_lost_answer(faulty: tuple[MetaStore, LocalSt
     assert not list(store.snapshot().groups(include_deleted=True))
 
 
+@ALSO_THROUGH_AN_AGENT
 def test_lost_request_is_declared_void_and_sent_again(local: World, faulty: tuple[MetaStore, LocalStrategy]) -> None:
     store, strategy = faulty
     strategy.lose_request()
@@ -210,6 +219,7 @@ def test_operation_id_from_the_future_is_refused(local: World, monkeypatch: pyte
     assert store.read_consistent().find_database("a") is None
 
 
+@ALSO_THROUGH_AN_AGENT
 @pytest.mark.usefixtures("no_grace")
 def test_outcome_is_unknown_while_etcd_is_away(local: World, faulty: tuple[MetaStore, LocalStrategy]) -> None:
     store, strategy = faulty

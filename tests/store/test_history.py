@@ -48,7 +48,7 @@ def commands(entries: list[HistoryEntry]) -> list[str]:
     return [entry.command for entry in entries]
 
 
-@runs_on("local", "agent")
+@runs_on("local")
 def test_filters(world: World) -> None:
     store = world.open(actor="ann")
     other = world.open(actor="bob")
@@ -108,6 +108,7 @@ def test_deleted_range_touches_the_keys_in_it() -> None:
     assert not TouchedKey("state/name/db/=a").matches(["state/name/db/=ab"])
 
 
+@runs_on("local", "agent")
 def test_follow_history_reports_each_commit_once_in_order(world: World) -> None:
     store, writer = world.open(), world.open()
     writer.init_cluster()

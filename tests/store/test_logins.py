@@ -13,6 +13,7 @@ from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.commands.user import SetPassword
 from etcdmeta.store.logins import Logins
 from etcdmeta.store.passwords import hash_password
+from tests.store.conftest import runs_on
 from tests.store.worlds import wait_until
 
 
@@ -22,6 +23,7 @@ def checks(monkeypatch):
     return bcrypt.checkpw
 
 
+@runs_on("local", "agent")
 def test_only_a_new_password_costs_bcrypt(world, checks):
     store = world.open()
     store.init_cluster()

@@ -10,6 +10,7 @@ from etcdmeta import AsyncMetaStore, MetaStore, errors, new_operation_id
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.local_cache import LocalCache
+from tests.sizes import soak
 from tests.store.worlds import TIMEOUT
 
 CALLS = {
@@ -51,7 +52,10 @@ def when_a_call_waits(monkeypatch, act):
     monkeypatch.setattr(LocalCache, "wait_until", act_and_wait)
 
 
-@pytest.mark.parametrize("name", CALLS)
+@pytest.mark.parametrize(
+    "name",
+    [name if name in {"read_consistent", "wait_for", "create_database", "history"} else soak(name) for name in CALLS],
+)
 def test_a_call_waits_for_the_first_snapshot(etcd_store, starting, proxy, monkeypatch, name):
     etcd_store.add_node("db-1:8088")
     when_a_call_waits(monkeypatch, proxy.heal)
@@ -146,7 +150,15 @@ def late(etcd_store, starting, proxy, monkeypatch):
     return starting
 
 
-@pytest.mark.parametrize("name", TWO_STEP_CALLS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        name
+        if name in {"drain_node", "release_files", "accept_restore", "create_database", "query", "snapshot_at"}
+        else soak(name)
+        for name in TWO_STEP_CALLS
+    ],
+)
 def test_the_timeout_does_not_begin_again_after_the_first_snapshot(etcd_store, late, name):
     before = etcd_store.snapshot().generation
     with pytest.raises(OUT_OF_TIME):

@@ -20,6 +20,7 @@ from etcdmeta.records.transaction import Put, Transaction
 from tests.agent.client import SECONDS
 from tests.agent.http_client import ask
 from tests.agent.processes import AgentProcess
+from tests.sizes import soak
 from tests.store.worlds import new_deadline
 
 Start = Callable[..., Agent]
@@ -118,7 +119,7 @@ def test_the_list_follows_what_a_node_reports(start: Start, etcd_store: MetaStor
         assert targets(agent) == {address(agent), *listed}, reported
 
 
-@pytest.mark.parametrize("content", ["", "[]", '{"nodes": []}', '{"nodes": {"x": "a:1"}}'])
+@pytest.mark.parametrize("content", ["", soak("[]"), soak('{"nodes": []}'), '{"nodes": {"x": "a:1"}}'])
 def test_a_damaged_file_is_ignored(start: Start, tmp_path: Path, content: str) -> None:
     start("db-1").stop()
     (tmp_path / "db-1" / "targets.json").write_text(content)

@@ -16,6 +16,8 @@ from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.states import Privilege
 from etcdmeta.store.passwords import hash_password
+from tests.sizes import each_value_once
+from tests.store.conftest import KINDS, runs_on
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import DAY, HOUR, NOW, World, create_nodes
 
@@ -59,6 +61,7 @@ def test_batch_is_one_generation_and_one_revision(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local", "etcd")
 def test_batch_can_initialise_a_cluster_with_all_its_objects(world: World) -> None:
     store = world.open()
     with store.batch() as batch:
@@ -76,7 +79,7 @@ def test_batch_can_initialise_a_cluster_with_all_its_objects(world: World) -> No
     check_ledger(world)
 
 
-@pytest.mark.parametrize("refused_at", [0, 1, 2])
+@pytest.mark.parametrize(("world", "refused_at"), each_value_once(KINDS, (0, 1, 2)), indirect=["world"])
 def test_one_refusal_cancels_the_batch(world: World, refused_at: int) -> None:
     store = world.open()
     store.init_cluster()
@@ -89,6 +92,7 @@ def test_one_refusal_cancels_the_batch(world: World, refused_at: int) -> None:
     assert world.ledger() == ledger
 
 
+@runs_on("local")
 def test_error_in_the_block_cancels_the_batch(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -107,6 +111,7 @@ def test_error_in_the_block_cancels_the_batch(world: World) -> None:
         _ = batch.outcomes
 
 
+@runs_on("local")
 def test_batch_can_drop_what_it_created(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -125,6 +130,7 @@ def test_batch_can_drop_what_it_created(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local", "etcd")
 def test_batch_can_create_again_what_it_dropped(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -149,6 +155,7 @@ def test_batch_can_create_again_what_it_dropped(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local")
 def test_groups_of_one_batch_do_not_overlap(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -169,6 +176,7 @@ def test_groups_of_one_batch_do_not_overlap(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local", "agent")
 def test_batch_without_changes_commits_nothing(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -187,6 +195,7 @@ def test_batch_without_changes_commits_nothing(world: World) -> None:
     assert world.revision() <= revision + 3
 
 
+@runs_on("local", "etcd")
 def test_batch_that_is_too_large_is_refused(world: World) -> None:
     store = world.open()
     store.init_cluster()

@@ -16,6 +16,7 @@ from etcdmeta.commands.verification import (
 )
 from etcdmeta.model.leftover_files_record import LeftoverBatch
 from etcdmeta.model.verification_record import Finding, VerifiedSpan
+from tests.store.conftest import runs_on
 from tests.store.worlds import DAY, NOW, World
 
 AT = NOW + 1
@@ -38,6 +39,7 @@ def test_damage(world: World) -> None:
     assert store.snapshot().shard(copy["shard_id"]).owners[0].has_intact_copy
 
 
+@runs_on("local", "etcd")
 def test_verification(world: World) -> None:
     store = world.open()
     store.join_node("a:1", bytes(32))
@@ -58,6 +60,7 @@ def test_verification(world: World) -> None:
     assert record.verified == (VerifiedSpan(first_shard=1, last_shard=LARGE_ID, time=AT),)
 
 
+@runs_on("local", "etcd")
 def test_leftover_files(world: World) -> None:
     store = world.open()
     store.join_node("a:1", bytes(32))

@@ -32,6 +32,7 @@ def test_cluster_is_initialised_once(world: World) -> None:
     check_cache(world, store)
 
 
+@runs_on("local", "agent")
 def test_commands_need_an_initialised_cluster(world: World) -> None:
     store = world.open()
     before = world.revision()
@@ -43,6 +44,7 @@ def test_commands_need_an_initialised_cluster(world: World) -> None:
     assert store.snapshot().cluster is None
 
 
+@runs_on("local", "etcd")
 def test_nodes_are_added_changed_and_removed(world: World) -> None:
     store = world.open()
     one = store.add_node("a:8088", {"rack": "r1"})
@@ -66,6 +68,7 @@ def test_nodes_are_added_changed_and_removed(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local")
 def test_nodes_are_labelled_and_drained(world: World) -> None:
     store = world.open()
     node = store.add_node("a:8088", {"rack": "r1"})
@@ -84,6 +87,7 @@ def test_nodes_are_labelled_and_drained(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local", "etcd")
 def test_databases_and_policies(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -122,6 +126,7 @@ def test_databases_and_policies(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local", "etcd")
 def test_shard_groups_from_creation_to_pruning(world: World) -> None:
     store = world.open()
     nodes = create_nodes(store)
@@ -152,6 +157,7 @@ def test_shard_groups_from_creation_to_pruning(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local", "etcd")
 def test_shard_groups_are_precreated(world: World) -> None:
     clock = Clock(NOW)
     store = world.open(clock=clock)
@@ -167,6 +173,7 @@ def test_shard_groups_are_precreated(world: World) -> None:
     check_cache(world, store)
 
 
+@runs_on("local", "etcd")
 def test_shard_is_copied_and_its_owners_change(world: World) -> None:
     store = world.open()
     nodes = create_nodes(store)
@@ -207,6 +214,7 @@ def test_shard_is_copied_and_its_owners_change(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local")
 def test_node_with_shards_is_removed_only_by_force(world: World) -> None:
     store = world.open()
     first, _ = create_nodes(store, 2)
@@ -220,6 +228,7 @@ def test_node_with_shards_is_removed_only_by_force(world: World) -> None:
     check_cache(world, store)
 
 
+@runs_on("local", "etcd")
 def test_queries_and_subscriptions(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -246,6 +255,7 @@ def test_queries_and_subscriptions(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local", "etcd")
 def test_users_and_privileges(world: World) -> None:
     store = world.open()
     store.init_cluster()

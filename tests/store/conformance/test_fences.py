@@ -9,6 +9,8 @@ from etcdmeta.errors import DatabaseExists, Fenced
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Delete, Put
 from etcdmeta.store import Fence, MetaStore, new_operation_id
+from tests.sizes import each_value_once
+from tests.store.conftest import KINDS, runs_on
 from tests.store.invariants import check_ledger
 from tests.store.worlds import World, new_deadline, run_concurrently
 
@@ -37,7 +39,7 @@ def test_fenced_command_commits_while_the_lock_is_held(world: World) -> None:
     check_ledger(world)
 
 
-@pytest.mark.parametrize("new_holder", ["", "another"])
+@pytest.mark.parametrize(("world", "new_holder"), each_value_once(KINDS, ("", "another")), indirect=["world"])
 def test_fenced_command_fails_after_the_lock_is_lost(world: World, new_holder: str) -> None:
     store = world.open()
     store.init_cluster()
@@ -59,6 +61,7 @@ def test_fenced_command_fails_after_the_lock_is_lost(world: World, new_holder: s
     check_ledger(world)
 
 
+@runs_on("local", "etcd")
 def test_fenced_command_does_not_affect_others_in_the_same_group_commit(world: World) -> None:
     """If one request of a group commit fails because of its fence, the others must still be committed."""
     store = world.open()
@@ -74,6 +77,7 @@ def test_fenced_command_does_not_affect_others_in_the_same_group_commit(world: W
     check_ledger(world)
 
 
+@runs_on("local", "agent")
 def test_repeated_fenced_command_is_answered_from_the_ledger(world: World) -> None:
     """This works even if the lock is lost by then."""
     store = world.open()

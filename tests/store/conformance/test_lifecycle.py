@@ -15,6 +15,8 @@ import pytest
 from etcdmeta import MetaStore, errors
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.embedded import Cluster
+from tests.sizes import each_value_once
+from tests.store.conftest import KINDS
 from tests.store.worlds import TIMEOUT, World, running_threads, wait_until
 
 if TYPE_CHECKING:
@@ -32,7 +34,7 @@ USES: dict[str, Callable[[MetaStore], object]] = {
 }
 
 
-@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize(("world", "use"), each_value_once(KINDS, list(USES)), indirect=["world"])
 def test_closed_store_refuses_every_use(world: World, use: str) -> None:
     store = world.open()
     store.init_cluster()

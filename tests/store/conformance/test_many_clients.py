@@ -60,6 +60,7 @@ def test_node_is_removed_while_groups_are_created(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local", "etcd")
 def test_ids_have_no_gaps_and_are_never_reused(world: World) -> None:
     store = world.open()
     create_nodes(store, 3)

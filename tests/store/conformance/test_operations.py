@@ -30,6 +30,7 @@ def test_repeated_operation_is_executed_once(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local", "agent")
 def test_repeatable_operation_without_changes_is_recorded(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -69,6 +70,7 @@ def test_operation_id_belongs_to_one_command(world: World) -> None:
     assert world.revision() == revision
 
 
+@runs_on("local", "agent")
 def test_repeated_join_may_have_another_cluster_id(world: World) -> None:
     """Cluster id and epoch are random, so a repeated operation has others."""
     store = world.open()
@@ -78,6 +80,7 @@ def test_repeated_join_may_have_another_cluster_id(world: World) -> None:
     check_cache(world, store)
 
 
+@runs_on("local")
 @pytest.mark.parametrize(
     "text",
     ["", "x", str(uuid.UUID(int=1)), str(uuid.uuid4()), new_operation_id().upper()],
@@ -128,6 +131,7 @@ def test_operation_submitted_concurrently_is_executed_once(world: World, stores:
     check_ledger(world)
 
 
+@runs_on("local", "agent")
 def test_history_shows_actors_and_generations(world: World) -> None:
     store = world.open(actor="ann@host")
     create_nodes(store, 1)

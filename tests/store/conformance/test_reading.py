@@ -11,6 +11,7 @@ from etcdmeta import errors
 from etcdmeta.cache.changes import Change, Lagged
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.database import CreateDatabase
+from tests.store.conftest import runs_on
 from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import NOW, TIMEOUT, World, create_nodes, run_concurrently
 
@@ -46,6 +47,7 @@ def test_consistent_read_has_the_commits_of_others(world: World) -> None:
         snapshot.database(f"db{number}")
 
 
+@runs_on("local", "etcd")
 def test_snapshot_never_changes(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -58,6 +60,7 @@ def test_snapshot_never_changes(world: World) -> None:
     assert old.revision < store.snapshot().revision
 
 
+@runs_on("local", "etcd")
 def test_generations_have_no_gaps_with_several_writers(world: World) -> None:
     stores = [world.open() for _ in range(3)]
     stores[0].init_cluster()
@@ -72,6 +75,7 @@ def test_generations_have_no_gaps_with_several_writers(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("local")
 def test_wait_for_returns_the_value_or_times_out(world: World) -> None:
     writer, reader = world.open(), world.open()
     writer.init_cluster()
@@ -89,6 +93,7 @@ def test_wait_for_returns_the_value_or_times_out(world: World) -> None:
         reader.wait_for(lambda _: False, 0)
 
 
+@runs_on("local", "etcd")
 def test_changes_are_complete_and_in_order(world: World) -> None:
     writer, reader = world.open(), world.open()
     writer.init_cluster()
@@ -124,6 +129,7 @@ def test_changes_are_complete_and_in_order(world: World) -> None:
     assert not any(item.joined for item in got if isinstance(item, Change))
 
 
+@runs_on("local")
 def test_changes_since_an_earlier_snapshot(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -145,6 +151,7 @@ def test_changes_since_an_earlier_snapshot(world: World) -> None:
     assert describe(store.changes(timeout=0)) == []
 
 
+@runs_on("local")
 def test_slow_listener_gets_one_lagged_item(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("etcdmeta.store.listeners.MAX_QUEUED_CHANGES", 5)
     store = world.open()
@@ -191,6 +198,7 @@ def test_expired_deadline_raises_a_typed_error(world: World) -> None:
     assert store.create_database("late").name == "late"
 
 
+@runs_on("local", "etcd")
 def test_plan_writes_nothing_and_reserves_no_id(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -207,6 +215,7 @@ def test_plan_writes_nothing_and_reserves_no_id(world: World) -> None:
         store.plan(CreateDatabase(name=""))
 
 
+@runs_on("local", "etcd")
 def test_snapshot_older_than_max_age_is_refused(world: World) -> None:
     store = world.open()
     store.init_cluster()

@@ -12,11 +12,13 @@ from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
 from etcdmeta.records.transaction import Put
 from etcdmeta.store import MetaStore, new_operation_id
+from tests.store.conftest import runs_on
 from tests.store.worlds import HOUR, NOW, TIMEOUT, World, create_nodes, new_deadline, wait_for_revision, wait_until
 
 INVALID_VALUE = b"\xff\xff not protobuf"
 
 
+@runs_on("local", "etcd")
 def test_unreadable_group_affects_only_commands_that_depend_on_it(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -56,6 +58,7 @@ def test_unreadable_group_affects_only_commands_that_depend_on_it(world: World) 
     assert late.create_shard_group("metrics", "", at=NOW).id == group.id
 
 
+@runs_on("local")
 def test_unreadable_name_does_not_count_as_free(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -75,6 +78,7 @@ def test_unreadable_name_does_not_count_as_free(world: World) -> None:
     store.create_database("another")
 
 
+@runs_on("local")
 def test_unreadable_database_does_not_count_as_missing(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -89,6 +93,7 @@ def test_unreadable_database_does_not_count_as_missing(world: World) -> None:
     store.create_database("another")
 
 
+@runs_on("local", "etcd")
 def test_unknown_fields_survive_an_update(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -113,6 +118,7 @@ def test_unknown_fields_survive_an_update(world: World) -> None:
     assert store.snapshot().shard(shard.id).owners[0].status == "resting"
 
 
+@runs_on("local")
 def test_records_of_unknown_kinds_are_kept(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -127,6 +133,7 @@ def read_cluster_record(world: World) -> pb.Cluster:
     return pb.Cluster.FromString(world.value(keys.CLUSTER) or b"")
 
 
+@runs_on("local", "etcd")
 def test_schema_for_newer_writers_is_read_only(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -153,6 +160,7 @@ def is_too_old(store: MetaStore, agent: str) -> bool:
     return False
 
 
+@runs_on("local", "agent")
 def test_schema_for_newer_readers_stops_the_cache(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -177,6 +185,7 @@ def test_schema_for_newer_readers_stops_the_cache(world: World) -> None:
     assert world.revision() == revision
 
 
+@runs_on("local", "agent")
 def test_read_only_cluster_refuses_commands(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -206,6 +215,7 @@ def test_read_only_cluster_refuses_commands(world: World) -> None:
     assert store.plan(SetReadOnly(read_only=False)).writes
 
 
+@runs_on("local", "etcd")
 def test_unreadable_ledger_entry_does_not_hide_others(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -225,6 +235,7 @@ def test_unreadable_ledger_entry_does_not_hide_others(world: World) -> None:
         assert caught.value.remedy is not None
 
 
+@runs_on("local", "etcd")
 def test_unreadable_id_counter_hands_out_no_ids(world: World) -> None:
     store = world.open()
     store.init_cluster()

@@ -5,8 +5,10 @@ import math
 import pytest
 
 from etcdmeta.errors import DatabaseExists, InvalidInput, NodeExists, PolicyExists
+from tests.store.conftest import runs_on
 
 
+@runs_on("local", "etcd")
 def test_weights(world):
     store = world.open()
     assert store.add_node("a:8088").weight == 1
@@ -26,6 +28,7 @@ def test_weights(world):
     assert store.read_consistent().generation == generation
 
 
+@runs_on("local")
 def test_creating_again_without_shards_per_group_matches_any_number(world):
     store = world.open()
     store.init_cluster()
@@ -42,6 +45,7 @@ def test_creating_again_without_shards_per_group_matches_any_number(world):
             store.create_policy("d", "p", duration="1d", shards_per_group=other)
 
 
+@runs_on("local")
 def test_altering_keeps_shards_per_group_within_its_limits(world):
     store = world.open()
     store.init_cluster()
