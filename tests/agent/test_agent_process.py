@@ -184,6 +184,7 @@ def test_an_agent_from_start_to_stop(
     assert secret not in json.dumps(agent.log)
 
 
+@pytest.mark.long
 def test_without_etcd_an_agent_serves_its_cache_file(
     start: Start, config: Callable[..., AgentConfig], etcd_store: MetaStore, tmp_path: Path
 ) -> None:
@@ -300,6 +301,7 @@ def test_a_copied_data_directory_does_not_move_a_live_node(
         assert first.store.read_consistent().node(1).host == "db-1:8088"
 
 
+@pytest.mark.long
 def test_a_node_changes_its_host_after_the_lease_of_a_crashed_process(
     start: Start,
     etcd: tuple[str, str],

@@ -79,6 +79,7 @@ def saved_members(directory: Path) -> list[str]:
     return json.loads(file.read_text())["members"] if file.exists() else []
 
 
+@pytest.mark.long
 def test_clients_outlive_all_members_that_they_were_given(etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
     etcd = etcd_cluster_factory(1, extra_args=[NO_WAITING])
     old_id = json.loads(etcd.etcdctl("member", "list", "--write-out=json"))["members"][0]["ID"]
@@ -144,6 +145,7 @@ def test_joining_node_does_not_use_another_etcd(etcd_cluster: Cluster, etcd_stor
     assert not can_use_etcd(replace(config, cluster="absent"), etcd_cluster.endpoints, cluster_id, TIMEOUT)
 
 
+@pytest.mark.long
 def test_joining_agent_signs_in_to_etcd(etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
     etcd = etcd_cluster_factory(1, extra_args=["--bcrypt-cost=4"])
     etcd.etcdctl("role", "add", "writer")

@@ -94,6 +94,7 @@ def key_exists(store: MetaStore, node_id: int) -> bool:
     return bool(store.strategy.read(key, deadline=time.monotonic() + DEADLINE).kvs)
 
 
+@pytest.mark.long
 def test_a_killed_process_is_down_when_its_lease_expires(
     start: Callable[[int], HeartbeatProcess], etcd_store: MetaStore
 ) -> None:

@@ -134,6 +134,7 @@ def test_a_small_cluster_reports_a_commit_within_half_a_ttl(store):
     assert heartbeats.lags() == {0}
 
 
+@pytest.mark.long
 def test_a_large_cluster_writes_four_routine_reports_a_second(store):
     heartbeats = Heartbeats(store, 40)
     heartbeats.run(6)

@@ -37,6 +37,7 @@ def test_the_weight_is_applied_only_when_the_setting_has_changed(agent):
         assert read_node(one).weight == 0.5
 
 
+@pytest.mark.long
 def test_the_weight_passes_through_agents_that_delegate(agent):
     with agent("one") as one, agent("two", through=one) as two:
         with agent("three", through=two, weight=2.5) as three:

@@ -263,6 +263,7 @@ def test_what_another_cluster_has_lost_says_nothing_about_the_chosen_one(lost, e
     assert (plan.warnings, plan.need_password) == ([], [])
 
 
+@pytest.mark.long
 def test_writes_to_a_restored_etcd_are_a_fork(etcd_cluster_factory, tmp_path):
     """etcd loses two commits. Then it gets none, fewer, as many or more."""
     etcd = etcd_cluster_factory(1)

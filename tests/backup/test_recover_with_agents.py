@@ -21,6 +21,7 @@ def site(etcd_cluster_factory, tmp_path, monkeypatch):
         yield site
 
 
+@pytest.mark.long
 def test_a_backup_is_restored_under_the_running_agents_and_later_nodes_return(site):
     store = site.agents[1].store
     site.cli("backup", "night.backup")

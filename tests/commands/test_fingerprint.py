@@ -58,6 +58,7 @@ def test_new_fingerprints_have_no_secrets():
     assert SUBSCRIBE.fingerprint() == sha256(SUBSCRIBE_TEXT % r"http://\u2026@h:1")
 
 
+@pytest.mark.long
 def test_a_later_field_changes_no_fingerprint_until_it_is_used():
     commands = {command.NAME: command for request in create_base().requests for command in request}
     for command in commands.values():

@@ -99,6 +99,7 @@ def test_precreated_groups_are_spread_over_the_nodes(cluster) -> None:
     assert max(counts) - min(counts) <= 1
 
 
+@pytest.mark.long
 def test_precreate_needs_several_steps_for_many_policies(cluster) -> None:
     cluster.add_nodes(35)
     for n in range(group_maintenance.MAX_PRECREATED_PER_STEP + 2):

@@ -89,6 +89,7 @@ def test_restarted_members_keep_data_and_addresses(etcd_cluster_factory: Cluster
     assert get(cluster, "key") == "1"
 
 
+@pytest.mark.long
 def test_restore_goes_back_to_the_backup(etcd_cluster_factory: ClusterFactory, tmp_path: Path) -> None:
     cluster = etcd_cluster_factory()
     cluster.etcdctl("put", "key", "1")
@@ -220,6 +221,7 @@ def test_options_are_passed_to_etcd(etcd_cluster_factory: ClusterFactory) -> Non
             cluster.etcdctl("put", f"key{number}", stdin="x" * 90_000)
 
 
+@pytest.mark.long
 def test_data_directory_can_be_used_again(tmp_path: Path) -> None:
     with Cluster(1, data_dir=tmp_path) as cluster:
         endpoints = cluster.endpoints

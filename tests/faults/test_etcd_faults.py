@@ -164,6 +164,7 @@ def test_disconnected_store_resumes_its_watch(site: FaultyCluster) -> None:
     assert replay.joined == 0
 
 
+@pytest.mark.long
 def test_delays_do_not_grow_during_a_long_partition(site: FaultyCluster) -> None:
     writer = site.writer()
     proxy = site.proxy_factory(site.cluster.endpoints[0])
@@ -272,6 +273,7 @@ def test_cluster_record_or_generation_is_deleted(site: FaultyCluster, key: bytes
 # --- Restoring a backup.
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("watching", [False, soak(True)], ids=["away", "watching"])
 def test_older_backup_is_restored(site: FaultyCluster, tmp_path: Path, watching: bool) -> None:
     writer, follower = site.writer(), site.proxied()

@@ -351,6 +351,7 @@ def test_refused_credentials(etcd_cluster_factory: ClusterFactory) -> None:
     assert cluster.revision() == before
 
 
+@pytest.mark.long
 def test_user_with_read_permission_cannot_write(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory(1, extra_args=["--bcrypt-cost=4"])
     cluster.etcdctl("role", "add", "reader")

@@ -193,6 +193,7 @@ def commit_unseen(site):
 # --- The limits of a transaction
 
 
+@pytest.mark.long
 def test_operation_id_can_be_committed_after_any_number_of_refusals(site):
     operation_id, drop = new_operation_id(), DropContinuousQuery(database="db", name="q")
     site.store.execute(query("q", "another"))
@@ -216,6 +217,7 @@ def test_large_batch_still_fits_after_a_lost_request(site):
 # --- Restores
 
 
+@pytest.mark.long
 def test_clients_with_a_password_return_after_a_restore(etcd, etcd_prefix, tmp_path):
     """A token contains a raft index. The restored etcd begins at a low one, and waits for that of the token."""
     with ExitStack() as stack:

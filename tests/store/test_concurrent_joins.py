@@ -6,6 +6,8 @@ import hashlib
 import itertools
 from typing import TYPE_CHECKING
 
+import pytest
+
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.errors import EtcdMetaError
 from tests.store.conftest import runs_on
@@ -34,6 +36,7 @@ def join(store: MetaStore, number: int, host: str) -> Callable[[], Node]:
     return lambda: store.join_node(host, identity(number), {"rack": str(number)})
 
 
+@pytest.mark.long
 @runs_on("etcd")
 def test_fifty_nodes_join_concurrently(world: World) -> None:
     """Each node gets its own id, and all get the same cluster id. A node that joins twice has one of its two hosts."""

@@ -42,6 +42,7 @@ def query(name: str) -> CreateContinuousQuery:
 TRIES = 6
 
 
+@pytest.mark.long
 def test_frozen_follower_sends_a_transaction_too_late(
     etcd_cluster_factory: ClusterFactory, etcd_prefix: str, proxy_factory: Callable[[str], Proxy]
 ) -> None:

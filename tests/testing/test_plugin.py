@@ -27,6 +27,7 @@ def project(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytes
     return pytester
 
 
+@pytest.mark.long
 def test_examples_pass_and_every_test_has_its_own_store(project: pytest.Pytester) -> None:
     (example,) = examples(etcdmeta.testing.__doc__)
     project.makepyfile(test_package=example, test_plugin=examples(plugin.__doc__)[1])

@@ -101,6 +101,7 @@ def test_routes_of_programs_get_whole_bodies_too(etcd_cluster, etcd_prefix):
         assert ask(agent.metrics_port, "POST /echo", headers=GZIP, body=body[:-1]).status == 400
 
 
+@pytest.mark.long
 def test_simultaneous_writes_share_one_check(http_agent, database, monkeypatch):
     store, port = http_agent(data_url=database.url, http_auth=True)
     store.query(SETUP)

@@ -31,6 +31,7 @@ LOGIN: dict[str, Any] = {"q": "SHOW USERS", "u": "admin", "p": "hunter2"}
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
+@pytest.mark.long
 def test_all_metadata_methods_of_the_python_client(http_agent: StartAgent) -> None:
     store, port = http_agent(http_auth=True)
     store.query(ADMIN)

@@ -127,6 +127,7 @@ def test_a_damaged_file_is_ignored(start: Start, tmp_path: Path, content: str) -
     assert targets(agent) == {address(agent)}
 
 
+@pytest.mark.long
 def test_without_etcd_the_list_is_complete_or_refused(start: Start, etcd_store: MetaStore, tmp_path: Path) -> None:
     first, second = start("db-1"), start("db-2")
     catch_up(first)

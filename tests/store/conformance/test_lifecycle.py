@@ -125,6 +125,7 @@ def _check_child(store: MetaStore, endpoints: str) -> None:
             MetaStore.open(endpoints)
 
 
+@pytest.mark.long
 def test_child_process_can_open_the_first_store(etcd_cluster: Cluster, etcd_prefix: str) -> None:
     script = f"""
 import os, etcdmeta.consensus.etcd
