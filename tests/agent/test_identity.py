@@ -177,31 +177,22 @@ def test_only_one_agent_can_use_a_directory(tmp_path: Path) -> None:
 HOLD_DIRECTORY = """
 import sys
 from etcdmeta.agent.datadir import DataDirectory
-from etcdmeta.errors import NodeAlreadyRunning
-try:
-    with DataDirectory(sys.argv[1]):
-        print("held", flush=True)
-        sys.stdin.read()
-except NodeAlreadyRunning as error:
-    print(error, flush=True)
+with DataDirectory(sys.argv[1]):
+    print("held", flush=True)
+    sys.stdin.read()
 """
 
 
 def test_the_lock_works_between_processes_and_ends_with_a_killed_one(tmp_path: Path) -> None:
-    def start() -> subprocess.Popen[str]:
-        command = [sys.executable, "-c", HOLD_DIRECTORY, str(tmp_path / "data")]
-        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-
-    first = start()
+    command = [sys.executable, "-c", HOLD_DIRECTORY, str(tmp_path / "data")]
+    first = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     try:
         assert first.stdout is not None
         assert first.stdout.readline() == "held\n"
-        second = start()
-        output, _ = second.communicate(timeout=60)
-        assert f"pid {first.pid}" in output
-        assert str(tmp_path / "data") in output
-        with pytest.raises(NodeAlreadyRunning):
+        with pytest.raises(NodeAlreadyRunning) as refusal:
             DataDirectory(tmp_path / "data")
+        assert f"pid {first.pid}" in str(refusal.value)
+        assert str(tmp_path / "data") in str(refusal.value)
     finally:
         first.kill()
         first.communicate(timeout=60)

@@ -42,6 +42,7 @@ from etcdmeta.rpc.pb import agent_pb2_grpc
 from etcdmeta.store import MetaStore, SystemClock, new_operation_id
 from tests.agent.certs import Authority, client_credentials, write
 from tests.agent.client import SECONDS, expect_error, info_of, wait_until
+from tests.sizes import soak
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -282,15 +283,20 @@ def check_health(channel: grpc.Channel) -> None:
     health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=SECONDS)
 
 
-def test_one_client_cannot_lock_others_out_with_health_watches(agent: SecureAgent) -> None:
+@pytest.mark.parametrize("limit", [8, soak(Limits().max_streams_per_client)])
+def test_one_client_cannot_lock_others_out_with_health_watches(
+    agents: Agents, request: pytest.FixtureRequest, limit: int
+) -> None:
     """The limit of a client counts the calls of all its connections and certificates, and of all methods."""
+    agents.set_limits(max_streams_per_client=limit)
+    agent: SecureAgent = request.getfixturevalue("agent")
     connections = [agent.connect("guest.example") for _ in range(2)]
-    calls = [watch_health(connections[number % 2]) for number in range(Limits().max_streams_per_client)]
+    calls = [watch_health(connections[number % 2]) for number in range(limit)]
     for method in (watch_health, check_health, reflect, watch):
         error, _ = expect_error(lambda: method(connections[0]))  # noqa: B023
         assert isinstance(error, TooManyStreams)
         assert "guest.example" in error.message
         method(agent.connect("node-1.db.example"))
     calls.pop().cancel()
-    wait_until(lambda: agent.serving.info.calls["guest.example"] < Limits().max_streams_per_client, "a call has ended")
+    wait_until(lambda: agent.serving.info.calls["guest.example"] < limit, "a call has ended")
     check_health(connections[0])

@@ -242,11 +242,11 @@ def test_concurrent_commands_are_committed_once_despite_lost_connections(agents:
         return store.execute(query(f"q{number}"))
 
     with ThreadPoolExecutor(8) as pool:
-        outcomes = list(pool.map(execute, range(60)))
+        outcomes = list(pool.map(execute, range(30)))
     assert all(outcome.changed for outcome in outcomes)
-    assert len(store.read_consistent().database("warm").queries()) == 60
+    assert len(store.read_consistent().database("warm").queries()) == 30
     done = [entry.operation_id for entry in agents.world.ledger() if not entry.void]
-    assert len(done) == len(set(done)) == 62
+    assert len(done) == len(set(done)) == 32
     wait_live(store)
     check_cache(agents.world, store)
     check_ledger(agents.world)

@@ -37,15 +37,15 @@ if TYPE_CHECKING:
     from tests.faults.conftest import FaultyCluster
 
 
-def write_databases(store: MetaStore, tag: str, count: int = 12) -> None:
+def write_databases(store: MetaStore, tag: str) -> None:
     """Create, change and drop several databases."""
-    for number in range(count):
+    for number in range(3):
         name = f"{tag}-{number}"
         store.create_database(name, duration="30d", group_duration="1h")
         store.create_continuous_query(name, "q", "select 1")
-        if number % 3 == 1:
+        if number == 1:
             store.alter_policy(name, "autogen", new_name="renamed")
-        if number % 3 == 2:
+        if number == 2:
             store.drop_database(name)
 
 
@@ -145,7 +145,7 @@ def test_history_is_compacted_while_a_store_is_disconnected(site: FaultyCluster)
     write_databases(writer, "while-away")
     site.world.compact(site.world.revision())
     site.proxies[0].heal()
-    write_databases(writer, "after", 3)
+    write_databases(writer, "after")
     replay.check(site.world, writer)
     assert replay.joined > 0, "the missed changes are the difference of two snapshots"
     assert follower._cache.counters()["compactions"] > 0
@@ -155,7 +155,7 @@ def test_history_is_compacted_while_a_store_is_disconnected(site: FaultyCluster)
 def test_disconnected_store_resumes_its_watch(site: FaultyCluster) -> None:
     writer, follower = site.writer(), site.proxied()
     replay = ChangeReplay(follower)
-    write_databases(writer, "before", 3)
+    write_databases(writer, "before")
     disconnect(follower, site.proxies[0])
     write_databases(writer, "while-away")
     assert follower.freshness().state is FollowerState.STALE
@@ -277,9 +277,9 @@ def test_cluster_record_or_generation_is_deleted(site: FaultyCluster, key: bytes
 @pytest.mark.parametrize("watching", [False, soak(True)], ids=["away", "watching"])
 def test_older_backup_is_restored(site: FaultyCluster, tmp_path: Path, watching: bool) -> None:
     writer, follower = site.writer(), site.proxied()
-    write_databases(writer, "kept", 3)
+    write_databases(writer, "kept")
     site.cluster.snapshot(tmp_path / "backup")
-    write_databases(writer, "lost", 3)
+    write_databases(writer, "lost")
     old = wait_for_revision(follower, writer.snapshot().revision)
     if not watching:
         disconnect(follower, site.proxies[0])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from etcdmeta.errors import RecordTooLarge
@@ -31,6 +31,7 @@ from etcdmeta.records.codec import (
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.pb import records_pb2 as pb
 from tests.records.strategies import RECORDS, groups, ids, moves
+from tests.sizes import examples
 
 MOD, CREATE = 20, 10
 R = TypeVar("R", bound=Record)
@@ -47,6 +48,7 @@ def as_stored(record: Record, value: bytes) -> Record:
 
 
 @pytest.mark.parametrize("kind", RECORDS, ids=lambda kind: kind.__name__)
+@settings(max_examples=examples(50))
 @given(data=st.data())
 def test_record_survives_encoding_and_rewriting(kind: type[Record], data: st.DataObject) -> None:
     record, successor = data.draw(RECORDS[kind]), data.draw(RECORDS[kind])

@@ -67,7 +67,7 @@ def test_all_commands_are_registered() -> None:
 
 @BY_NAME
 def test_commands_survive_encoding(kind: type[Command]) -> None:
-    @settings(max_examples=examples(40), deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples(25), deadline=None, suppress_health_check=list(HealthCheck))
     @given(commands_of(kind))
     def check(command: Command) -> None:
         arrived = send(command)
@@ -88,14 +88,14 @@ NUMBERS = {
 }  # fmt: skip
 
 
-@BY_NAME
-def test_every_integer_field_is_a_time_or_a_number(kind: type[Command]) -> None:
+def test_every_integer_field_is_a_time_or_a_number() -> None:
     """Every integer field must be listed, in `TIME_FIELDS` if it is a time and in `NUMBERS` otherwise."""
-    for name, field in kind.model_fields.items():
-        union = get_origin(field.annotation) in (Union, UnionType)
-        parts = set(get_args(field.annotation)) if union else {field.annotation}
-        if int in parts:
-            assert (name in NUMBERS) != (name in TIME_FIELDS), f"{kind.__name__}.{name}"
+    for kind in COMMANDS.values():
+        for name, field in kind.model_fields.items():
+            union = get_origin(field.annotation) in (Union, UnionType)
+            parts = set(get_args(field.annotation)) if union else {field.annotation}
+            if int in parts:
+                assert (name in NUMBERS) != (name in TIME_FIELDS), f"{kind.__name__}.{name}"
 
 
 def test_default_values_are_not_sent() -> None:

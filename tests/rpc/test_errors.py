@@ -109,18 +109,23 @@ def test_grpc_codes(name: str, code: str) -> None:
     assert code_pb2.Code.Name(error_to_status(create_error(getattr(errors, name))).code) == code
 
 
-@pytest.mark.parametrize("cls", ERROR_CLASSES, ids=lambda cls: cls.__name__)
-def test_an_unknown_reason_becomes_a_general_error(cls: type[EtcdMetaError]) -> None:
+def test_an_unknown_reason_becomes_a_general_error() -> None:
     """A client that does not know the reason creates an error for the gRPC code, with the same texts."""
-    status = error_to_status(create_error(cls, value=7, rule="a rule", remedy="a remedy"))
-    info = _info(status)
-    info.reason = "UNKNOWN_REASON"
-    _replace(status, info)
+    for cls in ERROR_CLASSES:
+        status = error_to_status(create_error(cls, value=7, rule="a rule", remedy="a remedy"))
+        info = _info(status)
+        info.reason = "UNKNOWN_REASON"
+        _replace(status, info)
 
-    arrived = error_from_status(status)
+        arrived = error_from_status(status)
 
-    assert grpc_code(arrived) == status.code or status.code == code_pb2.UNKNOWN
-    assert (arrived.message, arrived.value, arrived.rule, arrived.remedy) == ("it failed", 7, "a rule", "a remedy")
+        assert grpc_code(arrived) == status.code or status.code == code_pb2.UNKNOWN, cls
+        assert (arrived.message, arrived.value, arrived.rule, arrived.remedy) == (
+            "it failed",
+            7,
+            "a rule",
+            "a remedy",
+        ), cls
 
 
 @pytest.mark.parametrize("code", code_pb2.Code.values())

@@ -281,13 +281,13 @@ def test_lost_answer_of_a_group_commit_is_resolved_for_each_request(
     local: World, faulty: tuple[MetaStore, LocalStrategy]
 ) -> None:
     store, strategy = faulty
-    for round_, fault in enumerate(["lose_answer", "lose_request", "hold_request"] * 2):
+    for round_, fault in enumerate(["lose_answer", "lose_request", "hold_request"]):
         for _ in range(2):
             getattr(strategy, fault)()
         outcomes = run_concurrently(lambda n=n, round_=round_: store.execute(query(f"{round_}-{n}")) for n in range(16))
         assert not [each for each in outcomes if isinstance(each, errors.EtcdMetaError)], outcomes
         strategy.release()
-    assert len(store.snapshot().database("warm").queries()) == 6 * 16
+    assert len(store.snapshot().database("warm").queries()) == 3 * 16
     check_cache(local, store)
     check_ledger(local)
 

@@ -83,18 +83,16 @@ def test_a_connection_without_a_complete_request_is_closed(
         assert slow.recv(1) == b""
 
 
-@pytest.mark.parametrize(
-    "host", ["127.0.0.1", "127.0.0.1:9188", "[::1]:9188", "10.1.2.3", "localhost", "agent-1.example:9188"]
-)
-def test_addresses_and_configured_names_are_known_hosts(port: int, host: str) -> None:
-    assert ask(port, "/metrics", Host=host)[0] == 200
+def test_addresses_and_configured_names_are_known_hosts(port: int) -> None:
+    for host in ["127.0.0.1", "127.0.0.1:9188", "[::1]:9188", "10.1.2.3", "localhost", "agent-1.example:9188"]:
+        assert ask(port, "/metrics", Host=host)[0] == 200, host
 
 
-@pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "agent-1.example.evil:9188", "[", ""])
-def test_other_hosts_are_refused(port: int, host: str) -> None:
-    code, _, body = ask(port, "/health", Host=host)
-    assert code == 421
-    assert "--advertise" in body
+def test_other_hosts_are_refused(port: int) -> None:
+    for host in ["evil.example", "127.0.0.1.evil.example", "agent-1.example.evil:9188", "[", ""]:
+        code, _, body = ask(port, "/health", Host=host)
+        assert code == 421, host
+        assert "--advertise" in body, host
 
 
 def test_a_port_in_use_is_refused(config: AgentConfig, port: int) -> None:

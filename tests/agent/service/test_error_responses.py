@@ -100,25 +100,27 @@ def test_details_of_a_defect_are_logged_and_not_sent(
     assert client.status().state == "live"  # the agent still works
 
 
-@pytest.mark.parametrize("method", METHODS)
-def test_invalid_requests_are_refused(client: Client, method: str) -> None:
-    for garbage in (b"\xff\xff\xff", b"\x0a\x7fshort", b"\x08"):
-        error, raised = expect_error(
-            lambda: send_raw(client, f"/{SERVICE_NAME}/{method}", garbage, stream=method in STREAMS)  # noqa: B023
+def test_invalid_requests_are_refused(client: Client) -> None:
+    for method in METHODS:
+        for garbage in (b"\xff\xff\xff", b"\x0a\x7fshort", b"\x08"):
+            error, raised = expect_error(
+                lambda: send_raw(client, f"/{SERVICE_NAME}/{method}", garbage, stream=method in STREAMS)  # noqa: B023
+            )
+            assert isinstance(error, UnreadableRequest), method
+            assert raised.code() is grpc.StatusCode.INVALID_ARGUMENT, method
+            assert info_of(raised).metadata["incident"], method
+
+
+def test_requests_for_another_cluster_are_refused(client: Client) -> None:
+    for method in METHODS:
+        request = pb.DESCRIPTOR.pool.FindServiceByName(SERVICE_NAME).methods_by_name[method].input_type
+        cls = getattr(pb, request.name)
+        message = cls(cluster="elsewhere").SerializeToString()
+        error, _ = expect_error(
+            lambda: send_raw(client, f"/{SERVICE_NAME}/{method}", message, stream=method in STREAMS)  # noqa: B023
         )
-        assert isinstance(error, UnreadableRequest)
-        assert raised.code() is grpc.StatusCode.INVALID_ARGUMENT
-        assert info_of(raised).metadata["incident"]
-
-
-@pytest.mark.parametrize("method", METHODS)
-def test_requests_for_another_cluster_are_refused(client: Client, method: str) -> None:
-    request = pb.DESCRIPTOR.pool.FindServiceByName(SERVICE_NAME).methods_by_name[method].input_type
-    cls = getattr(pb, request.name)
-    message = cls(cluster="elsewhere").SerializeToString()
-    error, _ = expect_error(lambda: send_raw(client, f"/{SERVICE_NAME}/{method}", message, stream=method in STREAMS))
-    assert isinstance(error, WrongCluster)
-    assert error.value == "elsewhere"
+        assert isinstance(error, WrongCluster), method
+        assert error.value == "elsewhere", method
 
 
 @pytest.mark.parametrize(

@@ -110,21 +110,18 @@ def test_requests_in_progress_are_limited(agents: Agents) -> None:
     stream.cancel()
 
 
-@pytest.mark.parametrize(
-    "method",
-    ["Read", "Execute", "Conclude", "VerifyPassword", "PruneLedger", "Join", "Leave", "Lease", "Advise"],
-)
-def test_unary_methods_require_a_deadline_within_the_limit(agents: Agents, method: str) -> None:
+def test_unary_methods_require_a_deadline_within_the_limit(agents: Agents) -> None:
     agents.set_limits(max_deadline=100)
     client = agents.add()
-    call, request = getattr(client.stub, method), getattr(pb, f"{method}Request")()
-    error, _ = expect_error(lambda: call(request))
-    assert isinstance(error, DeadlineInvalid)
-    error, _ = expect_error(lambda: call(request, timeout=1000))
-    assert isinstance(error, DeadlineInvalid)
-    assert isinstance(error.value, int)
-    assert error.value > 100
-    assert "100 s" in (error.rule or "")
+    for method in ["Read", "Execute", "Conclude", "VerifyPassword", "PruneLedger", "Join", "Leave", "Lease", "Advise"]:
+        call, request = getattr(client.stub, method), getattr(pb, f"{method}Request")()
+        error, _ = expect_error(lambda: call(request))  # noqa: B023
+        assert isinstance(error, DeadlineInvalid), method
+        error, _ = expect_error(lambda: call(request, timeout=1000))  # noqa: B023
+        assert isinstance(error, DeadlineInvalid), method
+        assert isinstance(error.value, int), method
+        assert error.value > 100, method
+        assert "100 s" in (error.rule or ""), method
 
 
 def test_status_fetch_and_watch_require_no_deadline(client: Client) -> None:

@@ -258,9 +258,8 @@ def test_a_large_read_is_split(client: Client, monkeypatch: pytest.MonkeyPatch) 
     assert found == [r.key for r in read(client, key(b"state/"), range_end=key(b"state0")).kvs]
 
 
-@pytest.mark.parametrize(
-    ("start", "end"),
-    [
+def test_other_clusters_and_secrets_cannot_be_read(client: Client) -> None:
+    for start, end in [
         (key(b"secret/0000000000000001"), b""),
         (key(b""), key(b"zzz")),
         (key(b"secret"), key(b"secret/1")),
@@ -271,11 +270,9 @@ def test_a_large_read_is_split(client: Client, monkeypatch: pytest.MonkeyPatch) 
         (key(b"state/"), b"\0"),
         (key(b"state/"), b"/etcdmeta/other"),
         (b"", b""),
-    ],
-)
-def test_other_clusters_and_secrets_cannot_be_read(client: Client, start: bytes, end: bytes) -> None:
-    error, _ = expect_error(lambda: read(client, start, range_end=end))
-    assert isinstance(error, PermissionDenied)
+    ]:
+        error, _ = expect_error(lambda: read(client, start, range_end=end))  # noqa: B023
+        assert isinstance(error, PermissionDenied), (start, end)
 
 
 def test_the_ranges_next_to_the_secrets_can_be_read(client: Client) -> None:

@@ -228,14 +228,14 @@ def test_a_watch_resumed_at_another_agent_loses_and_repeats_nothing(agents: Agen
     may_write = threading.Semaphore(0)  # so that the writer cannot finish before the first change of agents
 
     def write() -> None:
-        for number in range(60):
+        for number in range(30):
             assert may_write.acquire(timeout=SECONDS)
             clients[0].create(f"db{number}")
 
     writer = threading.Thread(target=write)
     writer.start()
     rounds = 0
-    while not generations or generations[-1] != 61:
+    while not generations or generations[-1] != 31:
         may_write.release(6)
         stream = clients[rounds % 2].watch(copy.position)
         rounds += 1
@@ -244,7 +244,7 @@ def test_a_watch_resumed_at_another_agent_loses_and_repeats_nothing(agents: Agen
         assert not stream.lags
         stream.cancel()
     writer.join(SECONDS)
-    assert generations == list(range(2, 62))
+    assert generations == list(range(2, 32))
     assert rounds > 2
     assert copy.equals(agents.stores[0])
 

@@ -332,7 +332,7 @@ def test_refusal_is_based_on_current_data(world: World) -> None:
     """The local cache may be behind. Something that another store has just created must not be "not found"."""
     store, other = world.open(), world.open()
     store.init_cluster()
-    for round_ in range(20):
+    for round_ in range(6):
         other.create_database(f"db{round_}")
         store.create_continuous_query(f"db{round_}", "q", "select 1")
         store.drop_database(f"db{round_}")

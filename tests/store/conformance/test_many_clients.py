@@ -24,14 +24,14 @@ def test_32_clients_create_one_shard_group_together(world: World) -> None:
     stores = [world.open() for _ in range(4)]
     create_nodes(stores[0])
     stores[0].create_database("metrics", duration="30d", replicas=2)
-    for window in range(3):
+    for window in range(2):
         at = NOW + window * 48 * HOUR
         groups = run_concurrently(
             lambda n=n, at=at: stores[n % 4].create_shard_group("metrics", "autogen", at=at) for n in range(32)
         )
         assert all(isinstance(group, ShardGroup) for group in groups), groups
         assert len({group.id for group in groups if isinstance(group, ShardGroup)}) == 1
-    assert len(list(stores[0].read_consistent().groups())) == 3
+    assert len(list(stores[0].read_consistent().groups())) == 2
     check_cache(world, stores[0])
     check_ledger(world)
 

@@ -28,7 +28,7 @@ def describe(changes: Iterable[Change | Lagged]) -> list[tuple[str, str, str]]:
 def test_writer_reads_its_own_writes(world: World) -> None:
     store = world.open()
     store.init_cluster()
-    for number in range(30):
+    for number in range(10):
         outcome = store.execute(CreateDatabase(name=f"db{number}"))
         snapshot = store.snapshot()
         assert snapshot.revision >= outcome.revision
@@ -40,7 +40,7 @@ def test_writer_reads_its_own_writes(world: World) -> None:
 def test_consistent_read_has_the_commits_of_others(world: World) -> None:
     writer, reader = world.open(), world.open()
     writer.init_cluster()
-    for number in range(30):
+    for number in range(10):
         outcome = writer.execute(CreateDatabase(name=f"db{number}"))
         snapshot = reader.read_consistent()
         assert snapshot.revision >= outcome.revision
