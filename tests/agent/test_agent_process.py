@@ -169,10 +169,6 @@ def test_an_agent_from_start_to_stop(
     agent.process.send_signal(signal.SIGHUP)
     agent.wait_for_log("there are no certificates to reload")
 
-    second = start("db-1", *etcd)
-    assert second.wait() == 4
-    assert second.log[-1]["reason"] == "NODE_ALREADY_RUNNING"
-
     assert agent.end() == 0
     assert "STOPPING=1" in systemd.until("STOPPING=1")
     systemd.close()
@@ -182,6 +178,16 @@ def test_an_agent_from_start_to_stop(
     assert (directory / "node.json").stat().st_mode & 0o777 == 0o600
     secret = json.loads((directory / "node.json").read_text())["secret"]
     assert secret not in json.dumps(agent.log)
+
+
+@pytest.mark.soak
+def test_a_second_process_cannot_use_the_data_directory(start: Start, etcd: tuple[str, str]) -> None:
+    first = start("db-1", *etcd)
+    first.wait_for_log("ready")
+    second = start("db-1", *etcd)
+    assert second.wait() == 4
+    assert second.log[-1]["reason"] == "NODE_ALREADY_RUNNING"
+    assert first.end() == 0
 
 
 @pytest.mark.long

@@ -84,13 +84,18 @@ def test_a_running_node_joins_again_after_a_restore_by_the_library(site, tmp_pat
     assert (node.identity_hash, node.labels["zone"]) == (identity_hash, "z2")
 
 
-def test_nodes_are_live_when_a_recovery_ends_although_no_renewal_was_due(site):
-    site.start_agent(2, ttl=3600)
+def test_nodes_are_live_with_their_settings_when_a_recovery_ends_although_no_renewal_was_due(site):
+    second = site.start_agent(2, ttl=3600, weight=2).store
+    second.set_node_weight(2, 3)
+    second.alter_policy("metrics", "autogen", shards_per_group=6)
     site.agents[1].store.read_consistent()
     site.etcd.wipe()
     assert "not following" not in site.cli("cluster", "recover", "--agent", site.agents[1].address, "--yes").messages
     with site.open_store() as store:
         assert [store.snapshot().is_live(number) for number in (1, 2)] == [True, True]
+    snapshot = second.read_consistent()
+    node = snapshot.node(2)
+    assert (node.weight, node.agent_weight, snapshot.policy("metrics").shards_per_group) == (3, 2, 6)
 
 
 def test_the_agents_bring_back_what_a_snapshot_of_etcd_lacks(site, tmp_path):
@@ -132,15 +137,3 @@ def test_the_agents_bring_back_what_a_snapshot_of_etcd_lacks(site, tmp_path):
     assert store.create_shard_group("metrics", "autogen", at=NOW + 7 * DAY).id > lost.id + ID_MARGIN
     assert len(site.incident_files(1)) == 1
     site.cli("cluster", "recover", *site.incident_files(1), "--yes", code=4)
-
-
-def test_weights_and_shards_per_group_come_back_from_the_agents(site):
-    store = site.start_agent(2, weight=2).store
-    store.set_node_weight(2, 3)
-    store.alter_policy("metrics", "autogen", shards_per_group=6)
-    site.agents[1].store.read_consistent()
-    site.etcd.wipe()
-    site.cli("cluster", "recover", "--agent", site.agents[1].address, "--yes")
-    snapshot = store.read_consistent()
-    node = snapshot.node(2)
-    assert (node.weight, node.agent_weight, snapshot.policy("metrics").shards_per_group) == (3, 2, 6)

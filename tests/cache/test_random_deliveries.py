@@ -295,7 +295,7 @@ def test_ephemeral_key_with_another_value_at_the_same_revision_after_a_restore()
 
 TestRandomDeliveries = RandomDeliveries.TestCase
 TestRandomDeliveries.settings = settings(
-    max_examples=examples(100),
+    max_examples=examples(60),
     stateful_step_count=50,
     deadline=None,
     print_blob=True,

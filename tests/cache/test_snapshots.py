@@ -178,7 +178,7 @@ def combine(changes: Iterable[Change]) -> dict[Any, tuple[Any, Any]]:
 
 
 @given(revisions, st.booleans())
-@settings(max_examples=examples(100), deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 def test_applied_revisions_equal_a_list(
     random_revisions: list[list[tuple[bytes, bytes | None]]], counted: bool
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import subprocess
@@ -40,9 +41,7 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.parametrize("target", CompareTarget)
-@pytest.mark.parametrize("less", [False, True])
-@pytest.mark.parametrize("offset", [-1, 0, 1])
-def test_compare_of_one_key(etcd: EtcdClient, target: CompareTarget, less: bool, offset: int) -> None:
+def test_compare_of_one_key(etcd: EtcdClient, target: CompareTarget) -> None:
     etcd.put("k")
     etcd.put("k")
     kv = etcd.get("k")
@@ -52,8 +51,9 @@ def test_compare_of_one_key(etcd: EtcdClient, target: CompareTarget, less: bool,
         CompareTarget.MOD: kv.mod_revision,
         CompareTarget.VERSION: kv.version,
     }[target]
-    result = etcd.commit(when=(Compare(etcd.key("k"), target, actual + offset, less=less),))
-    assert result.succeeded == (actual < actual + offset if less else offset == 0)
+    for less, offset in itertools.product((False, True), (-1, 0, 1)):
+        result = etcd.commit(when=(Compare(etcd.key("k"), target, actual + offset, less=less),))
+        assert result.succeeded == (actual < actual + offset if less else offset == 0), (less, offset)
 
 
 @pytest.mark.parametrize(
@@ -67,13 +67,13 @@ def test_compare_of_one_key(etcd: EtcdClient, target: CompareTarget, less: bool,
         (CompareTarget.MOD, 0, True, False),
     ],
 )
-@pytest.mark.parametrize("as_range", [False, True])
 def test_compares_of_missing_keys_use_counters_of_zero(
-    etcd: EtcdClient, target: CompareTarget, number: int, less: bool, holds: bool, as_range: bool
+    etcd: EtcdClient, target: CompareTarget, number: int, less: bool, holds: bool
 ) -> None:
     start, end = etcd.range
-    compare = Compare(start + b"x", target, number, less=less, range_end=end if as_range else None)
-    assert etcd.commit(when=(compare,)).succeeded is holds
+    for range_end in (None, end):
+        compare = Compare(start + b"x", target, number, less=less, range_end=range_end)
+        assert etcd.commit(when=(compare,)).succeeded is holds, range_end
 
 
 def test_range_compare_must_hold_for_every_key(etcd: EtcdClient) -> None:

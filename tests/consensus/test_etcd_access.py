@@ -12,6 +12,7 @@ from etcdmeta import errors
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.embedded import Cluster
 from etcdmeta.testing.stores import make_certificates
+from tests.sizes import soak
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -177,7 +178,7 @@ def test_tls_without_a_client_certificate(tls_endpoint: str, certificates: TlsFi
     assert tls_endpoint in str(caught.value)
 
 
-@pytest.mark.parametrize("call", ["read", "watch"])
+@pytest.mark.parametrize("call", [soak("read"), "watch"])
 def test_client_signs_in_when_authentication_is_turned_on(etcd_cluster_factory, certificates, open_client, call):
     """etcd takes a request without a token as one of the certificate's name, and does not ask for a user."""
     etcd = etcd_cluster_factory(1, tls=certificates, extra_args=["--bcrypt-cost=4"])

@@ -119,6 +119,7 @@ def test_large_revision_arrives_in_one_response(etcd_cluster: Cluster, open_clie
 # --- crashed and frozen members, and members without a leader
 
 
+@pytest.mark.long
 def test_another_member_takes_over(etcd_cluster_factory: ClusterFactory, open_client: Open) -> None:
     cluster = etcd_cluster_factory(3)
     client = open_client(EtcdStrategy(cluster.endpoints))

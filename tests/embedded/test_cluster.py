@@ -76,6 +76,7 @@ def test_no_member_serves_without_a_majority(etcd_cluster_factory: ClusterFactor
     cluster.etcdctl("put", "key", "1")
 
 
+@pytest.mark.soak
 def test_restarted_members_keep_data_and_addresses(etcd_cluster_factory: ClusterFactory) -> None:
     cluster = etcd_cluster_factory()
     endpoints = cluster.endpoints

@@ -122,7 +122,7 @@ def test_invalid_names_of_databases_and_policies(world: World, store: MetaStore,
         assert error.value == name
 
 
-@pytest.mark.parametrize("name", ["", "a\0b", os.fsdecode(b"\xff"), "\ud83d", LONGEST + "x"])
+@pytest.mark.parametrize("name", [soak(""), "a\0b", soak(os.fsdecode(b"\xff")), "\ud83d", LONGEST + "x"])
 def test_invalid_names_of_queries_subscriptions_and_users(world: World, store: MetaStore, name: str) -> None:
     for call in (
         lambda: store.create_continuous_query("metrics", name, "select 1"),
@@ -182,7 +182,9 @@ def test_invalid_durations(world: World, store: MetaStore, duration: str | int) 
 
 
 @pytest.mark.parametrize(
-    "at", [-(2**63), 2**63 - 1, 2**63, -(2**80), 2**200], ids=["1677", "2262", "overflow", "far past", "far future"]
+    "at",
+    [-(2**63), 2**63 - 1, 2**63, soak(-(2**80)), soak(2**200)],
+    ids=["1677", "2262", "overflow", "far past", "far future"],
 )
 def test_times_outside_of_the_allowed_range(world: World, store: MetaStore, at: int) -> None:
     for call in (

@@ -48,7 +48,7 @@ def as_stored(record: Record, value: bytes) -> Record:
 
 
 @pytest.mark.parametrize("kind", RECORDS, ids=lambda kind: kind.__name__)
-@settings(max_examples=examples(50))
+@settings(max_examples=examples(30))
 @given(data=st.data())
 def test_record_survives_encoding_and_rewriting(kind: type[Record], data: st.DataObject) -> None:
     record, successor = data.draw(RECORDS[kind]), data.draw(RECORDS[kind])

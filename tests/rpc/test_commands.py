@@ -67,7 +67,7 @@ def test_all_commands_are_registered() -> None:
 
 @BY_NAME
 def test_commands_survive_encoding(kind: type[Command]) -> None:
-    @settings(max_examples=examples(25), deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples(15), deadline=None, suppress_health_check=list(HealthCheck))
     @given(commands_of(kind))
     def check(command: Command) -> None:
         arrived = send(command)

@@ -26,6 +26,7 @@ def fill_store(store: MetaStore) -> int:
     return shard.id
 
 
+@runs_on("agent")
 def test_every_earlier_generation_can_be_read(world: World) -> None:
     store = world.open()
     snapshots = {}

@@ -108,7 +108,7 @@ def test_deleted_range_touches_the_keys_in_it() -> None:
     assert not TouchedKey("state/name/db/=a").matches(["state/name/db/=ab"])
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_follow_history_reports_each_commit_once_in_order(world: World) -> None:
     store, writer = world.open(), world.open()
     writer.init_cluster()

@@ -23,7 +23,7 @@ def checks(monkeypatch):
     return bcrypt.checkpw
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_only_a_new_password_costs_bcrypt(world, checks):
     store = world.open()
     store.init_cluster()

@@ -63,7 +63,7 @@ def test_a_call_waits_for_the_first_snapshot(etcd_store, starting, proxy, monkey
     assert CALLS[name](starting)
 
 
-@pytest.mark.parametrize("name", ["read_consistent", "wait_for", "create_database"])
+@pytest.mark.parametrize("name", [soak("read_consistent"), "wait_for", "create_database"])
 def test_an_asynchronous_call_waits_too(etcd_store, starting, proxy, monkeypatch, name):
     etcd_store.add_node("db-1:8088")
     when_a_call_waits(monkeypatch, proxy.heal)

@@ -119,7 +119,7 @@ def test_the_list_follows_what_a_node_reports(start: Start, etcd_store: MetaStor
         assert targets(agent) == {address(agent), *listed}, reported
 
 
-@pytest.mark.parametrize("content", ["", soak("[]"), soak('{"nodes": []}'), '{"nodes": {"x": "a:1"}}'])
+@pytest.mark.parametrize("content", [soak(""), soak("[]"), soak('{"nodes": []}'), '{"nodes": {"x": "a:1"}}'])
 def test_a_damaged_file_is_ignored(start: Start, tmp_path: Path, content: str) -> None:
     start("db-1").stop()
     (tmp_path / "db-1" / "targets.json").write_text(content)

@@ -40,6 +40,7 @@ def commit(store: MetaStore, commands: Iterable[Command]) -> Batch:
     return batch
 
 
+@runs_on("etcd", "agent")
 def test_batch_is_one_generation_and_one_revision(world: World) -> None:
     store, other = world.open(), world.open()
     store.init_cluster()
@@ -61,7 +62,7 @@ def test_batch_is_one_generation_and_one_revision(world: World) -> None:
     check_ledger(world)
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_batch_can_initialise_a_cluster_with_all_its_objects(world: World) -> None:
     store = world.open()
     with store.batch() as batch:
@@ -130,7 +131,7 @@ def test_batch_can_drop_what_it_created(world: World) -> None:
     check_ledger(world)
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_batch_can_create_again_what_it_dropped(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -176,7 +177,7 @@ def test_groups_of_one_batch_do_not_overlap(world: World) -> None:
     check_ledger(world)
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_batch_without_changes_commits_nothing(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -195,7 +196,7 @@ def test_batch_without_changes_commits_nothing(world: World) -> None:
     assert world.revision() <= revision + 3
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_batch_that_is_too_large_is_refused(world: World) -> None:
     store = world.open()
     store.init_cluster()

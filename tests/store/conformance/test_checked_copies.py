@@ -24,6 +24,7 @@ AT = NOW + 1
 LARGE_ID = 2**64 - 1
 
 
+@runs_on("agent")
 def test_damage(world: World) -> None:
     store = world.open()
     store.join_node("a:1", bytes(32))
@@ -39,7 +40,7 @@ def test_damage(world: World) -> None:
     assert store.snapshot().shard(copy["shard_id"]).owners[0].has_intact_copy
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_verification(world: World) -> None:
     store = world.open()
     store.join_node("a:1", bytes(32))
@@ -60,7 +61,7 @@ def test_verification(world: World) -> None:
     assert record.verified == (VerifiedSpan(first_shard=1, last_shard=LARGE_ID, time=AT),)
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_leftover_files(world: World) -> None:
     store = world.open()
     store.join_node("a:1", bytes(32))

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 WEEK = 7 * DAY
 
 
+@runs_on("etcd")
 def test_cluster_is_initialised_once(world: World) -> None:
     store, other = world.open(), world.open()
     first = store.init_cluster()
@@ -32,7 +33,7 @@ def test_cluster_is_initialised_once(world: World) -> None:
     check_cache(world, store)
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_commands_need_an_initialised_cluster(world: World) -> None:
     store = world.open()
     before = world.revision()
@@ -327,7 +328,7 @@ def test_refusal_has_its_own_error_and_writes_nothing(world: World, case: str) -
     assert len(world.ledger()) == ledger
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_refusal_is_based_on_current_data(world: World) -> None:
     """The local cache may be behind. Something that another store has just created must not be "not found"."""
     store, other = world.open(), world.open()

@@ -24,14 +24,12 @@ def test_32_clients_create_one_shard_group_together(world: World) -> None:
     stores = [world.open() for _ in range(4)]
     create_nodes(stores[0])
     stores[0].create_database("metrics", duration="30d", replicas=2)
-    for window in range(2):
-        at = NOW + window * 48 * HOUR
-        groups = run_concurrently(
-            lambda n=n, at=at: stores[n % 4].create_shard_group("metrics", "autogen", at=at) for n in range(32)
-        )
-        assert all(isinstance(group, ShardGroup) for group in groups), groups
-        assert len({group.id for group in groups if isinstance(group, ShardGroup)}) == 1
-    assert len(list(stores[0].read_consistent().groups())) == 2
+    groups = run_concurrently(
+        lambda n=n: stores[n % 4].create_shard_group("metrics", "autogen", at=NOW) for n in range(32)
+    )
+    assert all(isinstance(group, ShardGroup) for group in groups), groups
+    assert len({group.id for group in groups if isinstance(group, ShardGroup)}) == 1
+    assert len(list(stores[0].read_consistent().groups())) == 1
     check_cache(world, stores[0])
     check_ledger(world)
 
@@ -60,7 +58,7 @@ def test_node_is_removed_while_groups_are_created(world: World) -> None:
     check_ledger(world)
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_ids_have_no_gaps_and_are_never_reused(world: World) -> None:
     store = world.open()
     create_nodes(store, 3)

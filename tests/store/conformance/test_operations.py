@@ -17,6 +17,7 @@ from tests.store.invariants import check_cache, check_ledger
 from tests.store.worlds import NOW, World, create_nodes, run_concurrently
 
 
+@runs_on("etcd", "agent")
 def test_repeated_operation_is_executed_once(world: World) -> None:
     store, other = world.open(), world.open()
     store.init_cluster()
@@ -30,7 +31,7 @@ def test_repeated_operation_is_executed_once(world: World) -> None:
     check_ledger(world)
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_repeatable_operation_without_changes_is_recorded(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -44,6 +45,7 @@ def test_repeatable_operation_without_changes_is_recorded(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("etcd", "agent")
 def test_refused_operation_can_be_repeated(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -57,6 +59,7 @@ def test_refused_operation_can_be_repeated(world: World) -> None:
     check_ledger(world)
 
 
+@runs_on("etcd", "agent")
 def test_operation_id_belongs_to_one_command(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -70,7 +73,7 @@ def test_operation_id_belongs_to_one_command(world: World) -> None:
     assert world.revision() == revision
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_repeated_join_may_have_another_cluster_id(world: World) -> None:
     """Cluster id and epoch are random, so a repeated operation has others."""
     store = world.open()
@@ -100,6 +103,7 @@ def test_invalid_operation_ids(world: World, text: str) -> None:
     assert world.revision() == revision
 
 
+@runs_on("agent")
 def test_outcome_of_an_unknown_operation(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -131,7 +135,7 @@ def test_operation_submitted_concurrently_is_executed_once(world: World, stores:
     check_ledger(world)
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_history_shows_actors_and_generations(world: World) -> None:
     store = world.open(actor="ann@host")
     create_nodes(store, 1)

@@ -25,6 +25,7 @@ def describe(changes: Iterable[Change | Lagged]) -> list[tuple[str, str, str]]:
     return [(item.kind, item.where, item.action) for item in items if isinstance(item, Change)]
 
 
+@runs_on("etcd", "agent")
 def test_writer_reads_its_own_writes(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -37,6 +38,7 @@ def test_writer_reads_its_own_writes(world: World) -> None:
     check_cache(world, store)
 
 
+@runs_on("etcd", "agent")
 def test_consistent_read_has_the_commits_of_others(world: World) -> None:
     writer, reader = world.open(), world.open()
     writer.init_cluster()
@@ -47,7 +49,7 @@ def test_consistent_read_has_the_commits_of_others(world: World) -> None:
         snapshot.database(f"db{number}")
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_snapshot_never_changes(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -60,7 +62,7 @@ def test_snapshot_never_changes(world: World) -> None:
     assert old.revision < store.snapshot().revision
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_generations_have_no_gaps_with_several_writers(world: World) -> None:
     stores = [world.open() for _ in range(3)]
     stores[0].init_cluster()
@@ -93,7 +95,7 @@ def test_wait_for_returns_the_value_or_times_out(world: World) -> None:
         reader.wait_for(lambda _: False, 0)
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_changes_are_complete_and_in_order(world: World) -> None:
     writer, reader = world.open(), world.open()
     writer.init_cluster()
@@ -198,7 +200,7 @@ def test_expired_deadline_raises_a_typed_error(world: World) -> None:
     assert store.create_database("late").name == "late"
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_plan_writes_nothing_and_reserves_no_id(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -215,7 +217,7 @@ def test_plan_writes_nothing_and_reserves_no_id(world: World) -> None:
         store.plan(CreateDatabase(name=""))
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_snapshot_older_than_max_age_is_refused(world: World) -> None:
     store = world.open()
     store.init_cluster()

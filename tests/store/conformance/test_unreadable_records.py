@@ -18,7 +18,7 @@ from tests.store.worlds import HOUR, NOW, TIMEOUT, World, create_nodes, new_dead
 INVALID_VALUE = b"\xff\xff not protobuf"
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_unreadable_group_affects_only_commands_that_depend_on_it(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -93,7 +93,7 @@ def test_unreadable_database_does_not_count_as_missing(world: World) -> None:
     store.create_database("another")
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_unknown_fields_survive_an_update(world: World) -> None:
     store = world.open()
     create_nodes(store)
@@ -133,7 +133,7 @@ def read_cluster_record(world: World) -> pb.Cluster:
     return pb.Cluster.FromString(world.value(keys.CLUSTER) or b"")
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_schema_for_newer_writers_is_read_only(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -160,7 +160,7 @@ def is_too_old(store: MetaStore, agent: str) -> bool:
     return False
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_schema_for_newer_readers_stops_the_cache(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -185,7 +185,7 @@ def test_schema_for_newer_readers_stops_the_cache(world: World) -> None:
     assert world.revision() == revision
 
 
-@runs_on("local", "agent")
+@runs_on("agent")
 def test_read_only_cluster_refuses_commands(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -215,7 +215,7 @@ def test_read_only_cluster_refuses_commands(world: World) -> None:
     assert store.plan(SetReadOnly(read_only=False)).writes
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_unreadable_ledger_entry_does_not_hide_others(world: World) -> None:
     store = world.open()
     store.init_cluster()
@@ -235,7 +235,7 @@ def test_unreadable_ledger_entry_does_not_hide_others(world: World) -> None:
         assert caught.value.remedy is not None
 
 
-@runs_on("local", "etcd")
+@runs_on("etcd")
 def test_unreadable_id_counter_hands_out_no_ids(world: World) -> None:
     store = world.open()
     store.init_cluster()
