@@ -34,6 +34,7 @@ NOT_QUICK = (
     *("embedded", "faults", "foreign", "hold", "influxdb_server", "leftovers", "nodetest", "page"),
     *("points_campaign", "reference", "story", "stress", "year"),
     # These work through large clusters, files or schemas.
+    "backup",
     "cli/display/test_plan_screens.py",
     "cli/test_schema.py",
     "importing",
