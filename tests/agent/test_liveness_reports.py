@@ -178,6 +178,7 @@ def test_the_reports_of_the_clocks_take_turns_too(store):
     assert [len(second) for second in heartbeats.run(8)] == [4, 4, 4, 4, 4, 4, 0, 0]
 
 
+@pytest.mark.long
 def test_an_old_cache_and_a_disk_do_not_wait_for_a_turn(store, monkeypatch):
     heartbeats = Heartbeats(store, 40)
     heartbeats.disk = disk(50)

@@ -152,6 +152,7 @@ def test_history_is_compacted_while_a_store_is_disconnected(site: FaultyCluster)
     check_ledger(site.world)
 
 
+@pytest.mark.soak
 def test_disconnected_store_resumes_its_watch(site: FaultyCluster) -> None:
     writer, follower = site.writer(), site.proxied()
     replay = ChangeReplay(follower)
