@@ -56,13 +56,19 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run tests with the marker ``xdist_group`` first, and the files without etcd last.
-
-    One worker runs all tests of such a group or file, which can take minutes. If it started last, all others
-    would wait for it.
-    """
+    """Orders the tests so that the workers end at about the same time, and do not starve the containers."""
     with_etcd = {item.path for item in items if "etcd_binaries" in item.fixturenames}
-    items.sort(key=lambda item: (not item.get_closest_marker("xdist_group"), item.path not in with_etcd, item.path))
+
+    def find_turn(item: pytest.Item) -> int:
+        if "own_compose" in item.fixturenames:
+            # Linux gives all containers together the CPU time of one session. Beside the many processes of the tests
+            # on etcd, the nodes in containers would fail their health checks.
+            return 2
+        if item.get_closest_marker("xdist_group"):
+            return 0  # One worker runs the whole group, which can take minutes.
+        return 1 if item.path in with_etcd else 3
+
+    items.sort(key=lambda item: (find_turn(item), item.path))
 
 
 @pytest.fixture(scope="session", autouse=True)
