@@ -29,7 +29,7 @@ def next_task(stream, kind):
     return next(task for task in stream if task.HasField(kind))
 
 
-@pytest.mark.parametrize("log_entries", [0, 100])
+@pytest.mark.parametrize("log_entries", [pytest.param(0, marks=pytest.mark.long), 100])
 def test_updates_lead_to_the_same_map_as_a_new_stream(etcd_store, stack, client, log_entries):
     store = etcd_store
     call = client(stack.enter_context(serve_agent(store, limits=Limits(piece_bytes=40, log_entries=log_entries))))

@@ -100,7 +100,7 @@ def test_space_is_freed_as_usual(site, agent, monkeypatch):
         assert disk.settled() == {lost}, "shards that the restored metadata explained"
 
 
-@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("is_running", [True, soak(False)])
 def test_what_is_removed_during_the_hold_is_kept(site, is_running):
     """The services of an older agent do not know the hold."""
     backup(site)

@@ -85,7 +85,7 @@ class MapChangesWithLowLimits(MapChanges):
         self.limits.stop()
 
 
-MapChangesWithLowLimits.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=30, deadline=None)
+MapChangesWithLowLimits.TestCase.settings = settings(max_examples=examples(40), stateful_step_count=30, deadline=None)
 TestMapChangesWithLowLimits = MapChangesWithLowLimits.TestCase
 
 

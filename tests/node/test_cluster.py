@@ -339,7 +339,7 @@ def test_read_yields_rows_before_the_scan_has_ended(site, is_local):
     assert times([*first, *rows]) == times(make_points(25))
 
 
-@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("is_local", [soak(True), False])
 def test_read_turns_to_another_owner_in_the_middle_of_a_point(site, is_local):
     shard = site.create_shard(replicas=2)
     points = [point._replace(fields={"a": "1", "b": "2", "c": "3"}) for point in make_points(9)]
@@ -358,7 +358,7 @@ def test_read_turns_to_another_owner_in_the_middle_of_a_point(site, is_local):
     assert set(scanned_by) == set(shard.owners)
 
 
-@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("is_local", [True, soak(False)])
 def test_part_of_a_shard_is_not_returned_as_the_whole(site, is_local):
     shard = site.create_shard(replicas=1, points=25)
     shard.owners[0].storage.fail("scan", OSError(), after_calls=1, only_shard=shard.id)

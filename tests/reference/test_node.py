@@ -23,6 +23,7 @@ from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.storage import Storage
 from tests.influxdb_server.conftest import influxd  # noqa: F401
 from tests.rigs.nodes import NodeRig
+from tests.sizes import soak
 
 pytestmark = pytest.mark.xdist_group("reference")
 
@@ -67,6 +68,7 @@ def test_python_client(cluster, gzip):
     assert request(f"{two}/read?db=python{gzip}&start=101000000000&end=103000000000") == (200, "".join(lines))
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("influxd")
 def test_influx_import(cluster, tmp_path):
     _, two, port = cluster
@@ -141,7 +143,7 @@ def test_large_writes_are_sent_in_batches(cluster):
     assert request(f"{one}/read?db=large") == (200, lines)
 
 
-@pytest.mark.parametrize("encoding", ["gzip", "x-gzip"])
+@pytest.mark.parametrize("encoding", [soak("gzip"), "x-gzip"])
 def test_later_value_wins(cluster, encoding):
     one, two, port = cluster
     request(f"127.0.0.1:{port}/query", f'q=CREATE DATABASE "{encoding}"'.encode())

@@ -10,6 +10,7 @@ from etcdmeta.commands.replication import BeginCatchUp, SetGateUse
 from etcdmeta.copies.copying import Copying
 from etcdmeta.placement import plan_decommission, plan_rebalance
 from tests.replication.database import NOW, TIMEOUT, WEEK, both_ways, one_way
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 
@@ -60,7 +61,7 @@ def test_returning_node_serves_only_after_it_has_caught_up(db):
 
 
 @one_way
-@pytest.mark.parametrize("drained", [1, 2])
+@pytest.mark.parametrize("drained", [1, soak(2)])
 def test_drain_after_a_node_missed_writes(db, drained):
     """The drained node is its partner, or the node itself."""
     _, away = db.create(nodes=2, replicas=2)

@@ -15,6 +15,7 @@ from etcdmeta.services.base import PassContext
 from etcdmeta.services.election import LeaderLock, LeaderRecord, decode_leader
 from etcdmeta.store import MetaStore, SystemClock
 from etcdmeta.store.operations import Clock
+from tests.sizes import soak
 from tests.store.worlds import HOUR, World, new_deadline
 
 TIMEOUT = 30.0
@@ -22,7 +23,7 @@ YEAR = 365 * DAY
 NOW = SystemClock().now() // HOUR * HOUR + HOUR // 2
 """The time in these tests: half past an hour. With a running clock, another group would expire if a test ran at the end
 of an hour."""
-local_and_etcd = pytest.mark.parametrize("world", ["local", "etcd"], indirect=True)
+local_and_etcd = pytest.mark.parametrize("world", [soak("local"), "etcd"], indirect=True)
 
 
 class WrongClock(Clock):

@@ -22,12 +22,13 @@ from etcdmeta.services.election import LeaderLock
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.stores import serve_agent
 from tests.services.leader_process import SERVICE
+from tests.sizes import soak
 from tests.store.worlds import World, new_deadline, wait_until
 
 TIMEOUT = 30.0
 SHORT_TTL = 5.0
 """For tests that wait as long as a lease lasts. A holder keeps this lease if it stalls for 3 s."""
-local_and_etcd = pytest.mark.parametrize("world", ["local", "etcd"], indirect=True)
+local_and_etcd = pytest.mark.parametrize("world", [soak("local"), "etcd"], indirect=True)
 """Not through agents, because they forward only commands."""
 
 

@@ -208,7 +208,7 @@ def wait_until_all_serve(cluster, shard_id):
     cluster.store.wait_for(lambda now: all(owner.serves for owner in now.shard(shard_id).owners))
 
 
-@pytest.mark.parametrize("job_kind", ["copy", "share"])
+@pytest.mark.parametrize("job_kind", ["copy", soak("share")])
 def test_a_report_pauses_while_writes_wait_at_the_gate(cluster, job_kind):
     shard, hot_shard, (one, two) = cluster.create_shard(1), cluster.create_shard(), cluster.nodes.values()
     has_reported, count_writes, looks = threading.Event(), one.gate.count_writes, []
