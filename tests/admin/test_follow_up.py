@@ -9,6 +9,7 @@ from etcdmeta.services.applier import PlanApplier
 from tests.cli.commands.test_plan_follow_up import create_more_shards
 from tests.cli.small_cluster import simulated_copies
 from tests.services.applying.plans import running_applier
+from tests.sizes import soak
 
 
 def start_late(cluster, draft):
@@ -21,9 +22,9 @@ def start_late(cluster, draft):
 @pytest.mark.parametrize(
     ("make_draft", "state"),
     [
-        (lambda snapshot: plan_decommission(snapshot, [1]), "draining"),
+        soak(lambda snapshot: plan_decommission(snapshot, [1]), "draining"),
         (lambda snapshot: plan_decommission(snapshot, [1], remove=True), "removed"),
-        (lambda snapshot: plan_replacement(snapshot, 1, 5), "removed"),
+        soak(lambda snapshot: plan_replacement(snapshot, 1, 5), "removed"),
     ],
 )
 def test_a_plan_is_done_only_when_its_node_is_empty(cluster, make_draft, state):

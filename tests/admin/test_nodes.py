@@ -21,6 +21,7 @@ def test_drain_replace_and_remove(cluster):
     cluster.check_owners()
 
 
+@pytest.mark.soak
 def test_the_same_call_continues_the_plan(cluster, caplog):
     (started,) = admin.prepare_drain(cluster.store, 1).run(wait=False, limits=admin.PlanLimits(at_once=1))
     assert "no agent runs the service 'plans'" in caplog.text

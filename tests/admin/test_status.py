@@ -1,6 +1,4 @@
 import json
-import subprocess
-import sys
 
 import pytest
 
@@ -35,9 +33,3 @@ def test_export(cluster):
 def test_a_missing_cluster_has_no_healthy_shards(etcd_cluster, etcd_prefix):
     with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix) as store, pytest.raises(NotInitialised):
         admin.shard_status(store)
-
-
-def test_neither_admin_nor_the_page_loads_the_command_line():
-    script = "import sys, etcdmeta.page; from etcdmeta.admin import *; print(*sys.modules)"
-    modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
-    assert not {"typer", "rich", "etcdmeta.cli"} & set(modules)

@@ -20,6 +20,7 @@ from tests.agent.http_client import ask
 from tests.alerts.full_etcd import QUOTA_BYTES, fill_etcd, free_etcd
 from tests.alerts.promtool import RULES, RULES_FILE, assert_alerts, scrape
 from tests.reference.guide import start_etcd
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 
@@ -47,7 +48,8 @@ def test_series_do_not_grow_with_shards_and_old_data_counts_no_troubles(etcd_sto
 
 
 @pytest.mark.parametrize(
-    ("used", "alerts"), [(850, []), (860, ["EtcdmetaDiskFilling"]), (910, ["EtcdmetaDiskNearlyFull"]), (None, [])]
+    ("used", "alerts"),
+    [soak(850, []), soak(860, ["EtcdmetaDiskFilling"]), (910, ["EtcdmetaDiskNearlyFull"]), (None, [])],
 )
 def test_a_disk_that_fills(etcd_cluster, etcd_store, tmp_path, monkeypatch, used, alerts):
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")

@@ -18,6 +18,7 @@ from etcdmeta.testing import LocalCluster, LocalStrategy, local_store
 from etcdmeta.testing.plugin import ClusterFactory
 from etcdmeta.testing.stores import serve_agent
 from tests.cli.conftest import Cli, Terminal, idle_steps
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 CAUSE = "has no connection to etcd"
@@ -100,7 +101,7 @@ def words(text: str) -> str:
     return " ".join(text.split())
 
 
-@pytest.mark.parametrize("screen", SCREENS)
+@pytest.mark.parametrize("screen", [SCREENS[0], *map(soak, SCREENS[1:])])
 def test_a_screen_says_it_once(cli: Cli, site: CuttableAgent, screen: str) -> None:
     site.cut_off()
     shown = cli(*screen.split(), env=site.env, terminal=True)

@@ -113,7 +113,7 @@ def test_node_that_has_just_gone_down(site: OperatedSite) -> None:
     assert (refused.code, "is down" in refused.messages, owners(site)) == (4, True, {source, 3})
 
 
-@pytest.mark.parametrize("through_agent", [False, True])
+@pytest.mark.parametrize("through_agent", [False, soak(True)])
 def test_no_agent_runs_the_service_plans(site: OperatedSite, through_agent: bool) -> None:
     site.create(nodes=1, replicas=1)
     site.start(2)

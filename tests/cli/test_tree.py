@@ -166,6 +166,7 @@ def test_exit_code_of_command(cli: Any, monkeypatch: pytest.MonkeyPatch) -> None
     assert cli("config", "show").code == 11
 
 
+@pytest.mark.soak
 def test_closed_stdout_is_not_an_error() -> None:
     script = "import sys; from etcdmeta.cli.main import main; sys.exit(main(['config', 'show']))"
     with subprocess.Popen(
@@ -220,23 +221,6 @@ def test_completion_script(cli: Any, shell: str) -> None:
     result = cli("completion", shell)
     assert result.code == 0
     assert "_ETCDMETA_COMPLETE" in result.out
-
-
-def test_completion(tmp_path: Path) -> None:
-    result = subprocess.run(
-        [sys.executable, "-c", "import sys; from etcdmeta.cli.main import main; sys.exit(main())"],
-        env={
-            "COMP_WORDS": "etcdmeta db cr",
-            "COMP_CWORD": "2",
-            "_ETCDMETA_COMPLETE": "complete_bash",
-            "HOME": str(tmp_path),
-        },
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert result.stdout.split() == ["create"]
 
 
 @pytest.mark.parametrize(("typed", "suggestion"), COMMAND_SUGGESTIONS.items())

@@ -46,6 +46,7 @@ def test_random_mutations_of_all_files(seed: int) -> None:
     assert tally.keys() >= {name for name, _ in CHANGES}
 
 
+@pytest.mark.soak
 def test_every_file_of_influxdb_is_damaged() -> None:
     files = read_originals()
     names = {str(path.relative_to(FIXTURES)) for path in FIXTURES.glob("v*/**/*") if path.is_file()}
@@ -57,6 +58,7 @@ def test_every_file_of_influxdb_is_damaged() -> None:
         assert sum(span.end - span.start for span in top) == (len(original.content) if original.spans else 0)
 
 
+@pytest.mark.soak
 def test_a_mutation_can_be_repeated() -> None:
     files = read_originals()
     assert [mutate(number, 1, files) for number in (7, 8, 7)][::2] == [mutate(7, 1, files)] * 2

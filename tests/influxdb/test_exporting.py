@@ -12,6 +12,7 @@ from etcdmeta.model.states import OwnerStatus
 from etcdmeta.records import keys
 from tests.commands.conftest import SimulatedCluster
 from tests.influxdb.fixture_files import FIXTURES
+from tests.sizes import soak
 
 MONDAY = 1_440_979_200_000_000_000
 
@@ -95,11 +96,11 @@ def test_a_user_without_a_hash_is_refused(world: SimulatedCluster) -> None:
     ("file", "dialect", "losses"),
     [
         ("v0.10.0", Dialect.V0_9_4, {"subscription": 2, "node's HTTP address": 5}),
-        ("v0.10.0", Dialect.V0_9_6, {"node's HTTP address": 5}),
-        ("v0.10.0", Dialect.V0_10, {}),
+        soak("v0.10.0", Dialect.V0_9_6, {"node's HTTP address": 5}),
+        soak("v0.10.0", Dialect.V0_10, {}),
         ("v0.10.0", Dialect.V1, {"node": 5}),
         ("v1.0.0", Dialect.V0_10, {"truncation of a shard group": 79}),
-        ("v1.0.0", Dialect.V1, {}),
+        soak("v1.0.0", Dialect.V1, {}),
     ],
 )
 def test_losses_of_a_dialect(file: str, dialect: Dialect, losses: dict[str, int]) -> None:

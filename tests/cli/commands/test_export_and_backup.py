@@ -21,6 +21,7 @@ from etcdmeta.store.metastore import open_strategy
 from tests.backup.sample_cluster import fill_cluster, read_records, read_store_records, visible_lists
 from tests.cli.conftest import SCHEMAS, Cli
 from tests.cli.processes import run_until_killed
+from tests.sizes import soak
 
 DIALECTS = ("0.9.4", "0.9.6", "0.10", "1.x")
 
@@ -77,7 +78,7 @@ def test_export_as_json(cli: Cli, env: dict[str, str], filled_cluster: tuple[str
     assert cli("export", str(one), "--db", "nope", "--yes", env=env).code == 3
 
 
-@pytest.mark.parametrize("dialect", DIALECTS)
+@pytest.mark.parametrize("dialect", [name if name == "1.x" else soak(name) for name in DIALECTS])
 def test_export_for_influxdb(
     dialect: str, cli: Cli, env: dict[str, str], filled_cluster: tuple[str, MetaStore], tmp_path: Path
 ) -> None:
@@ -184,6 +185,7 @@ def test_backup_and_restore(
     assert (different.code, "different: " in different.out) == (4, True)
 
 
+@pytest.mark.soak
 def test_killed_restore_is_resumed(
     cli: Cli,
     env: dict[str, str],

@@ -9,6 +9,7 @@ from etcdmeta.model.plans import Move
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import plan_decommission
 from etcdmeta.store import MetaStore
+from tests.sizes import soak
 
 WARNING = (
     "points written during the copy of {} can be lost, backfill included: the database on n1, n2 does not use the "
@@ -32,12 +33,12 @@ def store(etcd_cluster, etcd_prefix):
     ("before", "command", "extent"),
     [
         ([], "node drain 1 --yes --detach", "2 shards (1 hot)"),
-        ([], "node replace 1 2 --dry-run", "2 shards (1 hot)"),
+        soak([], "node replace 1 2 --dry-run", "2 shards (1 hot)"),
         (["plan rebalance"], "plan apply 1 --yes --detach", "1 shard (0 hot)"),
-        (["node drain 1 --yes --detach", "plan pause 1"], "plan apply 1 --detach", "2 shards (1 hot)"),
-        (["node drain 1 --yes --detach", "plan pause 1"], "node drain 1 --detach", "2 shards (1 hot)"),
+        soak(["node drain 1 --yes --detach", "plan pause 1"], "plan apply 1 --detach", "2 shards (1 hot)"),
+        soak(["node drain 1 --yes --detach", "plan pause 1"], "node drain 1 --detach", "2 shards (1 hot)"),
         ([], "shard copy 2 --from 1 --to 2", "1 shard (1 hot)"),
-        ([], "shard set-status 1 2 copying --source 1", "1 shard (0 hot)"),
+        soak([], "shard set-status 1 2 copying --source 1", "1 shard (0 hot)"),
     ],
 )
 def test_commands_warn_once(store, etcd_cli, before, command, extent):

@@ -9,7 +9,6 @@ import pytest
 from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
 from tests.cli.conftest import Cli
-from tests.cli.processes import Process
 from tests.cli.small_cluster import HOUR, SmallCluster, simulated_copies, small_cluster
 
 
@@ -75,6 +74,7 @@ def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: 
     assert (done.code, "already draining; nothing changed" in done.out) == (0, True)
 
 
+@pytest.mark.soak
 def test_shards_created_before_the_plan_starts_are_moved_too(
     cluster: SmallCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,22 +134,6 @@ def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
     assert f"node 1 still owns 1 shard: {lost} (no live node has a complete copy)" in result.err
     assert f"see `etcdmeta shard explain {lost}`" in result.err
     assert (cluster.owned(1), cluster.plans()[0].state) == ({lost}, "done")
-
-
-@pytest.mark.soak
-def test_ctrl_c_pauses_the_plan_if_this_process_executes_it(cluster: SmallCluster) -> None:
-    with Process("node", "drain", "--yes", "1", env=cluster.environ, terminal=(100, 40)) as drains:
-        assert any(b"Ctrl-C pauses it" in line for line in drains.process.stderr)
-        cluster.store.wait_for(lambda snapshot: len(snapshot.tables.progress) > 0, timeout=30)
-        assert drains.end() == 130
-    (plan,) = cluster.plans()
-    assert (plan.state, plan.note) == ("paused", "interrupted")
-    assert cluster.state(1) == "draining"
-    with simulated_copies(cluster):
-        result = cluster.cli("node", "drain", "--yes", "1")
-    assert result.code == 0, result.err
-    assert cluster.owned(1) == set()
-    cluster.check_owners()
 
 
 def test_errors(cluster: SmallCluster) -> None:

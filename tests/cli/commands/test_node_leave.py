@@ -12,6 +12,7 @@ from etcdmeta.agent.datadir import DataDirectory
 from etcdmeta.agent.membership import NodeMembership
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.stores import serve_agent
+from tests.sizes import soak
 
 if TYPE_CHECKING:
     from tests.cli.conftest import Cli
@@ -26,7 +27,7 @@ def data_dir(etcd_store: MetaStore, tmp_path: Path) -> Path:
     return path
 
 
-@pytest.mark.parametrize("through", ["etcd", "agent"])
+@pytest.mark.parametrize("through", [soak("etcd"), "agent"])
 def test_leave_through_etcd_and_through_an_agent(cli: Cli, etcd_store: MetaStore, data_dir: Path, through: str) -> None:
     with serve_agent(etcd_store) as serving:
         etcd = ",".join(etcd_store.strategy.endpoints)

@@ -20,6 +20,7 @@ from tests.alerts.promtool import assert_alerts
 from tests.cli.sites import TIMEOUT, _nodes_are_not_new, miss_writes, site  # noqa: F401
 from tests.docs.test_pages import page
 from tests.late import late_watch
+from tests.sizes import soak
 from tests.store.worlds import wait_until
 
 # ruff: noqa: F811
@@ -60,7 +61,7 @@ def test_commands_in_the_json_answer_act_on_the_same_cluster(site, etcd_cli):
     assert f"--cluster {name} shard explain 1`" in item["reasons"][0]
 
 
-@pytest.mark.parametrize("through_agent", [False, True])
+@pytest.mark.parametrize("through_agent", [soak(False), True])
 def test_the_answer_waits_for_a_cache_that_has_not_seen_the_partner_stop_or_start(site, through_agent):
     site.create(nodes=2)
     target = f"agent://{site.store.snapshot().liveness(1).agent_address}" if through_agent else site.etcd.endpoints

@@ -84,6 +84,7 @@ def test_the_question_names_shards_that_cannot_move(cluster: SmallCluster) -> No
     assert cluster.state(1) == "removing"
 
 
+@pytest.mark.soak
 def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: SmallCluster) -> None:
     result = cluster.cli("node", "replace", "1", "5", "--yes", "--detach", "-o", "json")
     assert (result.code, result.items[0]["state"], cluster.state(1)) == (0, "running", "removing")

@@ -140,6 +140,7 @@ def test_nothing_to_move(cluster: PlanCluster) -> None:
     assert cluster.run("list", "-o", "json").items == []
 
 
+@pytest.mark.soak
 def test_apply_option(cluster: PlanCluster) -> None:
     with finishing_copies(cluster.store):
         result = cluster.run("rebalance", "--apply", "--yes", "-o", "json")
@@ -167,6 +168,7 @@ def test_a_dry_run_writes_nothing(cluster: PlanCluster) -> None:
     assert cluster.cli("cluster", "revision").out == revision
 
 
+@pytest.mark.soak
 def test_detach_option(cluster: PlanCluster) -> None:
     result = cluster.run("rebalance", "--detach", "--yes")
     assert (result.code, "plan 1 (rebalance) is running" in result.out) == (0, True)
@@ -221,6 +223,7 @@ def test_abort(cluster: PlanCluster) -> None:
     assert cluster.run("verify", "1").code == 0
 
 
+@pytest.mark.soak
 def test_undo(cluster: PlanCluster) -> None:
     before = cluster.layout()
     with finishing_copies(cluster.store):
@@ -233,6 +236,7 @@ def test_undo(cluster: PlanCluster) -> None:
     assert cluster.run("verify", "1").code == 0
 
 
+@pytest.mark.soak
 def test_decommission_and_remove_a_node(cluster: PlanCluster) -> None:
     asked = cluster.run("decommission", "db-1:8088", "--remove", "--apply")
     assert asked.code == 2
@@ -402,6 +406,7 @@ def test_without_a_terminal_a_plan_shows_its_extent_and_starts(cluster: PlanClus
     ]
 
 
+@pytest.mark.soak
 def test_new_precreated_repaired_and_drained_shards_are_spread_over_zones(etcd_cli: Cli, etcd_store: MetaStore) -> None:
     for number, zone in enumerate("aabbcc", 1):
         etcd_store.add_node(f"db-{number}:8088", labels={"zone": zone})

@@ -43,6 +43,7 @@ def test_new_shards_are_moved_before_the_nodes_are_removed(cluster: SmallCluster
     cluster.check_owners()
 
 
+@pytest.mark.soak
 def test_apply_creates_the_follow_up_plan_if_the_plan_was_started_by_the_library(cluster: SmallCluster) -> None:
     assert cluster.cli("plan", "decommission", "1", "--remove").code == 0
     create_more_shards(cluster)
@@ -72,6 +73,7 @@ def test_a_second_apply_creates_no_second_follow_up_plan(cluster: SmallCluster) 
     cluster.check_owners()
 
 
+@pytest.mark.soak
 def test_shards_that_cannot_move_are_reported(cluster: SmallCluster) -> None:
     lost = min(cluster.owned(1))
     for node_id in cluster.owners(lost):

@@ -75,6 +75,7 @@ def test_a_dry_run_changes_nothing(cluster: SmallCluster) -> None:
     assert (cluster.revision(), cluster.plans()) == (before, [])
 
 
+@pytest.mark.soak
 def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: SmallCluster) -> None:
     shard = cluster.shards[0]
     fail_owners(cluster, shard)

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.cli.conftest import Cli
+from tests.sizes import soak
 
 PARAMETERS = ["http://h:1/write?u=ann&p=geheim", "udp://h:1?token=geheim", "http://h:1/write?key=geheim"]
 
@@ -26,7 +27,7 @@ def test_a_user_is_refused_in_an_argument(etcd_cli: Cli) -> None:
     assert [(run.code, "geheim" in run.out + run.err) for run in runs] == [(2, False)] * 2
 
 
-@pytest.mark.parametrize("url", PARAMETERS)
+@pytest.mark.parametrize("url", [*map(soak, PARAMETERS[:-1]), PARAMETERS[-1]])
 def test_a_parameter_that_is_named_like_a_secret_gets_a_warning(etcd_cli: Cli, url: str) -> None:
     runs = subscribe(etcd_cli, url)
     assert [(run.code, "other users of this machine" in run.err) for run in runs] == [(0, True)] * 2
@@ -34,7 +35,7 @@ def test_a_parameter_that_is_named_like_a_secret_gets_a_warning(etcd_cli: Cli, u
     assert "warning" not in etcd_cli("sub", "create", "d.autogen", "u", "http://h:1/write?db=d").err
 
 
-@pytest.mark.parametrize("url", ["http://ann:geheim@h:1", PARAMETERS[0]])
+@pytest.mark.parametrize("url", ["http://ann:geheim@h:1", soak(PARAMETERS[0])])
 def test_a_secret_is_refused_as_a_name(etcd_cli: Cli, url: str) -> None:
     refused = [
         etcd_cli("sub", "create", "d.autogen", url, "http://h:2"),
