@@ -6,6 +6,7 @@ from etcdmeta.placement import plan_repair
 from tests.cli.small_cluster import simulated_copies
 
 
+@pytest.mark.soak
 def test_drain_replace_and_remove(cluster):
     store, seen = cluster.store, []
     with simulated_copies(cluster):
@@ -49,6 +50,7 @@ def test_undrain_aborts_a_plan_only_on_request(cluster):
     assert (cluster.state(1), cluster.state(2), store.snapshot().plan(1).note) == ("joined", "joined", "wrong node")
 
 
+@pytest.mark.soak
 def test_a_stored_plan_warns_as_on_the_command_line(cluster, caplog):
     store = cluster.store
     store.join_node("db-1:1", bytes(32))  # it is down until its agent reports
@@ -57,6 +59,7 @@ def test_a_stored_plan_warns_as_on_the_command_line(cluster, caplog):
     assert caplog.text.count("its shards are back without any copy") == caplog.text.count("does not use the gate") == 1
 
 
+@pytest.mark.soak
 def test_a_shard_that_cannot_move_is_an_error_until_it_is_given_up(cluster):
     store, lost = cluster.store, min(cluster.owned(1))
     for node_id in cluster.owners(lost):

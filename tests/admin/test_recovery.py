@@ -9,9 +9,10 @@ from tests.hold.conftest import *  # noqa: F403 - fixtures
 from tests.hold.restores import running, wait_kept
 from tests.hold.test_kept_files import lose_changes
 from tests.hold.test_merge import diverge, gated
+from tests.sizes import soak
 
 
-@pytest.mark.parametrize("recovers", [False, True], ids=["restore", "recover"])
+@pytest.mark.parametrize("recovers", [soak(False), True], ids=["restore", "recover"])
 def test_from_the_backup_to_the_release(site, tmp_path, recovers):
     backup, cache = str(tmp_path / "backup"), tmp_path / "cache"
     admin.backup(site.store, backup)

@@ -6,7 +6,6 @@ from etcdmeta.errors import InvalidInput, NodeUnavailable, Refused, ShardNotFoun
 from etcdmeta.model.durations import WEEK
 from etcdmeta.model.plans import Move
 from tests.services.applying.plans import make_draft, start_plan
-from tests.sizes import soak
 
 
 def test_a_cancellation_applies_to_the_copy_that_was_reviewed(cluster):
@@ -32,7 +31,8 @@ def test_an_owner_that_a_plan_would_add_again_stays(cluster):
             prepare(store, 1, 5)
 
 
-@pytest.mark.parametrize(("owner", "words"), [(None, "a new, empty owner"), soak("db-5:1", "makes node 5 the owner")])
+@pytest.mark.soak
+@pytest.mark.parametrize(("owner", "words"), [(None, "a new, empty owner"), ("db-5:1", "makes node 5 the owner")])
 def test_shards_without_owners_get_a_first_one(cluster, owner, words):
     store = cluster.store
     assert not admin.prepare_first_owners(store).commands

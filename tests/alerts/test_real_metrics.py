@@ -70,17 +70,23 @@ def test_a_disk_that_fills(etcd_cluster, etcd_store, tmp_path, monkeypatch, used
         assert_alerts(etcd_store, alerts, minutes=11)
 
 
-def test_overdue_retention_and_read_only(etcd_store):
+@pytest.mark.parametrize("with_rules", [False, soak(True)])
+def test_overdue_retention_and_read_only(etcd_store, with_rules):
     etcd_store.add_node("db-1:8088")
     etcd_store.create_database("db", duration="1d")
     etcd_store.create_shard_group("db", "autogen", at=time.time_ns() - 9 * HOUR)
     assert values(etcd_store)["overdue_groups"] == 0
     etcd_store.alter_policy("db", "autogen", duration="2h")
-    assert_alerts(etcd_store, ["EtcdmetaRetentionOverdue"], minutes=61)
+    assert values(etcd_store)["overdue_groups"] == 1
+    if with_rules:
+        assert_alerts(etcd_store, ["EtcdmetaRetentionOverdue"], minutes=61)
     etcd_store.set_read_only(True)
-    assert_alerts(etcd_store, ["EtcdmetaReadOnly"], minutes=61)
+    assert values(etcd_store)["read_only"] == 1
+    if with_rules:
+        assert_alerts(etcd_store, ["EtcdmetaReadOnly"], minutes=61)
 
 
+@pytest.mark.long
 def test_restore_hold_and_kept_files(etcd_cluster_factory, tmp_path):
     etcd = etcd_cluster_factory(1)
     with MetaStore.open(etcd.endpoints, timeout=60, reconnect_delay=0.1) as store:

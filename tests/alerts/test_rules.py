@@ -206,6 +206,7 @@ def test_each_alert_has_both_kinds_of_cases_and_is_documented():
     assert set(re.findall(r"`(Etcdmeta\w+)`", page)) == ALERTS
 
 
+@pytest.mark.long
 def test_alerts_fire_when_they_should_and_only_then():
     """Each case is a job of its own, so this also shows that clusters do not affect each other's alerts."""
     series, expectations = {}, []
@@ -234,6 +235,7 @@ def test_a_disk_has_one_alert_however_many_agents_report_it():
     evaluate(series, expectations)
 
 
+@pytest.mark.long
 def test_a_cluster_that_was_never_read_has_one_alert():
     own = 'prometheus_sd_discovered_targets{job="prometheus", name="scrape", config="%s"}'
     healthy = parse("up: 1; node_id: 1", 5, "etcdmeta-") | {own % "etcdmeta-prod": "1x5"}

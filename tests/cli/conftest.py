@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import jsonschema
 import pytest
@@ -18,8 +18,11 @@ from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.snapshot import Snapshot
+from tests.sizes import soak
 
 SCHEMAS = Path(__file__).parents[2] / "schemas" / "json"
+FORMATS = [("wide", "csv", "name"), soak(("table", "json", "jsonl", "yaml", "tsv"))]
+"""Cases for a test of every format. Other tests use tables and JSON, and the rest is made from that JSON."""
 
 
 class Terminal(io.StringIO):
@@ -170,3 +173,23 @@ def idle_steps(*steps: Callable[[CliSession], None]) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(CliSession, "watch_changes", watch)
         yield
+
+
+@contextmanager
+def while_waiting(step: Callable[[], object]) -> Iterator[None]:
+    """Take the step as soon as a command waits for a change, and has seen the first snapshot."""
+    watch_snapshots = CliSession.watch_snapshots
+
+    def watch(session: CliSession) -> Iterator[Snapshot]:
+        for number, snapshot in enumerate(watch_snapshots(session)):
+            yield snapshot
+            if number == 0:
+                step()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CliSession, "watch_snapshots", watch)
+        yield
+
+
+def press_ctrl_c() -> NoReturn:
+    raise KeyboardInterrupt

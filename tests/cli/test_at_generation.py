@@ -74,25 +74,25 @@ def test_lists_and_screens_show_the_past(etcd_cli: Cli, store: MetaStore, etcd_c
     assert "metrics" not in etcd_cli("db", "list").out
     etcd_cluster.compact(store.read_consistent().revision)
     newest = store.snapshot().generation
-    for words, given in commands.items():
-        result = etcd_cli(*words, *given, "--at-generation", str(generation))
+    for words in (("db", "list"), ("shard", "status"), ("plan", "list")):
+        result = etcd_cli(*words, "--at-generation", str(generation))
         assert result.code == 4, (words, result)
         assert f"back to generation {newest}" in result.err
     assert etcd_cli("db", "list", "--at-generation", str(newest)).code == 0
 
 
-@pytest.mark.parametrize("words", [words for words in list_commands() if words not in SUPPORTED], ids=" ".join)
-def test_other_commands_do_not_support_at_generation(cli: Cli, words: tuple[str, ...]) -> None:
+def test_other_commands_do_not_support_at_generation(cli: Cli) -> None:
     app = make_root_command()
     with app.make_context("etcdmeta", [], resilient_parsing=True) as ctx:
-        command = app.get_command(ctx, words[0])
-        for word in words[1:]:
-            command = command.commands[word]  # type: ignore[attr-defined]
-    session = CliSession({})
-    session.flags["at_generation"] = 1
-    context = command.context_class(command, info_name=" ".join(("etcdmeta", *words)), obj=session)
-    with pytest.raises(typer.exceptions.TyperException, match="does not support --at-generation"):
-        command.invoke(context)
+        for words in (words for words in list_commands() if words not in SUPPORTED):
+            command = app.get_command(ctx, words[0])
+            for word in words[1:]:
+                command = command.commands[word]  # type: ignore[attr-defined]
+            session = CliSession({})
+            session.flags["at_generation"] = 1
+            context = command.context_class(command, info_name=" ".join(("etcdmeta", *words)), obj=session)
+            with pytest.raises(typer.exceptions.TyperException, match="does not support --at-generation"):
+                command.invoke(context)
 
 
 def test_at_generation_usage_errors(cli: Cli) -> None:

@@ -1,10 +1,12 @@
 """Files as editors and other programs write them, and files that are too large or too deep."""
 
 import bz2
+import gc
 import gzip
 import io
 import json
 import lzma
+import os
 import subprocess
 import sys
 
@@ -15,6 +17,7 @@ from etcdmeta.agent.sources import load_sources
 from etcdmeta.backup.document import write_document
 from etcdmeta.backup.file import MAGIC
 from etcdmeta.backup.import_source import read_source
+from etcdmeta.cli.main import main
 from etcdmeta.errors import ConfigurationInvalid, MessageTooLarge
 from etcdmeta.influxdb import rules
 from etcdmeta.influxdb.importing import decode
@@ -24,6 +27,7 @@ from etcdmeta.influxql.parser import parse_query
 from etcdmeta.reading import read_password, read_pem
 from etcdmeta.replication.gate_file import Floor, GateFile
 from etcdmeta.store.cache_file import load_snapshot
+from tests.sizes import each_value_once
 
 DOCUMENT = """{
 "apiVersion": "etcdmeta/v1", "kind": "ClusterDocument", "counters": {},
@@ -42,8 +46,10 @@ def imported(content):
     return write_document(read_source("-", io.BytesIO(content), now=1, timeout=1).metadata)
 
 
-@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize(
+    ("encoding", "newline"),
+    each_value_once(["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"], ["\n", "\r\n", "\r"]),
+)
 def test_text_in_any_unicode_encoding(cli, tmp_path, encoding, newline):
     def save(text):
         (tmp_path / "file").write_text(text, encoding, newline=newline)
@@ -66,10 +72,13 @@ def test_a_byte_order_mark_is_not_part_of_the_input(etcd_cli, tmp_path):
     assert etcd_cli("query", "-", "-o", "name", stdin="\ufeffSHOW USERS\r\n").lines == ["u"]
 
 
-def test_a_closed_standard_input_is_empty(environ):
-    command = ["sh", "-c", '"$0" -m etcdmeta query - <&-', sys.executable]
-    result = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
-    assert (result.returncode, "no statement" in result.stderr) == (2, True), result
+def test_a_closed_standard_input_is_empty(environ, monkeypatch, capsys):
+    monkeypatch.setattr(gc, "set_threshold", lambda _: None)
+    monkeypatch.setattr(os, "environ", environ)
+    monkeypatch.setattr(sys, "stdin", None)  # as Python sets it after `<&-`
+    code = main(["query", "-"])
+    sys.stdin.close()
+    assert (code, "no statement" in capsys.readouterr().err) == (2, True)
 
 
 def test_a_gate_file_with_other_line_ends(tmp_path):

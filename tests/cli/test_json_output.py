@@ -17,6 +17,7 @@ NO_ENVELOPE = {"completion", "check", "help", "watch"}
 """Their output is not one JSON document; `watch` has its own test."""
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("command_line")  # creates the files that the command lines use
 def test_json_output_matches_schema(etcd_cli: Cli, etcd_prefix: str) -> None:
     validated = set()

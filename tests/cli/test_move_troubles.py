@@ -43,6 +43,7 @@ def test_forced_removal_names_the_lost_data_and_assigns_empty_owners(site: Opera
     site.check_healthy()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("verb", ["drain", soak("remove")])
 def test_overlapping_drains_use_the_free_nodes(site: OperatedSite, verb: str) -> None:
     """Both owners of a shard leave, and so does the first target."""

@@ -121,6 +121,7 @@ STORY = (  # a command line, and whether it must suggest a command
 )
 
 
+@pytest.mark.long
 def test_printed_commands_act_on_the_same_cluster(
     cli: Cli, flags: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

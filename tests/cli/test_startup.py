@@ -13,6 +13,7 @@ import pytest
 
 from etcdmeta.embedded import Cluster
 from tests.cli.conftest import Cli
+from tests.sizes import soak
 
 
 def run_python(script: str, *arguments: str, env: Mapping[str, str]) -> str:
@@ -25,11 +26,12 @@ def imported_by(*arguments: str, env: Mapping[str, str]) -> set[str]:
     return set(run_python(script, *arguments, env=env).splitlines()[-1].split())
 
 
-@pytest.mark.parametrize("word", ["version", "--version"])
+@pytest.mark.parametrize("word", [soak("version"), "--version"])
 def test_version_imports_no_library(environ: dict[str, str], word: str) -> None:
     assert not imported_by(word, env=environ) & {"typer", "pydantic", "grpc", "google.protobuf", "rich", "ssl"}
 
 
+@pytest.mark.long
 def test_shard_status_imports_only_what_it_uses(
     etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, environ: dict[str, str]
 ) -> None:
@@ -47,12 +49,13 @@ def test_shard_status_imports_only_what_it_uses(
     assert imported_by("shard", "status", *flags, env=environ) & unused == set()
 
 
+@pytest.mark.long
 def test_application_can_still_import_the_client_of_etcd3(environ: dict[str, str]) -> None:
     script = "from etcdmeta.consensus.etcd.messages import rpc; import etcd3; print(etcd3.etcdrpc is rpc)"
     assert run_python(script, env=environ) == "True\n"
 
 
-@pytest.mark.parametrize(("output", "terminal"), [("table", False), ("table", True), ("csv", False)])
+@pytest.mark.parametrize(("output", "terminal"), [soak("table", False), ("table", True), soak("csv", False)])
 def test_version_is_the_same_with_and_without_options(cli: Cli, output: str, terminal: bool) -> None:
     result = cli("version", env={"ETCDMETA_OUTPUT": output}, terminal=terminal)
     assert result == cli("version", "-o", output, terminal=terminal)

@@ -15,6 +15,7 @@ from etcdmeta.cli.runtime.app import make_root_command
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.tree import COMMAND_SUGGESTIONS, COMMANDS
 from etcdmeta.report.printed_commands import COMMAND_NAMES
+from tests.sizes import soak
 
 GOLDEN = Path(__file__).parent / "golden" / "tree.txt"
 
@@ -179,7 +180,7 @@ def test_closed_stdout_is_not_an_error() -> None:
         assert process.wait(30) == 0
 
 
-@pytest.mark.parametrize("lines", [1, 100_000])
+@pytest.mark.parametrize("lines", [1, soak(100_000)])
 def test_exit_code_is_kept_if_stdout_is_closed(lines: int) -> None:
     """A script that runs `shard status | head -1` still gets the exit code of `shard status`."""
     script = f"""if 1:
@@ -223,6 +224,7 @@ def test_completion_script(cli: Any, shell: str) -> None:
     assert "_ETCDMETA_COMPLETE" in result.out
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("typed", "suggestion"), COMMAND_SUGGESTIONS.items())
 def test_suggested_commands_exist(typed: str, suggestion: str) -> None:
     commands = [line.split(" [")[0] for line in describe_commands()]

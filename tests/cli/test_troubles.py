@@ -179,6 +179,7 @@ def test_a_frozen_etcd_is_no_mistake_of_tls(secured: SecuredSite) -> None:
     assert (health.code, "--cacert" in health.out) == (11, False), health.out
 
 
+@pytest.mark.long
 def test_etcd_is_full(secure) -> None:
     site = secure(quota_bytes=QUOTA_BYTES)
     site.create(nodes=2)

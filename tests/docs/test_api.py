@@ -21,12 +21,14 @@ def terminal(monkeypatch):
     return CommandLine({"PAGER": "cat"})
 
 
+@pytest.mark.long
 def test_the_reference_has_every_method_of_the_store_but_no_old_one(terminal):
     shown = set(re.findall(r"^    (\w+)[(:]", terminal.run("etcdmeta help api MetaStore"), re.MULTILINE))
     missing = {name for name in dir(MetaStore) if not name.startswith("_")} - shown
     assert missing == MEMBERS["store.metastore:MetaStore"].keys()
 
 
+@pytest.mark.long
 def test_the_whole_reference(terminal):
     text = terminal.run("etcdmeta help api")
     assert "api " in terminal.run("etcdmeta help")
@@ -45,6 +47,7 @@ def test_one_name(terminal):
     assert terminal.exit_code == 3
 
 
+@pytest.mark.long
 def test_every_name_in_the_manual_a_signature_or_a_warning_has_an_entry():
     package = Path(etcdmeta.__file__).parent
     manual = "\n".join(page.read_text() for page in package.glob("docs/*.md"))

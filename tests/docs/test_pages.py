@@ -64,6 +64,7 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 # --- examples
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("block", find_blocks("python"), ids=lambda block: block.name)
 def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str, tmp_path, monkeypatch) -> None:
     if block.page == page("storage"):  # its node creates a folder
@@ -189,14 +190,18 @@ def find_command_lines() -> list[str]:
     return [line for line in lines if line.startswith("etcdmeta ") and line != "etcdmeta --help"]
 
 
-@pytest.mark.parametrize("line", dict.fromkeys(find_command_lines()))
-def test_command_lines_are_valid(line: str) -> None:
-    name, arguments = parse(line)
-    assert name in COMMANDS, line
+def test_command_lines_are_valid() -> None:
     with make_root_command().make_context(PROGRAM, [], resilient_parsing=True) as parent:
-        parent.obj = CliSession({})
-        # A command without arguments is only mentioned: those that it needs may be missing.
-        COMMANDS[name].make_context(name, list(arguments), parent=parent, resilient_parsing=not arguments)
+        for line in dict.fromkeys(find_command_lines()):
+            name, arguments = parse(line)
+            assert name in COMMANDS, line
+            parent.obj = CliSession({})
+            try:
+                # A command without arguments is only mentioned: those that it needs may be missing.
+                COMMANDS[name].make_context(name, list(arguments), parent=parent, resilient_parsing=not arguments)
+            except Exception as error:
+                error.add_note(line)
+                raise
 
 
 def test_the_command_reference_is_up_to_date() -> None:

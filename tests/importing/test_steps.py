@@ -102,6 +102,7 @@ def test_an_interrupted_import_can_be_aborted(at: int) -> None:
         assert (again.id, again.first_group, again.first_shard) == (2, 0, 0)
 
 
+@pytest.mark.long
 def test_an_import_that_is_partly_visible_can_be_aborted() -> None:
     cluster = LocalCluster()
     many = make_request(make_metadata(databases=60, groups=1, users=0, nodes=("n1:1", "n2:1", "n3:1")))

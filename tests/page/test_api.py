@@ -9,12 +9,12 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-import jsonschema
 import pytest
 
 from etcdmeta.agent import Agent
 from etcdmeta.page import documents, server
 from etcdmeta.store import MetaStore
+from tests.cli.conftest import validate
 from tests.docs.pages import ROOT
 from tests.page.viewers import SECONDS, next_event, request, run
 from tests.store.worlds import wait_until
@@ -45,7 +45,7 @@ def test_documents_have_the_items_of_the_command_line(
     for path, command in DOCUMENTED:
         with request(agent, path) as response:
             document = json.load(response)
-        jsonschema.validate(document, json.loads((ROOT / f"schemas/json/{document['kind']}.json").read_text()))
+        validate(document)
         assert bool(document["items"]) == (path != "/api/v1/disks"), path
         if command:
             flags = f"--endpoints {agent.client_endpoints} --cluster {agent.config.cluster}"

@@ -24,13 +24,12 @@ from tests.agent.disks import Disk
 from tests.docs.pages import CommandLine
 from tests.page.viewers import SECONDS, Page, create_groups, request, run
 
-pytestmark = pytest.mark.xdist_group("chromium")
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("chromium")]
 
 Serve = Callable[..., Agent]
 Nodes = dict[int, Agent]
 
 
-@pytest.mark.long
 def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes, etcd_store: MetaStore) -> None:
     page.open(serve())
     page.wait_for("#verdict", "OK 12 shards on 4 nodes")
@@ -83,7 +82,6 @@ def test_the_map_shows_proportions_and_can_be_narrowed(page, serve, nodes, etcd_
     page.wait_for("#map", "66 of 132 ok")
 
 
-@pytest.mark.long
 def test_etcd_loses_its_majority(page, serve, etcd_cluster_factory, monkeypatch):
     monkeypatch.setattr("etcdmeta.page.server.MEMBERS_SECONDS", 0.1)
     monkeypatch.setattr("etcdmeta.page.server.REFRESH_SECONDS", 0.1)
@@ -104,7 +102,6 @@ def test_etcd_loses_its_majority(page, serve, etcd_cluster_factory, monkeypatch)
     agent.stop(SECONDS)
 
 
-@pytest.mark.long
 def test_a_disk_fills(page, serve, etcd_store, tmp_path, monkeypatch):
     monkeypatch.setenv("ETCDMETA_DISK_REPORT", "on")
     disk = Disk(tmp_path / "shards", monkeypatch)
@@ -155,6 +152,7 @@ def test_database_down_and_catching_up(page: Page, serve: Serve, etcd_store: Met
     page.wait_for("#advice", "no operator is needed")
 
 
+@pytest.mark.soak
 def test_a_full_disk(page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path) -> None:
     agent = serve(data_dir=tmp_path, host="db-1:8088", ttl=SECONDS)
     create_groups(etcd_store, "metrics", 1)
@@ -190,7 +188,6 @@ def test_a_copy_progresses(page: Page, serve: Serve, etcd_store: MetaStore, node
         copying.stop(SECONDS)
 
 
-@pytest.mark.long
 def test_one_bad_shard_among_10_000_is_seen(
     page: Page, serve: Serve, etcd_store: MetaStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -252,7 +249,6 @@ def test_login(page: Page, serve: Serve, etcd_store: MetaStore, path: str, login
     assert "secret" not in page.browser.page_source
 
 
-@pytest.mark.long
 def test_the_page_says_when_it_is_out_of_date(
     page: Page, serve: Serve, etcd_cluster: Cluster, etcd_store: MetaStore
 ) -> None:

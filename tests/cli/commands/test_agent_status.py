@@ -28,6 +28,7 @@ from etcdmeta.rpc.pb.agent_pb2_grpc import MetadataServicer, add_MetadataService
 from etcdmeta.store.agent_status import read_agent_statuses
 from tests.cli.conftest import Cli
 from tests.report.snapshots import ClusterBuilder
+from tests.sizes import soak
 
 UNREACHABLE = "127.0.0.1:1"
 
@@ -349,7 +350,7 @@ def test_services_are_listed_for_each_cluster(cli: Cli, serve: Serve) -> None:
     assert "CLUSTER" not in cli("agent", "status", mine, leads).out
 
 
-@pytest.mark.parametrize("format_", ["json", "jsonl", "yaml", "csv", "tsv", "name", "wide", "table"])
+@pytest.mark.parametrize("format_", ["csv", "name", "wide", *map(soak, ["json", "jsonl", "yaml", "tsv", "table"])])
 def test_every_output_format(format_: str, cli: Cli, serve: Serve) -> None:
     address = serve(HEALTHY)
     result = cli("agent", "status", address, UNREACHABLE, "-o", format_)

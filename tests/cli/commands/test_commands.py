@@ -20,18 +20,19 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.errors import DatabaseNotFound
 from etcdmeta.model.times import parse_time
 from etcdmeta.report.databases import make_database_listing
-from tests.cli.conftest import Cli
+from etcdmeta.store import MetaStore
+from tests.cli.conftest import FORMATS, Cli
 from tests.sizes import soak
 
 NOW = "2026-11-23T12:00:00Z"
 
 
 @pytest.fixture
-def metrics(etcd_cli: Cli) -> Cli:
+def metrics(etcd_cli: Cli, etcd_store: MetaStore) -> Cli:
     """A cluster with two nodes, and a database with two copies."""
     for host in ("a:8088", "b:8088"):
-        assert etcd_cli("node", "join", "--host", host).code == 0
-    assert etcd_cli("db", "create", "metrics", "--duration", "30d", "--replicas", "2").code == 0
+        etcd_store.add_node(host)
+    etcd_store.create_database("metrics", duration="30d", replicas=2)
     return etcd_cli
 
 
@@ -140,7 +141,7 @@ def test_invalid_database_names(etcd_cli: Cli, name: str) -> None:
     assert generation(etcd_cli) == before
 
 
-@pytest.mark.parametrize("name", ["a.b", 'quo"te', "-dash", *map(soak, ["x" * 255, "עברית", "😀", "a b", "%2F="])])
+@pytest.mark.parametrize("name", ["-dash", *map(soak, ["a.b", 'quo"te', "x" * 255, "עברית", "😀", "a b", "%2F="])])
 def test_unusual_database_names(etcd_cli: Cli, name: str) -> None:
     etcd_cli("cluster", "init")
     assert etcd_cli("db", "create", "--", name).code == 0
@@ -330,13 +331,15 @@ def test_dry_run_writes_nothing(metrics: Cli) -> None:
         assert result.json["kind"] == "PlanList"
         [plan] = result.items
         assert plan["changed"] == bool(plan["written"]), change
+        assert "geheim" not in result.out
+    for change in (("db", "drop", "metrics"), ("user", "create", "eve"), ("user", "passwd", "bob")):
         text = metrics(*change, "--dry-run", env=password)
         assert "dry run: nothing was written" in text.err
-        assert "geheim" not in result.out + text.out
+        assert "geheim" not in text.out
     assert generation(metrics) == before
 
 
-@pytest.mark.parametrize("forms", [("wide", "json", "csv", "name"), soak(("table", "jsonl", "yaml", "tsv"))])
+@pytest.mark.parametrize("forms", FORMATS)
 def test_every_list_in_every_format(metrics: Cli, forms: tuple[str, ...]) -> None:
     for noun in ("node", "db", "rp", "group", "cq", "sub", "user"):
         for form in forms:

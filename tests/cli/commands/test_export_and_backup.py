@@ -53,7 +53,7 @@ def test_export_as_json(cli: Cli, env: dict[str, str], filled_cluster: tuple[str
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     document = json.loads(file.read_bytes())
     schema = json.loads((SCHEMAS / "ClusterDocument.json").read_text())
-    jsonschema.validate(document, schema, jsonschema.Draft202012Validator)
+    jsonschema.Draft202012Validator(schema).validate(document)
     metadata, _ = read_document(file.read_bytes())
     snapshot = filled_cluster[1].snapshot()
     policies = [policy for database in document["databases"] for policy in database["policies"]]

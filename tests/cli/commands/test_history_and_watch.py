@@ -68,13 +68,11 @@ SENTENCES = [
 ]
 
 
-def test_watch_prints_changes_in_order(cluster_environ: dict[str, str], store: MetaStore) -> None:
-    with Process("watch", env=cluster_environ) as watching:
-        assert watching.process.stderr is not None
-        assert b"watching" in watching.process.stderr.readline()
-        change_everything(store)
-        watching.read_until("database end created.*\n")
-        assert watching.end() == 130
+def test_watch_prints_changes_in_order(etcd_cli: Cli, store: MetaStore) -> None:
+    store.init_cluster()
+    with idle_steps(lambda session: change_everything(session.store())):
+        watching = etcd_cli("watch", "--timeout", "30m")
+    assert (watching.code, "watching" in watching.err) == (0, True)
     position = 0
     for sentence in SENTENCES:
         position = watching.out.index(sentence, position) + len(sentence)
@@ -121,13 +119,11 @@ def test_watch_prints_storage_problems(cluster_environ: dict[str, str], etcd_clu
         watching.read_until('"disk full" has ended\n')
 
 
-def test_watch_as_json(cluster_environ: dict[str, str], store: MetaStore) -> None:
-    with Process("watch", "--kind", "database", "-o", "json", env=cluster_environ) as watching:
-        assert watching.process.stderr is not None
-        watching.process.stderr.readline()
-        change_everything(store)
-        watching.read_until('"name": "end".*\n')
-        assert watching.end() == 130
+def test_watch_as_json(etcd_cli: Cli, store: MetaStore) -> None:
+    store.init_cluster()
+    with idle_steps(lambda session: change_everything(session.store())):
+        watching = etcd_cli("watch", "--kind", "database", "-o", "json", "--timeout", "30m")
+    assert watching.code == 0
     documents = [json.loads(line) for line in watching.out.splitlines()]
     for document in documents:
         validate(document)

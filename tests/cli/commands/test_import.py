@@ -19,6 +19,7 @@ from tests.cli.conftest import Cli
 from tests.cli.processes import run_until_killed
 from tests.importing.sample_sources import make_metadata
 from tests.influxdb.fixture_files import FIXTURES, NEGATIVE
+from tests.sizes import soak
 
 RICH = str(FIXTURES / "v0.9-owners" / "rich.bin")
 SMALL = str(FIXTURES / "v0.9.6" / "small.bin")
@@ -128,7 +129,7 @@ def test_owner_for_shards_without_owner(etcd_cli: Cli) -> None:
     assert verified.code == 0
 
 
-@pytest.mark.parametrize("options", [(), ("--db", "telegraf", "--as", "taken")], ids=["all", "one-database"])
+@pytest.mark.parametrize("options", [soak(()), ("--db", "telegraf", "--as", "taken")], ids=["all", "one-database"])
 def test_owner_without_effect_is_a_warning(etcd_cli: Cli, options: tuple[str, ...]) -> None:
     """``--owner`` may be given as a precaution. It must neither fail nor map a node that does not exist."""
     assert etcd_cli("node", "join", "--host", "one:8088").code == 0
@@ -256,9 +257,12 @@ def test_directories_and_their_files(etcd_cli: Cli, tmp_path: Path) -> None:
     assert response.items[0]["sourceKind"] == "a 0.9 fetch response"
 
 
-def test_etcdmeta_files_are_imported_unchanged(etcd_cli: Cli, etcd_prefix: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("first_source", [SMALL, soak(RICH)], ids=["small", "rich"])
+def test_etcdmeta_files_are_imported_unchanged(
+    etcd_cli: Cli, etcd_prefix: str, tmp_path: Path, first_source: str
+) -> None:
     """Import an export and a backup under other cluster names: the metadata is the same, including ids."""
-    assert etcd_cli("import", RICH, "--yes").code == 0
+    assert etcd_cli("import", first_source, "--yes").code == 0
     document, backup = tmp_path / "all.json", tmp_path / "all.backup"
     assert etcd_cli("export", str(document)).code == 0
     assert etcd_cli("backup", str(backup)).code == 0

@@ -48,9 +48,8 @@ def test_a_dry_run_changes_nothing(node: Cli) -> None:
     assert (node("cluster", "revision").out, labels(node)["zone"]) == (before, "a")
 
 
-@pytest.mark.parametrize(
-    ("arguments", "code"),
-    [
+def test_errors(node: Cli) -> None:
+    for arguments, code in [
         (("9", "zone=b"), 3),
         (("1",), 2),
         (("1", "zone"), 2),
@@ -59,11 +58,9 @@ def test_a_dry_run_changes_nothing(node: Cli) -> None:
         (("1", "zone=b", "zone-"), 2),
         (("1", "zone=b", "zone=c"), 2),
         (("1", "zone=" + "x" * 256), 2),
-    ],
-)
-def test_errors(node: Cli, arguments: tuple[str, ...], code: int) -> None:
-    result = node("node", "label", *arguments)
-    assert (result.code, result.out) == (code, "")
+    ]:
+        result = node("node", "label", *arguments)
+        assert (result.code, result.out) == (code, ""), arguments
     assert labels(node) == {"zone": "a", "disk": "ssd"}
 
 

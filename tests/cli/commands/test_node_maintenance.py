@@ -146,6 +146,7 @@ def test_bad_input_changes_nothing(etcd_store, etcd_cli):
     assert etcd_store.read_consistent().generation == before
 
 
+@pytest.mark.long
 def test_absence_alone_raises_no_alert_until_the_period_ends(site):
     site.create(nodes=2)
     agent = site.store.snapshot().liveness(1).agent_address

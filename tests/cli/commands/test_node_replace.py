@@ -40,6 +40,7 @@ def test_replace_moves_all_shards_and_removes_the_old_node(cluster: SmallCluster
     assert (again.code, "node 1 (db-1:1) is already removed; nothing changed" in again.out) == (0, True)
 
 
+@pytest.mark.soak
 def test_shards_that_the_new_node_owns_already_move_to_other_nodes(cluster: SmallCluster) -> None:
     shared = cluster.owned(1) & cluster.owned(2)
     asked = cluster.cli("node", "replace", "1", "2")
@@ -50,6 +51,7 @@ def test_shards_that_the_new_node_owns_already_move_to_other_nodes(cluster: Smal
     cluster.check_owners()
 
 
+@pytest.mark.soak
 def test_a_dead_node_is_replaced_by_copies_from_other_owners(cluster: SmallCluster) -> None:
     """All its owners have failed, as after the loss of a disk."""
     for shard_id in cluster.owned(1):
@@ -98,7 +100,7 @@ def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: 
 
 
 @pytest.mark.parametrize(
-    "verb", [("replace", "1", "5"), ("remove", "1"), soak(("drain", "1"))], ids=lambda verb: str(verb[0])
+    "verb", [("replace", "1", "5"), soak(("remove", "1")), soak(("drain", "1"))], ids=lambda verb: str(verb[0])
 )
 def test_a_dry_run_changes_nothing(cluster: SmallCluster, verb: tuple[str, ...]) -> None:
     before = cluster.revision()

@@ -16,12 +16,11 @@ from etcdmeta.model.plans import PlanState
 from etcdmeta.model.states import NodeState
 from etcdmeta.services.scheduler import RetryPolicy
 from etcdmeta.store import MetaStore
-from tests.cli.conftest import Cli, CliResult, timing_out
+from tests.cli.conftest import FORMATS, Cli, CliResult, timing_out
 from tests.services.applying.plans import HOUR, finishing_copies, owner_statuses
 from tests.store.worlds import wait_until
 
 SECONDS = 30.0
-FORMATS = ["table", "wide", "json", "jsonl", "yaml", "csv", "tsv", "name"]
 
 
 @dataclass(frozen=True)
@@ -250,6 +249,7 @@ def test_decommission_and_remove_a_node(cluster: PlanCluster) -> None:
     assert 1 not in cluster.counts()
 
 
+@pytest.mark.soak
 def test_replication_after_a_change_of_the_policy(cluster: PlanCluster) -> None:
     assert cluster.cli("rp", "alter", "metrics.autogen", "--replicas", "3").code == 0
     with finishing_copies(cluster.store):
@@ -277,6 +277,7 @@ def test_the_reasons_of_a_delay_are_printed(
     assert (blocked.code, "6 blocked" in blocked.out) == (10, True)
 
 
+@pytest.mark.soak
 def test_a_failed_copy_is_reported(cluster: PlanCluster, monkeypatch: pytest.MonkeyPatch, notes: list[str]) -> None:
     def retry_when_reported(*_: object) -> float:
         wait_for_note(notes, "copy failed")
@@ -311,6 +312,7 @@ def find_owner(cluster: PlanCluster, shard_id: int) -> int:
     return node_id
 
 
+@pytest.mark.soak
 def test_two_plans_cannot_move_the_same_shard(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     assert cluster.run("rebalance").code == 0
@@ -320,6 +322,7 @@ def test_two_plans_cannot_move_the_same_shard(cluster: PlanCluster) -> None:
     assert [item["id"] for item in cluster.run("list", "--active", "-o", "json").items] == ["1", "2"]
 
 
+@pytest.mark.soak
 def test_at_generation(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     proposed = cluster.store.read_consistent().generation
@@ -332,12 +335,17 @@ def test_at_generation(cluster: PlanCluster) -> None:
     assert cluster.run("verify", "1", "--at-generation", str(proposed)).code == 2, "verify only works for the present"
 
 
-def test_every_format(cluster: PlanCluster) -> None:
+@pytest.mark.parametrize("forms", FORMATS)
+def test_every_format(cluster: PlanCluster, forms: tuple[str, ...]) -> None:
     assert cluster.run("rebalance").code == 0
     for verb in (("list",), ("show", "1"), ("show", "1", "--moves"), ("verify", "1")):
-        for kind in FORMATS:
+        for kind in forms:
             result = cluster.run(*verb, "-o", kind)
             assert (result.code, bool(result.out)) == (10 if verb[0] == "verify" else 0, True), (verb, kind)
+
+
+def test_names_and_moves_of_plans(cluster: PlanCluster) -> None:
+    assert cluster.run("rebalance").code == 0
     assert cluster.run("list", "-o", "name").out == "1\n"
     moves = cluster.run("show", "1", "--moves", "-o", "json")
     assert (moves.json["kind"], len(moves.items), moves.items[0]["planId"]) == ("MoveList", 6, "1")

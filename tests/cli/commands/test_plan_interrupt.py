@@ -13,12 +13,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.errors import Fenced
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.services.applier import PlanApplier
 from etcdmeta.store import MetaStore
 from etcdmeta.testing.stores import serve_agent
 from tests.cli.commands.test_plan import SECONDS, PlanCluster, cluster, in_background, wait_for_note
+from tests.cli.conftest import CliResult, press_ctrl_c
 from tests.cli.processes import Process
 from tests.services.applying.plans import finishing_copies, make_draft
 
@@ -54,6 +56,21 @@ def running_agent(store: MetaStore) -> Iterator[None]:
             applier.stop()
             thread.join(SECONDS)
             assert not thread.is_alive()
+
+
+def interrupt(cluster: PlanCluster, *arguments: str) -> CliResult:
+    """Run a command in this process, and interrupt it when it first reports the progress of plan 1."""
+    note = CliSession.note
+
+    def note_and_interrupt(session: CliSession, text: str, level: str = "info") -> None:
+        note(session, text, level)
+        if text.startswith("plan 1: "):
+            patch.undo()
+            press_ctrl_c()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CliSession, "note", note_and_interrupt)
+        return cluster.run(*arguments)
 
 
 class Errors:
@@ -97,11 +114,8 @@ def test_ctrl_c_pauses_the_plan_if_this_process_executes_it(cluster: PlanCluster
 def test_after_ctrl_c_the_plan_continues_on_the_agent(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     with running_agent(cluster.store):
-        with Process("plan", "apply", "1", "--yes", env=cluster.environ) as process:
-            errors = Errors(process.process)
-            errors.read_until("plan 1: ")
-            assert process.end() == 130
-            assert "plan 1 continues on an agent" in errors.read_until(None)
+        result = interrupt(cluster, "apply", "1", "--yes")
+        assert (result.code, "plan 1 continues on an agent" in result.err) == (130, True)
         assert cluster.plan_state() == PlanState.RUNNING
         with finishing_copies(cluster.store):
             cluster.store.wait_for(lambda snapshot: snapshot.plan(1).state == PlanState.DONE, SECONDS)
@@ -109,14 +123,9 @@ def test_after_ctrl_c_the_plan_continues_on_the_agent(cluster: PlanCluster) -> N
 
 def test_pause_on_interrupt_option(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
-    with (
-        running_agent(cluster.store),
-        Process("plan", "apply", "1", "--yes", "--pause-on-interrupt", env=cluster.environ) as process,
-    ):
-        errors = Errors(process.process)
-        errors.read_until("plan 1: ")
-        assert process.end() == 130
-        assert "plan 1 is paused" in errors.read_until(None)
+    with running_agent(cluster.store):
+        result = interrupt(cluster, "apply", "1", "--yes", "--pause-on-interrupt")
+        assert (result.code, "plan 1 is paused" in result.err) == (130, True)
         assert cluster.plan_state() == PlanState.PAUSED
 
 
@@ -124,10 +133,7 @@ def test_ctrl_c_while_a_plan_is_aborting(cluster: PlanCluster) -> None:
     """The next leader completes the abort."""
     assert cluster.run("rebalance", "--detach", "--yes").code == 0
     with leading(cluster.store):  # so that the abort is not completed
-        with Process("plan", "abort", "1", "--yes", env=cluster.environ) as process:
-            errors = Errors(process.process)
-            errors.read_until("plan 1: ")
-            assert process.end() == 130
+        assert interrupt(cluster, "abort", "1", "--yes").code == 130
         assert cluster.plan_state() == PlanState.ABORTING
     assert cluster.run("abort", "1").code == 0, "it was confirmed before"
     assert cluster.plan_state() == PlanState.ABORTED

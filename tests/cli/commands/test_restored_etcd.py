@@ -172,6 +172,7 @@ def test_client_learns_of_a_restore_that_its_agent_has_not_announced(site):
     assert not client.snapshot().has_unaccepted_restore
 
 
+@pytest.mark.long
 def test_running_stores_follow_a_backup_into_an_emptied_etcd(site):
     direct = site.open_store()
     direct.add_node("a:1")

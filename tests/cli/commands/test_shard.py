@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Iterator
 from datetime import datetime
 
 import pytest
@@ -12,27 +11,21 @@ import pytest
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
-from tests.cli.conftest import Cli, idle_steps, timing_out
+from tests.cli.conftest import FORMATS, Cli, idle_steps, timing_out
 from tests.cli.processes import Process
 
 NOW = "2026-11-23T12:00:00Z"
 
 
 @pytest.fixture
-def metrics(etcd_cli: Cli) -> Cli:
-    """A cluster with three nodes and one shard, which two of them own."""
-    for host in ("a:8088", "b:8088", "c:8088"):
-        assert etcd_cli("node", "join", "--host", host).code == 0
-    assert etcd_cli("db", "create", "metrics", "--duration", "INF", "--replicas", "2").code == 0
-    assert etcd_cli("group", "create", "metrics.autogen", "--at", NOW).code == 0
+def metrics(etcd_cli: Cli, store: MetaStore) -> Cli:
     return etcd_cli
 
 
 @pytest.fixture
-def owners(metrics: Cli) -> tuple[str, str, str]:
+def owners(store: MetaStore) -> tuple[str, str, str]:
     """The ids of the two nodes that own the shard, and of the third node."""
-    (item,) = metrics("shard", "show", "1", "-o", "json").items
-    owning = [owner["nodeId"] for owner in item["owners"]]
+    owning = [str(owner.node_id) for owner in store.snapshot().shard(1).owners]
     (spare,) = {"1", "2", "3"} - set(owning)
     return owning[0], owning[1], spare
 
@@ -43,9 +36,13 @@ def environ_of(etcd_cluster: Cluster, etcd_prefix: str) -> dict[str, str]:
 
 
 @pytest.fixture
-def store(metrics: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Iterator[MetaStore]:
-    with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix) as opened:
-        yield opened
+def store(etcd_store: MetaStore) -> MetaStore:
+    """A cluster with three nodes and one shard, which two of them own."""
+    for host in ("a:8088", "b:8088", "c:8088"):
+        etcd_store.add_node(host)
+    etcd_store.create_database("metrics", replicas=2)
+    etcd_store.create_shard_group("metrics", "autogen", datetime.fromisoformat(NOW))
+    return etcd_store
 
 
 def test_without_a_cluster(etcd_cli: Cli) -> None:
@@ -145,11 +142,9 @@ def test_errors(metrics: Cli) -> None:
         assert (result.code, result.out) == (code, ""), arguments
 
 
-FORMATS = ["table", "wide", "json", "jsonl", "yaml", "csv", "tsv", "name"]
-
-
-def test_every_format(metrics: Cli) -> None:
-    for kind in FORMATS:
+@pytest.mark.parametrize("forms", FORMATS)
+def test_every_format(metrics: Cli, forms: tuple[str, ...]) -> None:
+    for kind in forms:
         for verb in (("status",), ("show", "1")):
             result = metrics("shard", *verb, "-o", kind)
             assert (result.code, bool(result.out)) == (0, True), (verb, kind)
@@ -232,24 +227,29 @@ def test_watch_with_timeout(metrics: Cli) -> None:
     assert (result.code, result.out[:3]) == (0, "OK ")
 
 
-def test_a_long_list_goes_through_the_pager(environ_of: dict[str, str], metrics: Cli) -> None:
+def test_a_long_list_goes_through_the_pager(
+    environ_of: dict[str, str], metrics: Cli, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pager = {"PAGER": "sed 's/^/paged: /'"}
     with Process("shard", "status", env={**environ_of, **pager}, terminal=(120, 4)) as paged:
         assert paged.end(signal_number=None) == 0
         assert "paged: OK" in paged.out.replace("\x1b[32m", "")
-    with Process("shard", "status", env={**environ_of, **pager}, terminal=(120, 50)) as short:
-        assert short.end(signal_number=None) == 0
-        assert "paged" not in short.out
-        assert "● active" in short.out
+    monkeypatch.setenv("LINES", "50")
+    short = metrics("shard", "status", env=pager, terminal=True)
+    assert (short.code, "paged" in short.out, "● active" in short.out) == (0, False, True)
 
 
-def test_no_color_and_ascii(environ_of: dict[str, str], metrics: Cli) -> None:
-    with Process("shard", "status", env={**environ_of, "NO_COLOR": "1"}, terminal=(120, 50)) as plain:
-        assert plain.end(signal_number=None) == 0
-    assert "\x1b[" not in plain.out
-    with Process("shard", "status", "--ascii", env=environ_of, terminal=(120, 50)) as ascii_only:
-        assert ascii_only.end(signal_number=None) == 0
-    assert ascii_only.out.isascii()
+def test_no_color_and_ascii(metrics: Cli) -> None:
+    def draw(*flags: str, **variables: str) -> str:
+        env = {"PAGER": "", "LANG": "C.UTF-8", "TERM": "xterm", **variables}
+        result = metrics("shard", "status", *flags, env=env, terminal=True)
+        assert result.code == 0
+        return result.out
+
+    usual = draw()
+    assert ("\x1b[" in usual, "● active" in usual) == (True, True)
+    assert "\x1b[" not in draw(NO_COLOR="1")
+    assert draw("--ascii").isascii()
 
 
 @pytest.mark.long

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import datetime
 
 import pytest
 
-from etcdmeta.embedded import Cluster
 from etcdmeta.store import MetaStore
-from tests.cli.conftest import Cli, timing_out
-from tests.cli.processes import Process
+from tests.cli.conftest import FORMATS, Cli, press_ctrl_c, timing_out, while_waiting
 
 TIME = "2026-11-23T12:00:00Z"
-FORMATS = ["table", "wide", "json", "jsonl", "yaml", "csv", "tsv", "name"]
 
 
 @dataclass(frozen=True)
@@ -24,7 +21,6 @@ class ThreeNodes:
 
     cli: Cli
     store: MetaStore
-    environ: dict[str, str]
     first: int
     second: int
     spare: int
@@ -35,15 +31,13 @@ class ThreeNodes:
 
 
 @pytest.fixture
-def cluster(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> Iterator[ThreeNodes]:
+def cluster(etcd_cli: Cli, etcd_store: MetaStore) -> ThreeNodes:
     for host in ("a:8088", "b:8088", "c:8088"):
-        assert etcd_cli("node", "join", "--host", host).code == 0
-    assert etcd_cli("db", "create", "metrics", "--duration", "INF", "--replicas", "2").code == 0
-    assert etcd_cli("group", "create", "metrics.autogen", "--at", TIME).code == 0
-    environ = {"ETCDMETA_ENDPOINTS": ",".join(etcd_cluster.endpoints), "ETCDMETA_CLUSTER": etcd_prefix}
-    with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix) as store:
-        first, second = (owner.node_id for owner in store.snapshot().shard(1).owners)
-        yield ThreeNodes(etcd_cli, store, environ, first, second, ({1, 2, 3} - {first, second}).pop())
+        etcd_store.add_node(host)
+    etcd_store.create_database("metrics", replicas=2)
+    etcd_store.create_shard_group("metrics", "autogen", datetime.fromisoformat(TIME))
+    first, second = (owner.node_id for owner in etcd_store.snapshot().shard(1).owners)
+    return ThreeNodes(etcd_cli, etcd_store, first, second, ({1, 2, 3} - {first, second}).pop())
 
 
 def copy_command(cluster: ThreeNodes) -> tuple[str, ...]:
@@ -93,16 +87,15 @@ def test_wait_for_a_copy(cluster: ThreeNodes) -> None:
 
 
 def test_wait_for_a_copy_that_fails(cluster: ThreeNodes) -> None:
-    with Process(*copy_command(cluster), "--wait", env=cluster.environ) as waits:
-        waits.read_until("attempt 1")
-        cluster.store.fail_owner(1, cluster.spare, "no room")
-        assert waits.end(signal_number=None) == 4
+    with while_waiting(lambda: cluster.store.fail_owner(1, cluster.spare, "no room")):
+        result = cluster.cli(*copy_command(cluster), "--wait")
+    assert (result.code, "attempt 1" in result.out, "failed: no room" in result.err) == (4, True, True)
 
 
 def test_ctrl_c_does_not_cancel_the_copy(cluster: ThreeNodes) -> None:
-    with Process(*copy_command(cluster), "--wait", env=cluster.environ) as waits:
-        waits.read_until("attempt 1")
-        assert waits.end() == 130
+    with while_waiting(press_ctrl_c):
+        result = cluster.cli(*copy_command(cluster), "--wait")
+    assert (result.code, "attempt 1" in result.out) == (130, True)
     check_status(cluster, cluster.spare, "copying")
 
 
@@ -159,11 +152,12 @@ def test_remove_owner(cluster: ThreeNodes) -> None:
     assert changes == ["removed (forced: sold)"] * 2
 
 
-@pytest.mark.parametrize("verb", [("map",), ("explain", "1"), ("timeline", "1")])
-def test_every_format(cluster: ThreeNodes, verb: tuple[str, ...]) -> None:
-    for kind in FORMATS:
-        result = cluster.cli("shard", *verb, "-o", kind)
-        assert (result.code, bool(result.out)) == (0, True), (verb, kind)
+@pytest.mark.parametrize("forms", FORMATS)
+def test_every_format(cluster: ThreeNodes, forms: tuple[str, ...]) -> None:
+    for verb in (("map",), ("explain", "1"), ("timeline", "1")):
+        for kind in forms:
+            result = cluster.cli("shard", *verb, "-o", kind)
+            assert (result.code, bool(result.out)) == (0, True), (verb, kind)
 
 
 def test_explain_and_timeline_of_a_copy(cluster: ThreeNodes) -> None:
@@ -220,6 +214,7 @@ def test_errors(cluster: ThreeNodes) -> None:
         assert (result.code, result.out) == (code, ""), arguments
 
 
+@pytest.mark.soak
 def test_json_lines_are_objects(cluster: ThreeNodes) -> None:
     lines = cluster.cli("shard", "timeline", "1", "-o", "jsonl").lines
     assert [json.loads(line)["command"] for line in lines] == ["create shard group"]

@@ -113,6 +113,7 @@ def test_repairable_shards_are_repaired_and_others_reported(cluster: SmallCluste
     assert cluster.plans()[0].state == "done"
 
 
+@pytest.mark.soak
 def test_refused_while_another_plan_moves_the_shard(cluster: SmallCluster) -> None:
     shard = cluster.shards[0]
     node_id = min(cluster.owners(shard))

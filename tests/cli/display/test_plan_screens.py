@@ -72,7 +72,9 @@ ALL = ["show-running", "show-large", "show-paused", "show-draft", "verify-runnin
 
 
 @pytest.mark.parametrize("terminal", TERMINALS)
-@pytest.mark.parametrize("screen", ALL)
+@pytest.mark.parametrize(
+    "screen", [pytest.param(name, marks=pytest.mark.long) if "large" in name else name for name in ALL]
+)
 def test_screen(screen: str, terminal: str) -> None:
     options = TERMINALS[terminal]
     text = "\n".join(draw(screen, options)) + "\n"
@@ -89,6 +91,7 @@ def test_screen(screen: str, terminal: str) -> None:
         assert bare == without_colours.read_text(), "colours add no text"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("terminal", ["utf8-80", "ascii-200", "pipe"])
 def test_a_large_plan_is_shortened(terminal: str) -> None:
     _, plan = plan_of("large")
@@ -102,6 +105,7 @@ def test_a_large_plan_is_shortened(terminal: str) -> None:
     assert not any("more moves" in line for line in all_lines)
 
 
+@pytest.mark.long
 def test_blocked_moves_come_first() -> None:
     lines = plan_lines(plan_of("large")[1], RenderOptions(width=200))
     begin = next(n for n, line in enumerate(lines) if line.lstrip().startswith("MOVE "))
@@ -134,8 +138,9 @@ def test_control_characters_are_escaped() -> None:
     assert all(line.isprintable() for line in lines)
 
 
+@pytest.mark.long
 def test_nodes_that_do_not_change_are_counted() -> None:
-    snapshot = large_plan()
+    snapshot, _ = plan_of("large")
     two_nodes = {41: (0, 5), 42: (5, 0)}
     same = dict.fromkeys(range(1, 41), (7, 7))
     before, after = ({n: pair[side] for n, pair in (same | two_nodes).items()} for side in (0, 1))

@@ -20,7 +20,6 @@ from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.store.metastore import open_strategy
 from etcdmeta.testing.plugin import ClusterFactory
 from tests.agent.certs import Authority, write
-from tests.agent.processes import AgentProcess
 from tests.cli.conftest import Cli
 from tests.store.worlds import wait_until
 
@@ -56,15 +55,12 @@ def test_authentication(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path
         assert cli("history", *at, env=user).code == 0
     assert cli("cluster", "id", *at, "--user", "writer").code == 2, "no password, and no terminal to ask on"
     login = {"ETCDMETA_USER": "writer", "ETCDMETA_PASSWORD": "geheim"}
-    node = ("--host", "a:8088", "--data-dir", str(tmp_path / "node"), "--listen", "127.0.0.1:0")
-    with AgentProcess(tmp_path, *node, "--metrics", "127.0.0.1:0", *at, env=login) as agent:
-        agent.wait_for_log("ready")
-        for command in ("db create metrics", "node label n1 zone=a", f"backup {tmp_path}/backup"):
-            result = cli(*command.split(), *at, env=login)
-            assert result.code == 0, (command, result.err)
-        for command in ("cluster info", "node list", "node show n1", "db list", "shard status", "plan list"):
-            result = cli(*command.split(), *at, env=reader)
-            assert result.code == 0, (command, result.err)
+    for command in ("node join a:8088", "db create metrics", "node label n1 zone=a", f"backup {tmp_path}/backup"):
+        result = cli(*command.split(), *at, env=login)
+        assert result.code == 0, (command, result.err)
+    for command in ("cluster info", "node list", "node show n1", "db list", "shard status", "plan list"):
+        result = cli(*command.split(), *at, env=reader)
+        assert result.code == 0, (command, result.err)
 
 
 @pytest.mark.long

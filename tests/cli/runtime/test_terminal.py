@@ -19,6 +19,7 @@ from tests.cli.processes import DEADLINE, PROGRAM, Process
 from tests.sizes import soak
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 0), (signal.SIGTERM, -signal.SIGTERM)])
 def test_the_command_outlives_its_pager(number: int, code: int, tmp_path: Path) -> None:
     keyboard, pager = tmp_path / "keyboard", tmp_path / "pager"
