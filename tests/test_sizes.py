@@ -96,7 +96,9 @@ def run_project(folder, *options):
         ("--size=quick", {"pure", "property"}, 2),
         ("--size=normal", {"pure", "property", *PROCESSES}, 10),
         ("--size=long", {"marked", "campaign"}, 0),
-        ("--size=normal --soak", {"pure", "property", "repetition", *PROCESSES}, 50),
+        pytest.param(
+            "--size=normal --soak", {"pure", "property", "repetition", *PROCESSES}, 50, marks=pytest.mark.soak
+        ),
     ],
 )
 def test_each_size_has_its_tests(tmp_path, options, names, examples):
@@ -105,6 +107,7 @@ def test_each_size_has_its_tests(tmp_path, options, names, examples):
     assert len(values.get("property", ())) == examples
 
 
+@pytest.mark.soak
 def test_without_a_size_all_sizes_run_with_fixed_seeds(tmp_path):
     first, second, other = run_project(tmp_path), run_project(tmp_path), run_project(tmp_path, "--seed=2")
     assert first.keys() == {"pure", "property", "marked", "campaign", *PROCESSES}

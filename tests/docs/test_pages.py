@@ -46,6 +46,7 @@ from tests.docs.pages import (
     read_steps,
 )
 from tests.docs.reference import NOT_RUN, example_commands, parse
+from tests.sizes import soak
 
 COMMANDS = reference.find_commands()
 
@@ -146,7 +147,7 @@ def test_each_command_has_an_example_that_runs(command_line: CommandLine) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("width", [80, 200])
+@pytest.mark.parametrize("width", [80, soak(200)])
 def test_help_fits_the_terminal(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
     for path in page("agents").parent.glob("*.md"):

@@ -21,8 +21,6 @@ FOREIGN = [sys.executable, "-m", "tests.foreign.program", "{host}", "{folder}", 
 TIMEOUT = 290
 """More than the default, for busy machines."""
 ALL_RULES = [scenario.name for scenario in SCENARIOS]
-STORAGE_RULES = ["storage", "durability", "versions", "hand-over", "damage"]
-"""These use each method of a storage. The other rules test `DatabaseNode`, which is the same with every storage."""
 
 
 @pytest.fixture(autouse=True)
@@ -45,12 +43,10 @@ def test_the_foreign_node_passes():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "rules", [pytest.param(STORAGE_RULES, id="storage"), pytest.param(ALL_RULES, id="all", marks=pytest.mark.soak)]
-)
-def test_the_node_of_the_manual_passes(tmp_path, rules):
+@pytest.mark.soak
+def test_the_node_of_the_manual_passes(tmp_path):
     (tmp_path / "my_node.py").write_text(next(read_blocks(DOCS / "storage.md")).text)
-    assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], rules)
+    assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], ALL_RULES)
 
 
 @pytest.mark.long

@@ -112,9 +112,11 @@ def check_step(before, after, copies):
         pytest.param([1], 1, [(1, 3)], {}, id="the only copy moves"),
         pytest.param([1, 2], 2, [(1, 3)], {}, id="rebalance"),
         pytest.param([1, 2], 3, [(1, 3)], {"kind": PlanKind.DECOMMISSION, "subjects": (1,)}, id="drain, too few"),
-        pytest.param([1, 2], 2, [(1, 3)], {"kind": PlanKind.REPLACE, "subjects": (1,)}, id="replace"),
-        pytest.param([1, 2], 3, [(0, 3)], {"kind": PlanKind.REPLICATION}, id="one more"),
-        pytest.param([1], 2, [(0, 3)], {"kind": PlanKind.REPAIR}, id="repair"),
+        pytest.param(
+            [1, 2], 2, [(1, 3)], {"kind": PlanKind.REPLACE, "subjects": (1,)}, id="replace", marks=pytest.mark.soak
+        ),
+        pytest.param([1, 2], 3, [(0, 3)], {"kind": PlanKind.REPLICATION}, id="one more", marks=pytest.mark.soak),
+        pytest.param([1], 2, [(0, 3)], {"kind": PlanKind.REPAIR}, id="repair", marks=pytest.mark.soak),
         pytest.param([1, 2, 3], 2, [(1, 0)], {"kind": PlanKind.REPLICATION}, id="one less"),
         pytest.param([1, 2], 2, [(1, 3), (2, 4)], {}, id="both copies move"),
     ],

@@ -34,7 +34,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.transaction import Compare, KeyValue
 from etcdmeta.store.ledger import decode_entry
 from tests.commands.conftest import SimulatedCluster
-from tests.sizes import examples
+from tests.sizes import examples, soak
 from tests.store.every_command import create_base
 from tests.store.interleaving import KEYSPACE, Fault, Submission, advance_snapshot, run_interleaved
 from tests.store.invariants import check_copies_kept, check_snapshot
@@ -247,10 +247,14 @@ def check_race(requests: Sequence[Request], seen: Sequence[int]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)  # takes half a minute of CPU
-def test_every_pair_of_requests() -> None:
-    """Both are prepared on the same snapshot. The first one is committed before the second one is sent."""
-    for pair in itertools.product(create_base().requests, repeat=2):
+@pytest.mark.timeout(900)  # all pairs take a minute of CPU
+def test_pairs_of_requests(rng: random.Random) -> None:
+    """Both are prepared on the same snapshot. The first one is committed before the second one is sent.
+
+    With ``--soak``, every pair runs.
+    """
+    pairs = list(itertools.product(create_base().requests, repeat=2))
+    for pair in rng.sample(pairs, examples(len(pairs))):
         check_race(pair, (0, 0))
 
 
@@ -297,7 +301,7 @@ def find_conflicts() -> list[list[int]]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", Fault)
+@pytest.mark.parametrize("fault", [f if f in (Fault.ANSWER_LOST, Fault.DELAYED) else soak(f) for f in Fault])
 def test_lost_transactions(fault: Fault, rng: random.Random) -> None:
     """The first request meets the fault. The second one runs meanwhile, prepared on the same snapshot."""
     base = create_base()

@@ -51,7 +51,7 @@ class Writer:
     ("databases", "options"),
     [
         pytest.param(1, {"shards_per_group": 3}, id="three shards in a group", marks=pytest.mark.soak),
-        pytest.param(3, {}, id="three databases with one shard each", marks=pytest.mark.long),
+        pytest.param(3, {}, id="three databases with one shard each", marks=[pytest.mark.long, pytest.mark.soak]),
     ],
 )
 def test_new_nodes_take_writes_after_the_rebalance(databases, options, etcd_cluster, etcd_prefix, tmp_path):
