@@ -31,7 +31,7 @@ def test_an_owner_that_a_plan_would_add_again_stays(cluster):
             prepare(store, 1, 5)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize(("owner", "words"), [(None, "a new, empty owner"), ("db-5:1", "makes node 5 the owner")])
 def test_shards_without_owners_get_a_first_one(cluster, owner, words):
     store = cluster.store

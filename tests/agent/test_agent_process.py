@@ -180,7 +180,7 @@ def test_an_agent_from_start_to_stop(
     assert secret not in json.dumps(agent.log)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_second_process_cannot_use_the_data_directory(start: Start, etcd: tuple[str, str]) -> None:
     first = start("db-1", *etcd)
     first.wait_for_log("ready")
@@ -218,7 +218,7 @@ def test_without_etcd_an_agent_serves_its_cache_file(
     assert [node.id for node in etcd_store.read_consistent().nodes()] == [1]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_an_agent_joins_with_the_address_of_another(
     start: Start,
     config: Callable[..., AgentConfig],

@@ -120,7 +120,7 @@ def test_a_killed_process_is_down_when_its_lease_expires(
     assert etcd_store.strategy.keep_alive(line["lease"], deadline=time.monotonic() + DEADLINE) == 0
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_paused_process_becomes_live_again(start: Callable[[int], HeartbeatProcess], etcd_store: MetaStore) -> None:
     process = start(2)
     before = process.wait_for_line(lambda line: line["live"])

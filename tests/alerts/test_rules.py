@@ -218,7 +218,7 @@ def test_alerts_fire_when_they_should_and_only_then():
     evaluate(series, expectations)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_disk_has_one_alert_however_many_agents_report_it():
     cases = {
         "low-": "disk_watermarks node=2: 1; disk_watermarks node=2 instance=b: 1",

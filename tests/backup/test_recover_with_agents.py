@@ -72,7 +72,7 @@ def test_a_backup_is_restored_under_the_running_agents_and_later_nodes_return(si
     assert len(site.incident_files(1)) == 2
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_running_node_joins_again_after_a_restore_by_the_library(site, tmp_path):
     store = site.agents[1].store
     backup = write_backup(store, tmp_path / "night.backup", now=NOW)

@@ -167,7 +167,7 @@ def test_exit_code_of_command(cli: Any, monkeypatch: pytest.MonkeyPatch) -> None
     assert cli("config", "show").code == 11
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_closed_stdout_is_not_an_error() -> None:
     script = "import sys; from etcdmeta.cli.main import main; sys.exit(main(['config', 'show']))"
     with subprocess.Popen(

@@ -208,7 +208,7 @@ store.close()
 """
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_store_cannot_be_used_in_a_forked_process(one_agent: Agents) -> None:
     """Forks in a separate process, because the agents run gRPC servers in this one."""
     command = [sys.executable, "-c", FORKING, f"agent://{one_agent.addresses[0]}"]

@@ -40,7 +40,6 @@ def count_rows(path):
         return connection.execute("SELECT count(*) FROM points").fetchone()[0]
 
 
-@pytest.mark.soak
 def test_a_deleted_file_a_drain_and_a_repair_lose_no_point(cluster, tmp_path):
     """Without checked copies, these three steps leave no point on any disk. The nodes are real processes."""
     options = "--endpoints", cluster.endpoints[0], "--cluster", cluster.name, "--ttl", "60", "--grace", "0.3"

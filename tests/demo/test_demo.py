@@ -187,7 +187,7 @@ def check_own_points(run: Demo) -> None:
         assert expected in subprocess.check_output(["sh", "-ec", script], env=environment, text=True, timeout=TIMEOUT)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_ctrl_c_while_etcd_starts(demo: Callable[..., Demo]) -> None:
     run = demo()
     run.wait_for_text("starting three members")

@@ -82,7 +82,7 @@ def test_watched_member_freezes(site: FaultyCluster) -> None:
     check_ledger(site.world)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_all_members_restart(site: FaultyCluster) -> None:
     writer, follower = site.writer(), site.follower()
     replay = ChangeReplay(follower)

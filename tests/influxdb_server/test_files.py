@@ -47,7 +47,7 @@ def test_a_server_shows_the_metadata_of_a_written_file(path: Path, start_server:
     assert to_comparable(fetch_data(server)) == to_comparable(data)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_users_can_log_in_with_their_passwords(start_server: Callable[..., InfluxServer]) -> None:
     metadata, _ = read_metadata((FIXTURES / "v1.6" / "meta.db").read_bytes(), now=1)
     data, _ = export_data(metadata, Dialect.V1)

@@ -437,7 +437,7 @@ def test_receiver_and_sender_that_disconnect(site):
 # --- Moves
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_move_under_writes_and_the_deletion_afterwards(site, caplog):
     shard = site.create_shard(replicas=2, points=200)
     (source, stays), (target,) = shard.owners, shard.others

@@ -1,4 +1,4 @@
-"""The interface of a storage is not SQLite's. `scripts/soak tests` runs these tests, and also `node test`."""
+"""The interface of a storage is not SQLite's. `scripts/soak tests` also runs `node test` on this one."""
 
 import time
 from contextlib import ExitStack
@@ -18,13 +18,13 @@ TEXTS = st.text("\0a\x7fé😀", max_size=3)
 KEYS = st.builds(RowKey, st.sampled_from([-(2**63), -1, 0, 1, 2**63 - 1]), TEXTS, TEXTS)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @given(KEYS, KEYS)
 def test_binary_keys_have_the_order_of_rows(one, other):
     assert (encode_key(one) < encode_key(other)) == (one < other)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_shard_moves_between_nodes_on_lmdb(etcd_cluster, etcd_store, tmp_path):
     def start(name, port):
         config = AgentConfig(

@@ -37,7 +37,6 @@ def assert_passes(command, rules):
 
 @pytest.mark.long
 @pytest.mark.xdist_group("foreign-node")
-@pytest.mark.soak
 def test_the_foreign_node_passes():
     assert_passes(FOREIGN, ALL_RULES)
 

@@ -337,7 +337,7 @@ def test_aborted_undo_can_be_completed_by_another_one(simulation: PlanSimulation
     check_restored(simulation, plan, second, before, states)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @few_examples
 @given(any_simulation, st.data())
 def test_undo_of_an_undo_repeats_the_plan(simulation: PlanSimulation, data: st.DataObject) -> None:

@@ -143,7 +143,7 @@ def test_a_node_without_the_gate_gets_no_hot_copy():
     assert sorted(cluster.copies_on(0)[:5]) == [2, 2, 2, 3, 3]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @settings(deadline=None, max_examples=examples(40))
 @given(
     st.lists(st.tuples(WEIGHTS, st.sampled_from(["", "a", "b"]), st.booleans()), min_size=3, max_size=6),

@@ -68,7 +68,7 @@ def test_python_client(cluster, gzip):
     assert request(f"{two}/read?db=python{gzip}&start=101000000000&end=103000000000") == (200, "".join(lines))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.usefixtures("influxd")
 def test_influx_import(cluster, tmp_path):
     _, two, port = cluster

@@ -212,7 +212,6 @@ def stored_files(nodes: NodeProcesses) -> set[tuple[int, int]]:
 @pytest.mark.long
 @pytest.mark.xdist_group("story")  # so that it starts early
 @pytest.mark.timeout(300)
-@pytest.mark.soak
 def test_story(
     etcd_cluster: Cluster,
     etcd_prefix: str,

@@ -17,6 +17,7 @@ from etcdmeta.model.disks import HIGH_WATERMARK, LOW_WATERMARK, DiskLevel, level
 from tests.reference.guide import ask, install_site
 from tests.rigs.nodes import HOUR, TIMEOUT, NodeRig
 from tests.rigs.waiting import wait_until
+from tests.sizes import soak
 from tests.stress.full_disks import small_disk
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("unequal-disks")]  # slow, so they must start early
@@ -91,10 +92,9 @@ class Client:
     ("has_weights", "replicas"),
     [
         pytest.param(True, 2, id="weights, 2 replicas"),
-        pytest.param(False, 1, id="watermarks alone, 1 replica"),
+        soak(False, 1, id="watermarks alone, 1 replica"),
     ],
 )
-@pytest.mark.soak
 def test_cluster_takes_writes_until_it_is_nearly_full(has_weights, replicas, etcd_cluster, etcd_prefix, tmp_path):
     sizes = (1, 1, 2, 4)
     with ExitStack() as stack:

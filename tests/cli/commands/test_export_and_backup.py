@@ -185,7 +185,7 @@ def test_backup_and_restore(
     assert (different.code, "different: " in different.out) == (4, True)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_killed_restore_is_resumed(
     cli: Cli,
     env: dict[str, str],

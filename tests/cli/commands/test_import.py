@@ -113,7 +113,7 @@ def test_unreadable_source(etcd_cli: Cli, file: Path, words: tuple[str, ...]) ->
     assert result.out == ""
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_owner_for_shards_without_owner(etcd_cli: Cli) -> None:
     assert etcd_cli("node", "join", "--host", "one:8088").code == 0
     alone = etcd_cli("import", SINGLE, "--dry-run")
@@ -231,7 +231,7 @@ def test_nodes_are_mapped_to_existing_ones(etcd_cli: Cli) -> None:
     assert etcd_cli("import", SMALL, "--nodes", "1=zzz", "--yes").code == 3
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_directories_and_their_files(etcd_cli: Cli, tmp_path: Path) -> None:
     for source in (PORTABLE, next(PORTABLE.glob("*.manifest")), next(PORTABLE.glob("*.meta"))):
         result = etcd_cli("import", str(source), "--dry-run", "-o", "json")
@@ -292,7 +292,7 @@ def test_etcdmeta_files_are_imported_unchanged(
     assert "colour: this version of etcdmeta does not know the key" in result.out
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_killed_import_is_resumed(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str, tmp_path: Path) -> None:
     """After ``kill -9`` the same command, run again, finishes the import."""
     endpoints = ",".join(etcd_cluster.endpoints)

@@ -74,7 +74,7 @@ def test_detach_only_starts_the_plan_and_the_same_command_continues_it(cluster: 
     assert (done.code, "already draining; nothing changed" in done.out) == (0, True)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_shards_created_before_the_plan_starts_are_moved_too(
     cluster: SmallCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,7 +31,7 @@ def test_changes_as_json(etcd_cli: Cli) -> None:
     assert any(item["action"] == "changed" and item["node"]["labels"] == {"zone": "a"} for item in items)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_on_a_terminal(etcd_cli: Cli, etcd_cluster: Cluster, etcd_prefix: str) -> None:
     etcd_cli("node", "join", "a:8088")
     env = {"ETCDMETA_ENDPOINTS": ",".join(etcd_cluster.endpoints) + ",", "ETCDMETA_CLUSTER": etcd_prefix}

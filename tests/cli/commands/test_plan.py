@@ -222,7 +222,7 @@ def test_abort(cluster: PlanCluster) -> None:
     assert cluster.run("verify", "1").code == 0
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_undo(cluster: PlanCluster) -> None:
     before = cluster.layout()
     with finishing_copies(cluster.store):
@@ -312,7 +312,7 @@ def find_owner(cluster: PlanCluster, shard_id: int) -> int:
     return node_id
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_two_plans_cannot_move_the_same_shard(cluster: PlanCluster) -> None:
     assert cluster.run("rebalance").code == 0
     assert cluster.run("rebalance").code == 0

@@ -29,7 +29,7 @@ def create_more_shards(cluster: SmallCluster) -> None:
         cluster.shards.extend(shard.id for shard in group.shards)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_new_shards_are_moved_before_the_nodes_are_removed(cluster: SmallCluster) -> None:
     assert cluster.cli("plan", "decommission", "1", "2", "--remove", "--reason", "old").code == 0
     before = cluster.owned(1) | cluster.owned(2)

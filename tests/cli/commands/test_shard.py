@@ -178,7 +178,7 @@ def test_wait_for_a_deleted_shard(metrics: Cli) -> None:
     assert metrics("shard", "wait", "1").code == 3
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_watch_as_json_lines(environ_of: dict[str, str], owners: tuple[str, str, str], store: MetaStore) -> None:
     first, _, spare = (int(node) for node in owners)
     with Process("shard", "status", "--watch", "-o", "jsonl", env=environ_of) as watching:
