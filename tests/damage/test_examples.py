@@ -4,6 +4,7 @@ import shutil
 import sqlite3
 import threading
 from contextlib import closing
+from dataclasses import replace
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -160,6 +161,22 @@ def test_a_damaged_copy_waits_for_the_intact_owner_that_is_down(cluster, rng):
     shard.write(intact, [POINTS])
     shard.wait_until_complete_on(victim, intact)
     assert not cluster.store.read_consistent().shard(shard.id).data_losses
+
+
+def test_a_deleted_file_is_noticed_although_older_files_were_set_aside(cluster, rng):
+    shard, victim, intact = make_shard(cluster, 2, times=replace(cluster.times, file_search=0.1))
+    shard.change_value(victim, DAMAGED_POINT, rng)
+    shard.read(victim)
+    wait_until(lambda: list(victim.file(shard).parent.glob("*.damaged/*.sqlite")), shard.explain)
+    shard.wait_until_complete_on(victim, intact)
+
+    # Nothing reads or writes the shard, and without the intact owner the report stays.
+    intact.stop()
+    victim.file(shard).unlink()
+    wait_until_reported(shard, victim)
+
+    intact.start()
+    shard.wait_until_complete_on(victim, intact)
 
 
 def test_damage_that_the_catch_up_of_the_other_owner_finds(cluster, rng):

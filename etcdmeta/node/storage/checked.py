@@ -36,6 +36,8 @@ class CheckedStorage:
         """The valid rows of each shard that is being salvaged. Its files are incomplete until that has ended."""
         self._on_damage = on_damage
         self._recorded = MarkerFolder(storage.folder / "gate.stored")
+        self._set_aside = MarkerFolder(storage.folder / "gate.aside")
+        """The storage may list these shards only for their old files, so a listing does not show that they exist."""
         self._has_rows: dict[int, bool] = {}
         """For each shard that this process has opened."""
         self._uncreated: set[int] = set()
@@ -62,8 +64,9 @@ class CheckedStorage:
         return self.list_ids().difference(self._has_rows.copy())
 
     def find_vanished(self) -> set[int]:
-        """The recorded shards without files, unless that is known. A drop may be running, so `check` each."""
-        return self._recorded.list_ids() - self.list_ids() - self._failed
+        """The recorded shards that may have no files, unless that is known. A drop may be running, so `check` each."""
+        present = self.list_ids() - self._set_aside.list_ids()
+        return self._recorded.list_ids() - present - self._failed
 
     def check(self, shard_id: int) -> None:
         """Looks whether the shard is still there. Also records a shard that an older release has written."""
@@ -189,11 +192,16 @@ class CheckedStorage:
                 index += 1
         return [*differing, len(theirs)] if comparison.to_end else differing
 
+    def set_aside(self, shard_id: int) -> None:
+        self._set_aside.add(shard_id)
+        self.storage.set_aside(shard_id)
+
     def drop(self, shard_id: int) -> None:
         self.forget(shard_id)
         self.unfinished_rescue(shard_id).unlink(missing_ok=True)
         self.storage.drop(shard_id)
         self.rescued.remove(shard_id)
+        self._set_aside.remove(shard_id)
 
     def forget(self, shard_id: int) -> None:
         """Allows the shard to be created again."""

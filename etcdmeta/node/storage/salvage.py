@@ -87,7 +87,7 @@ def salvage(checked: CheckedStorage, shard_id: int, page_rows: int, *, keeps_unc
         yield from _save_pages(rescued, checked.unfinished_rescue(shard_id), kept)
     # Only once, or each try on a full disk would set another unfinished shard aside.
     if not replaced.has(shard_id):
-        checked.storage.set_aside(shard_id)
+        checked.set_aside(shard_id)
         replaced.add(shard_id)
     checked.forget(shard_id)
     try:
