@@ -123,10 +123,10 @@ class DiskMonitor:
 
     def _update(self, snapshot: Snapshot) -> None:
         space = read_space(self._folder)
-        usage = DiskUsage(used_bytes=space.used_bytes, free_bytes=space.free_bytes, revision=snapshot.revision)
-        if not usage.total_bytes:
-            self.forget("its file system has no size")
+        if space is None:
+            self.forget("its file system reports no usable size")
             return
+        usage = DiskUsage(used_bytes=space.used_bytes, free_bytes=space.free_bytes, revision=snapshot.revision)
         if self._problem:
             log.info("the usage of the disk of %s is known now", self._folder)
         self._problem = ""

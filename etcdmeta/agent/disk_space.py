@@ -11,38 +11,64 @@ from typing import NamedTuple
 
 _STAT_BLOCK_BYTES = 512
 """The unit of ``st_blocks``, whatever the file system's own blocks are."""
+_MAX_BYTES = 2**64 - 1
+"""The most that a node's liveness record holds."""
+_MAX_COUNT = 2**63 - 1
+"""A larger count is a negative one that was read as unsigned."""
 _FILES_PER_STEP = 5000
 _SECONDS_PER_STEP = 0.5
 """Ends a step early on a disk that has to seek for each file."""
 
 
 class DiskSpace(NamedTuple):
-    """The numbers of a file system. Some have no limit for blocks or for inodes, and give 0 as their total.
-
-    ``free_bytes`` are for every user, and ``reserved_bytes`` are free, too, but only for root.
-    """
+    """``free_bytes`` are for every user, and ``reserved_bytes`` are free, too, but only for root."""
 
     used_bytes: int
     free_bytes: int
     reserved_bytes: int
-    total_inodes: int
-    free_inodes: int
 
     @property
     def total_bytes(self) -> int:
         return self.used_bytes + self.free_bytes + self.reserved_bytes
 
 
-def read_space(folder: Path) -> DiskSpace:
-    """The space of the file system that has ``folder``. Raises OSError."""
+class Inodes(NamedTuple):
+    """Each file and folder takes one."""
+
+    total: int
+    free: int
+
+
+def read_space(folder: Path) -> DiskSpace | None:
+    """The space of the file system that has ``folder``; None if its numbers mean nothing. Raises OSError."""
     disk = os.statvfs(folder)
-    return DiskSpace(
-        used_bytes=(disk.f_blocks - disk.f_bfree) * disk.f_frsize,
-        free_bytes=disk.f_bavail * disk.f_frsize,
-        reserved_bytes=(disk.f_bfree - disk.f_bavail) * disk.f_frsize,
-        total_inodes=disk.f_files,
-        free_inodes=disk.f_favail,
+    block_bytes = disk.f_frsize or disk.f_bsize
+    if block_bytes <= 0:
+        return None
+    if not (_is_part_of(disk.f_bfree, disk.f_blocks) and _is_part_of(disk.f_bavail, disk.f_blocks)):
+        return None
+    space = DiskSpace(
+        used_bytes=(disk.f_blocks - disk.f_bfree) * block_bytes,
+        free_bytes=disk.f_bavail * block_bytes,
+        # Btrfs estimates the two counts separately, so more blocks may be available than free.
+        reserved_bytes=max(0, disk.f_bfree - disk.f_bavail) * block_bytes,
     )
+    return space if 0 < space.used_bytes + space.free_bytes <= _MAX_BYTES else None
+
+
+def read_inodes(folder: Path) -> Inodes | None:
+    """The inodes of the file system that has ``folder``; None if it does not count them. Raises OSError."""
+    disk = os.statvfs(folder)
+    return Inodes(total=disk.f_files, free=disk.f_favail) if _is_part_of(disk.f_favail, disk.f_files) else None
+
+
+def _is_part_of(free: int, total: int) -> bool:
+    """Whether the two are real counts.
+
+    A file system that has none gives 0 as the total (Btrfs for inodes, FUSE without ``statfs``), or -1 (CephFS for free
+    inodes). NFS and FUSE pass on whatever their server says.
+    """
+    return 0 < total <= _MAX_COUNT and 0 <= free <= total
 
 
 class FolderWalk:

@@ -1,7 +1,8 @@
 """Notices that the disk with a node's shards is full, and that it has room again.
 
 The errors of a storage are not enough: SQLite's have no error number, and a node that is marked gets no writes that
-could fail or succeed. The numbers of the file system are not enough either, because they do not show a quota.
+could fail or succeed. The numbers of the file system are not enough either, because they do not show a quota,
+and some file systems have none.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Protocol
 
-from etcdmeta.agent.disk_space import read_space
+from etcdmeta.agent.disk_space import read_inodes, read_space
 from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.model.entities import StorageProblemKind
 
@@ -89,22 +90,38 @@ def is_full(folder: Path) -> bool:
 
 def _read_shortage(folder: Path, margin: int = 1) -> str:
     """What the file system says that it lacks; empty if nothing. Raises OSError."""
+    if _lacks_space(folder, margin):
+        return "no space left"
+    return "no inodes left" if _lacks_inodes(folder, margin) else ""
+
+
+def _lacks_space(folder: Path, margin: int) -> bool:
     disk = read_space(folder)
+    if disk is None:
+        return False
     min_bytes = margin * min(_MIN_FREE_BYTES, _MAX_SHARE_OF_DISK * disk.total_bytes)
-    min_inodes = margin * min(_MIN_FREE_INODES, _MAX_SHARE_OF_DISK * disk.total_inodes)
-    if disk.free_bytes < min_bytes:
-        # Root may use the reserved blocks of ext4, but not those of Btrfs. Only a write tells them apart.
-        may_have_reserve = os.geteuid() == 0 and disk.free_bytes + disk.reserved_bytes >= min_bytes
-        if not may_have_reserve or _probe(folder):
-            return "no space left"
-    return "no inodes left" if disk.free_inodes < min_inodes else ""
+    if disk.free_bytes >= min_bytes:
+        return False
+    # Root may use the reserved blocks of ext4, but not those of Btrfs. Only a write tells them apart.
+    may_have_reserve = os.geteuid() == 0 and disk.free_bytes + disk.reserved_bytes >= min_bytes
+    return not may_have_reserve or bool(_probe(folder))
 
 
-def _probe(folder: Path) -> str:
+def _lacks_inodes(folder: Path, margin: int) -> bool:
+    inodes = read_inodes(folder)
+    if inodes is None:
+        return False
+    if inodes.free == 0:
+        # A file system that counts only the inodes in use says this, too. Only a new file tells them apart.
+        return bool(_probe(folder, size=0))
+    return inodes.free < margin * min(_MIN_FREE_INODES, _MAX_SHARE_OF_DISK * inodes.total)
+
+
+def _probe(folder: Path, size: int = _PROBE_BYTES) -> str:
     """Writes a small file. Returns why there is no space for it; empty if there is. Raises OSError for other faults."""
     try:
         with TemporaryFile(dir=folder, prefix="gate.probe.") as file:
-            file.write(os.urandom(_PROBE_BYTES))  # a file system that compresses needs no blocks for zeros
+            file.write(os.urandom(size))  # a file system that compresses needs no blocks for zeros
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
