@@ -29,6 +29,9 @@ class Differences(NamedTuple):
 class GuardedShards:
     """Writes, reads and exports the shards of this node, always inside its gate.
 
+    A stream is inside the gate only while it reads a page, so no receiver can hold up a deletion or a salvage. After
+    one of these, the stream raises `StaleRoute`.
+
     The methods raise the errors of `Admission` and of `LocalShards`.
     """
 
@@ -68,8 +71,9 @@ class GuardedShards:
         """The digests are computed inside the gate. So an equal one proves as much as the rows of an export would."""
         async with ask_gate(ticket) as shard_id:
             ranges = await self._shards.find_differences(shard_id, comparison, checks_rows=checks_rows)
-            async with aclosing(self._scan_ranges(shard_id, comparison, ranges)) as pages:
-                yield Differences(ranges, pages)
+            resume = self._gate.prepare_resume(ticket)
+        async with aclosing(_read_inside_gate(self._scan_ranges(shard_id, comparison, ranges), resume)) as pages:
+            yield Differences(ranges, pages)
 
     async def _scan_ranges(self, shard_id: int, comparison: Comparison, ranges: Sequence[int]) -> Pages:
         for run in _join_neighbours(ranges):
@@ -81,9 +85,22 @@ class GuardedShards:
     async def _scan(
         self, ask_gate: Callable[[Ticket], Admission], ticket: Ticket, start: int, end: int, purpose: Purpose
     ) -> Pages:
-        async with ask_gate(ticket) as shard_id, aclosing(self._shards.pages(shard_id, start, end, purpose)) as pages:
+        async with ask_gate(ticket) as shard_id:
+            resume = self._gate.prepare_resume(ticket)
+        async with aclosing(_read_inside_gate(self._shards.pages(shard_id, start, end, purpose), resume)) as pages:
             async for page in pages:
                 yield page
+
+
+async def _read_inside_gate(pages: Pages, resume: Callable[[], Admission]) -> Pages:
+    """The end is found inside the gate, too. Otherwise a shard that was emptied would look like a complete answer."""
+    async with aclosing(pages):
+        while True:
+            async with resume():
+                page = await anext(pages, None)
+            if page is None:
+                return
+            yield page
 
 
 def _join_neighbours(indexes: Sequence[int]) -> Iterator[list[int]]:

@@ -13,6 +13,7 @@ from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Self
+from weakref import WeakValueDictionary
 
 from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
 from etcdmeta.model.damage import has_other_intact_copy, may_confirm_writes
@@ -92,6 +93,8 @@ class Gate:
         self._left = threading.Condition()
         """Guards ``_inside``. A request reads the snapshot and enters in one step, so that no export can miss it."""
         self._inside: dict[int, list[tuple[_Use, Ticket]]] = {}
+        self._removals: WeakValueDictionary[int, threading.Event] = WeakValueDictionary()
+        """For each shard with open streams, an event that its next deletion or salvage sets. ``_left`` guards it."""
         self._threads = ThreadPoolExecutor(_MAX_WAITING_THREADS, thread_name_prefix="etcdmeta-gate")
         self._is_closed = False
         self._is_file_failing = False
@@ -134,6 +137,30 @@ class Gate:
         it does not matter whether it contains them.
         """
         return self._admission(_Use.EXPORT, ticket)
+
+    def prepare_resume(self, ticket: Ticket | str) -> Callable[[], Admission]:
+        """For a `read` or `export` that must not stay inside while it waits for its receiver. Call it in their block.
+
+        Then leave the block, and read each page, and the end of the shard, inside ``with resume():``. That works even
+        if the node no longer owns the shard. It raises `StaleRoute` once a deletion or salvage of the shard has begun.
+        """
+        parsed = ticket if isinstance(ticket, Ticket) else Ticket.parse(ticket)
+        with self._left:
+            inside = self._inside.get(parsed.shard_id, ())
+            if (_Use.READ, parsed) not in inside and (_Use.EXPORT, parsed) not in inside:
+                raise _stale(parsed, "no read or export with this ticket is inside the gate, so none can be resumed")
+            removal = self._removals.setdefault(parsed.shard_id, threading.Event())
+
+        def enter() -> Iterator[_Step]:
+            with self._left:
+                self._check_open()
+                if removal.is_set():
+                    raise _stale(parsed, f"node {self.node_id} has removed rows of shard {parsed.shard_id} meanwhile")
+                self._inside.setdefault(parsed.shard_id, []).append((_Use.READ, parsed))
+            return iter(())
+
+        leave, deadline = partial(self._leave, _Use.READ, parsed), partial(self._store.internal.deadline, self._timeout)
+        return partial(Admission, parsed.shard_id, enter, leave, deadline, self._threads)
 
     def drop(self, shard_id: int) -> Admission:
         """For deleting the files of a shard that the node does not own. `Copying` does this."""
@@ -219,6 +246,8 @@ class Gate:
                 if step is None:
                     _check_owner(snapshot, use, ticket)
                     self._check_damage(snapshot, use, ticket)
+                    if use in _EXCLUSIVE and (removal := self._removals.pop(ticket.shard_id, None)) is not None:
+                        removal.set()  # before the wait, or the pages of several streams could overlap for ever
                     needed_floor = needed_floor or snapshot.generation
                     is_floor_low = self._floor.generation < needed_floor
                     may_be_export = use is _Use.READ and _is_source_of_copy(snapshot, ticket)
