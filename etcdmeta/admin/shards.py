@@ -17,6 +17,7 @@ from etcdmeta.errors import InvalidInput, NodeUnavailable
 from etcdmeta.model.damage import must_step_back
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.leftover_files_rules import find_discarded, find_places
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import Move
@@ -86,10 +87,13 @@ def prepare_first_owners(
     nodes = choose_first_owners(snapshot, only)
     if owner is not None:
         nodes = dict.fromkeys(nodes, snapshot.node(owner).id)
+    waiting = _explain_discarded_files(snapshot, only, nodes)
     if not nodes:
-        return PreparedChange(store, [], warnings=_explain_no_first_owners(snapshot, only, owner))
+        return PreparedChange(store, [], warnings=waiting or _explain_no_first_owners(snapshot, only, owner))
     commands = [AssignOwner(shard_id=shard_id, node_id=node_id) for shard_id, node_id in nodes.items()]
-    store.plan(commands[0])  # raises errors before anybody is asked
+    barred = set() if owner is None else set(find_discarded(snapshot, commands[0].node_id))
+    first_to_fail = next((command for command in commands if command.shard_id in barred), commands[0])
+    store.plan(first_to_fail)  # raises errors before anybody is asked
     if owner is None:
         question, warnings = _review_chosen_owners(snapshot, nodes)
     else:
@@ -97,12 +101,26 @@ def prepare_first_owners(
         question = f"this makes node {commands[0].node_id} the owner of {data}; data that it does not have is lost"
         if snapshot.is_live(commands[0].node_id) is False:
             warnings.append(f"{describe_down(snapshot, commands[0].node_id)}: nobody serves this data until it is back")
-    return PreparedChange(store, commands, question, warnings, together=_OWNERS_PER_TRANSACTION)
+    return PreparedChange(store, commands, question, warnings + waiting, together=_OWNERS_PER_TRANSACTION)
+
+
+def _explain_discarded_files(snapshot: Snapshot, only: set[int] | None, assigned: Collection[int]) -> list[str]:
+    """A warning for each shard that stays without owners, because all nodes that could get it have discarded files."""
+    targets = [node.id for node in snapshot.nodes() if node.takes_shards and snapshot.is_live(node.id) is not False]
+    discarded = {shard_id for node_id in targets for shard_id in find_discarded(snapshot, node_id)}
+    places = find_places(snapshot, discarded if only is None else discarded & only)
+    return [
+        f"shard {shard_id} gets no owner until a node has deleted its discarded files: "
+        f"`etcdmeta cluster delete-files --shard {shard_id}`"
+        for shard_id, place in sorted(places.items())
+        if not (place.node_ids or place.is_deleted or shard_id in assigned)
+    ]
 
 
 def _review_chosen_owners(snapshot: Snapshot, owners: Mapping[int, int]) -> tuple[str, list[str]]:
     """The question and the warnings for first owners that the caller has not named. ``owners``: node by shard id."""
-    files = {node.id: report.shard_ids for node in snapshot.nodes() if (report := snapshot.leftovers(node.id))}
+    reports = filter(None, (snapshot.leftovers(node.id) for node in snapshot.nodes()))
+    files = {report.node_id: report.shard_ids.difference(report.discarded) for report in reports}
     with_files = [shard_id for shard_id, node_id in owners.items() if shard_id in files.get(node_id, ())]
     empty = sorted(owners.keys() - set(with_files))
 

@@ -31,6 +31,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
+from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus, check_owner_transition
 from etcdmeta.model.times import format_time
@@ -179,6 +180,8 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
     is_catching_up = existing is not None and existing.is_catching_up
     if not (existing is not None and is_catching_up and existing.has_served):
         _require_takes_shards(edit, target, rule)
+    if existing is None:
+        _require_no_discarded_files(edit, target)
     shard.last_attempt += 1
     attempt, now = shard.last_attempt, edit.context.now
     edit.put_owner(target, status=OwnerStatus.COPYING, source=source, attempt=attempt, since=now, reason="")
@@ -216,6 +219,17 @@ def _require_takes_shards(edit: ShardEdit, node_id: int, rule: str) -> None:
             remedy = f"run `etcdmeta node undrain {node_id}` first, or choose another node"
         raise NodeUnavailable(
             f"node {node_id} is {node.state} and gets no new shards", value=str(node.state), rule=rule, remedy=remedy
+        )
+
+
+def _require_no_discarded_files(edit: ShardEdit, node_id: int) -> None:
+    """Raises `NodeUnavailable`. The list is not compared, because ``DROP SHARD`` also changes the group, which is."""
+    if edit.shard.id in find_discarded(edit.context.snapshot, node_id):
+        raise NodeUnavailable(
+            describe_discarded(node_id, edit.shard.id),
+            value=node_id,
+            rule="dropped points must not return with the files of a former owner",
+            remedy="delete the files while the node is up, or choose another node",
         )
 
 
@@ -475,7 +489,7 @@ class AssignOwner(Command):
     """Makes a node the active owner of a shard that has no owners, so that new points have a place again.
 
     Nothing is copied. The shard is empty, unless the node still has its files. Further owners copy it from this one.
-    The shard gets a `DataLoss`.
+    The shard gets a `DataLoss`. A node whose files of the shard are discarded is refused until it has deleted them.
 
     Compares: ``mod(group)``, ``mod(node/N)``.
     Writes: ``group``.
@@ -501,6 +515,7 @@ class AssignOwner(Command):
                 remedy=f"`etcdmeta shard explain {self.shard_id}` shows what it needs",
             )
         _require_takes_shards(edit, self.node_id, "only a joined node takes shards")
+        _require_no_discarded_files(edit, self.node_id)
         edit.shard.last_attempt += 1  # the write set gains an owner
         edit.put_owner(self.node_id, since=context.now, attempt=edit.shard.last_attempt)
         edit.record_data_loss(self.node_id, "became the owner without a copy")

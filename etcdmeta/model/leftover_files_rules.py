@@ -96,6 +96,23 @@ def find_released(snapshot: Snapshot, node_id: int) -> set[int]:
     return set() if report is None else set(report.released)
 
 
+def find_discarded(snapshot: Snapshot, node_id: int) -> Collection[int]:
+    """The shards that the node must not get, because their discarded points would return with its files.
+
+    A shard leaves this list when the node reports that the files are gone.
+    """
+    record = snapshot.leftovers(node_id)
+    return () if record is None else record.discarded
+
+
+def describe_discarded(node_id: int, shard_id: int) -> str:
+    """Why the node cannot get a shard that `find_discarded` returns, and the way out."""
+    return (
+        f"node {node_id} must first delete its discarded files of shard {shard_id}: "
+        f"`etcdmeta cluster delete-files {node_id} --shard {shard_id}`"
+    )
+
+
 # --- The list of a node
 
 

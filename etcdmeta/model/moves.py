@@ -29,6 +29,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from etcdmeta.model.entities import Node, Shard, ShardGroup, ShardOwner
+from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.states import NodeState, OwnerStatus
 
@@ -338,6 +339,8 @@ def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
         return f"node {move.to_node} is {'unknown' if node is None else node.state} and takes no shards"
     if snapshot.is_live(move.to_node) is False:
         return describe_down(snapshot, move.to_node)
+    if new_owner is None and shard.id in find_discarded(snapshot, move.to_node):
+        return describe_discarded(move.to_node, shard.id)
     if _source_owners(snapshot, shard, move.to_node):
         return ""
     serving = [owner.node_id for owner in shard.intact_owners() if owner.node_id != move.to_node]

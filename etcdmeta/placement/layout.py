@@ -23,6 +23,7 @@ from etcdmeta.model.catch_up import is_unwanted_copy
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import ZONE_LABEL, Zone
+from etcdmeta.model.leftover_files_rules import find_discarded
 from etcdmeta.model.moves import SETTLED_MOVE_STATES, MoveState, MoveStep, assess_move, needs_new_target
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
 from etcdmeta.model.shares import ROUNDING_ERROR, are_equal, shares_of_a_shard, weight_of
@@ -116,6 +117,7 @@ class ClusterLayout:
     - ``troubled_nodes``: ids of the nodes whose storage hangs or is full. They are the last choice as a target.
     - ``relieved_nodes``: ids of the nodes whose full disk a rebalance has relieved. Other targets are preferred.
     - ``gated_nodes``: ids of the nodes whose database uses the gate.
+    - ``nodes_with_discarded``: by shard id, the nodes that cannot get the shard until they have deleted its files.
     - ``load``: owners per node; ``initial_load``: the same before the first move.
     - ``hot_groups``, ``precreated_groups``: ids of the groups that take points of the time ``now``, or of a later one.
       Both are empty without that time.
@@ -136,6 +138,10 @@ class ClusterLayout:
         self.troubled_nodes = set(snapshot.all_storage_problems())
         self.relieved_nodes = find_relieved_nodes(snapshot)
         self.gated_nodes = {node.id for node in nodes if node.uses_gate}
+        self.nodes_with_discarded: dict[int, set[int]] = {}
+        for node in nodes:
+            for shard_id in find_discarded(snapshot, node.id):
+                self.nodes_with_discarded.setdefault(shard_id, set()).add(node.id)
         self.zones: dict[int, Zone] = {node.id: node.zone(zone_label) for node in nodes}
         self.weights = {node.id: weight_of(node) for node in nodes}
         self.placements: dict[int, ShardPlacement] = {}
@@ -334,6 +340,8 @@ class ClusterLayout:
 
     def can_get_copy(self, placement: ShardPlacement, node: int) -> bool:
         """Whether the node is free: not an owner, or one that this draft has removed, and whose copy is complete."""
+        if node in self.nodes_with_discarded.get(placement.shard_id, ()):
+            return False
         return node not in placement.planned_nodes and (
             node not in placement.owners or placement.owners[node] in REPLICA_STATUSES
         )

@@ -11,6 +11,7 @@ from itertools import zip_longest
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import ZONE_LABEL
+from etcdmeta.model.leftover_files_rules import describe_discarded
 from etcdmeta.model.moves import MoveState, move_state, node_states_after_undo
 from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
@@ -141,7 +142,7 @@ def _added_nodes(placement: ShardPlacement) -> list[int]:
 def choose_first_owners(snapshot: Snapshot, shards: Collection[int] | None = None) -> dict[int, int]:
     """Chooses a node for each shard that has no owners, by shard id. ``shards``: only these.
 
-    The result is empty if no live node takes shards.
+    A shard is missing in the result if each live node that takes shards has discarded files of it, or there is none.
     """
     layout, owners = ClusterLayout(snapshot), {}
     for shard_id, placement in layout.placements.items():
@@ -274,9 +275,10 @@ def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int) -
     while (count := len(placement.planned_nodes)) < wanted:
         target = layout.choose_working_target(placement)
         if target is None:
-            layout.leave_out(
-                placement, f"not enough nodes: the policy wants {wanted} copies, there is room for {count}"
-            )
+            why = f"not enough nodes: the policy wants {wanted} copies, there is room for {count}"
+            if barred := layout.target_nodes.intersection(layout.nodes_with_discarded.get(placement.shard_id, ())):
+                why = describe_discarded(min(barred), placement.shard_id)
+            layout.leave_out(placement, why)
             return
         layout.add_move(placement, 0, target)
 

@@ -150,13 +150,17 @@ class StatementExecutor:
 
 
 def _drop_shard(action: DropShard, snapshot: Snapshot) -> list[Command]:
-    """If the shard stays in its group, no node may hand over its files later, because that would undo the drop."""
+    """If the shard stays in its group, its files are discarded, so that no node hands them over or serves them."""
     commands, shard_id = action.commands(snapshot), action.shard_id
     owners = {command.node_id for command in commands if isinstance(command, RemoveOwner)}
     for node in snapshot.nodes() if owners else ():
         record = snapshot.leftovers(node.id)
-        has_files = node.id in owners or (record is not None and shard_id in record.shard_ids)
-        if has_files and can_hand_over(snapshot, node.id):
+        is_listed = record is not None and shard_id in record.shard_ids
+        # A node that is down could not list the shards that it has lost meanwhile.
+        may_have_files = node.id in owners or is_listed or snapshot.is_live(node.id) is False
+        # Any other node might never report that the files are gone, and so could never get the shard again.
+        lists_files = record is not None or can_hand_over(snapshot, node.id)
+        if may_have_files and lists_files:
             commands.append(DiscardShardFiles(shard_id=shard_id, node_id=node.id, epoch=snapshot.position.epoch))
     return commands
 

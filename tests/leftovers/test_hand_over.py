@@ -179,6 +179,8 @@ def test_a_request_does_not_apply_to_later_files(site, monkeypatch):
     site.store.execute(DeleteLeftovers(node_id=1, epoch=epoch, shard_ids=(1,), discard=True))
     disk.settled()
     site.nodes[2].points[1] = {"second"}
+    # Only an older release begins a copy to a node that has discarded files.
+    monkeypatch.setattr("etcdmeta.commands.shard.find_discarded", lambda *_: ())
     site.store.begin_copy(1, 2, 1)
     site.store.wait_for(lambda snapshot: snapshot.shard(1).owner(1).serves, TIMEOUT)
     disk.drop = drop

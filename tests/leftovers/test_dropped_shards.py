@@ -1,0 +1,92 @@
+"""The points of a dropped shard stay dropped, whoever still has its files."""
+
+import pytest
+
+from etcdmeta.admin.shards import prepare_first_owners
+from etcdmeta.commands.shard import AssignOwner, BeginCopy
+from etcdmeta.errors import NodeUnavailable
+from etcdmeta.model.moves import assess_move
+from etcdmeta.model.plans import Move, MovePlan, PlanState
+from etcdmeta.placement import plan_repair
+from tests.leftovers.steps import add_shard, report, start, wait_listed
+from tests.store.worlds import TIMEOUT
+
+
+def drop(site, shard_id):
+    site.store.query(f"DROP SHARD {shard_id}")
+
+
+def test_repair_chooses_a_node_without_the_dropped_points(site):
+    shard_id = add_shard(site, 2)
+    start(site, 2)
+    drop(site, shard_id)
+    site.run("shard", "repair", str(shard_id), "--yes")
+    (owner,) = site.store.read_consistent().shard(shard_id).owners
+    assert shard_id not in site.nodes[owner.node_id].points
+
+
+def test_a_node_gets_the_shard_again_only_after_it_has_deleted_the_files(site):
+    shard_id = add_shard(site, 2)
+    start(site, 2)
+    drop(site, shard_id)
+    advice = f"etcdmeta cluster delete-files 2 --shard {shard_id}"
+    with pytest.raises(NodeUnavailable, match=advice):
+        site.store.execute(AssignOwner(shard_id=shard_id, node_id=2))
+    site.store.execute(AssignOwner(shard_id=shard_id, node_id=3))
+    with pytest.raises(NodeUnavailable, match=advice):
+        site.store.execute(BeginCopy(shard_id=shard_id, source=3, target=2))
+    plan = MovePlan.model_construct(id=1, state=PlanState.RUNNING)
+    assert advice in assess_move(site.store.snapshot(), plan, Move(shard_id, 3, 2)).blocked_reason
+
+    site.run(*advice.split()[1:], "--yes")
+    wait_listed(site, node_id=2)
+    site.store.begin_copy(shard_id, 3, 2)
+    site.wait_status(2, "active", shard_id)
+    assert site.nodes[2].points[shard_id] == set()
+
+
+def test_an_earlier_owner_that_was_down_and_has_listed_nothing_discards_its_files(site):
+    shard_id = add_shard(site, 2)
+    start(site, 2).stop()
+    site.set_down(2)
+    site.move(shard_id, 2, 3)
+    drop(site, shard_id)
+    site.store.execute(AssignOwner(shard_id=shard_id, node_id=1))
+    site.set_live(2)
+    with pytest.raises(NodeUnavailable):
+        site.store.begin_copy(shard_id, 1, 2)
+    start(site, 2, grace=0.0).wait_for()
+    assert shard_id not in site.nodes[1].points
+
+
+def test_a_node_that_was_down_and_has_no_files_is_free_when_it_is_back(site):
+    shard_id = add_shard(site, 2)
+    start(site, 3).stop()
+    site.set_down(3)
+    drop(site, shard_id)
+    site.set_live(3)
+    start(site, 3)
+    site.store.wait_for(lambda now: not now.leftovers(3).discarded, TIMEOUT)
+    site.store.execute(AssignOwner(shard_id=shard_id, node_id=3))
+
+
+def test_repair_says_how_to_free_a_node_if_all_have_the_files(site):
+    shard_id = add_shard(site, 2)
+    report(site, 1, shard_id, can_share=False)
+    report(site, 2)
+    report(site, 3, shard_id)
+    drop(site, shard_id)
+    change = prepare_first_owners(site.store, [shard_id])
+    assert not change.commands
+    assert f"`etcdmeta cluster delete-files --shard {shard_id}`" in change.warnings[0]
+
+
+def test_further_copies_avoid_the_nodes_with_the_files(site):
+    shard_id = add_shard(site, 2)
+    report(site, 2)
+    drop(site, shard_id)
+    site.store.execute(AssignOwner(shard_id=shard_id, node_id=3))
+    site.store.query("ALTER RETENTION POLICY autogen ON d REPLICATION 3")
+    draft = plan_repair(site.store.snapshot(), shards=[shard_id])
+    assert [move.to_node for move in draft.moves] == [1]
+    assert f"`etcdmeta cluster delete-files 2 --shard {shard_id}`" in str(draft.left_out)
