@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 from etcdmeta.commands.base import (
     Command,
@@ -129,7 +129,7 @@ class EndDamage(Command):
 
 
 class CountStart(Command):
-    """Records how often a node has started, and that it can share its rows. The number never decreases.
+    """Records that a node has started, and that it can share its rows. Its count of starts never decreases.
 
     Compares: ``mod(verification/N)``.
     Writes: ``verification/N``.
@@ -143,16 +143,45 @@ class CountStart(Command):
     starts: int
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
-        snapshot = context.snapshot
-        node = get_unremoved_node(snapshot, self.node_id)
-        if not 0 < self.starts < 2**64:
-            raise InvalidInput(f"invalid number of starts: {self.starts}", value=self.starts, rule="they count from 1")
-        snapshot.require_readable(f"the verification record of node {node.id}", "verification", node.id)
-        key, record = keys.verification(node.id), snapshot.verification(node.id)
-        summary, result = f"the database of node {node.id} has started (start {self.starts})", {"node_id": node.id}
-        if record is None:
-            first = encode_record(Verification(node_id=node.id, starts=self.starts))
-            return TransactionBuilder().require_absent(key).put(key, first).build(summary, result)
-        if record.starts >= self.starts:
-            return unchanged(summary, result)
-        return TransactionBuilder().update(key, record, starts=self.starts).build(summary, result)
+        summary = f"the database of node {self.node_id} has started"
+        return _store_count(context, self.node_id, "starts", self.starts, summary)
+
+
+class RaiseStartCount(Command):
+    """Records that a running node has raised its count of starts, because it has stored rows.
+
+    The number has a field of its own, because other nodes of any release compare their shards when ``starts`` rises.
+
+    Compares: ``mod(verification/N)``.
+    Writes: ``verification/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound`, `InvalidInput`.
+    """
+
+    NAME: ClassVar[str] = "raise start count"
+
+    node_id: int
+    count: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        summary = f"node {self.node_id} has stored rows, so older images of its disk are outdated"
+        return _store_count(context, self.node_id, "running_count", self.count, summary)
+
+
+def _store_count(
+    context: CommandContext, node_id: int, field: Literal["starts", "running_count"], count: int, summary: str
+) -> PreparedTransaction:
+    snapshot = context.snapshot
+    node = get_unremoved_node(snapshot, node_id)
+    if not 0 < count < 2**64:
+        raise InvalidInput(f"invalid number of starts: {count}", value=count, rule="they count from 1")
+    snapshot.require_readable(f"the verification record of node {node.id}", "verification", node.id)
+    key, record = keys.verification(node.id), snapshot.verification(node.id)
+    change: dict[str, int] = {field: count}
+    result = {"node_id": node.id}
+    if record is None:
+        first = encode_record(Verification(node_id=node.id).model_copy(update=change))
+        return TransactionBuilder().require_absent(key).put(key, first).build(summary, result)
+    if getattr(record, field) >= count:
+        return unchanged(summary, result)
+    return TransactionBuilder().update(key, record, **change).build(summary, result)

@@ -67,6 +67,9 @@ class JobContext:
         self.damage_gate = _as_damage_gate(gate)
         # The gate of a database in another process does not see its writes.
         self.count_writes: CountWrites = getattr(gate, "count_writes", dict)
+        self.count_ended_writes: Callable[[], int] | None = getattr(gate, "count_ended_writes", None)
+        self.finished_copies = 0
+        """How many copies and merges have brought rows to the node. Those do not pass its gate."""
         self.sharing: Sharing | None = None
         # A transfer need not inherit from `ShardTransfer`, and so may lack its optional parts.
         if self.damage_gate is not None and getattr(transfer, "can_share", False) is True:

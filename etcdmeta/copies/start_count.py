@@ -5,49 +5,79 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from etcdmeta.commands.damage import CountStart
+from etcdmeta.commands.base import Command
+from etcdmeta.commands.damage import CountStart, RaiseStartCount
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.healing import mark_own_copies
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.gate import OLD_DISK
 from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
 
-_OLD_DISK = "the disk is older than the node's last start"
-
 
 class StartCount(NodeJob):
-    """Has one step, which is repeated until it succeeds. Through an older agent, that is after the agent's upgrade."""
+    """Raises the count at the start, and then from time to time if the node has stored rows.
 
-    NAME = "counting the node's start"
+    Each commit is repeated until it succeeds. Through an older agent, that is after the agent's upgrade.
+    """
+
+    NAME = "raising the node's count of starts"
 
     def __init__(self, context: JobContext, gate: DamageGate) -> None:
         super().__init__(context)
         self._gate = gate
-        self._starts = 0
-        """The number on the disk, once this start is counted there."""
+        self._is_start_counted = False
+        self._uncommitted: int | None = None
+        """A number that is on the disk, and not yet in etcd."""
+        self._counted_changes = 0
+        """The result of `_count_changes` just before the last raise."""
 
     def notice(self, _publication: Publication) -> Urgency:
         return Urgency.NONE
 
     async def step(self) -> Sleep:
+        if not self._is_start_counted or self._is_raise_due():
+            await self._raise_count()
+        if self._context.count_ended_writes is None:
+            return Sleep()
+        return Sleep(self._context.times.raise_start_count)
+
+    def _is_raise_due(self) -> bool:
+        return self._uncommitted is not None or self._count_changes() != self._counted_changes
+
+    def _count_changes(self) -> int:
+        """Rises after the node has stored rows."""
+        context = self._context
+        writes = 0 if context.count_ended_writes is None else context.count_ended_writes()
+        return writes + context.finished_copies
+
+    async def _raise_count(self) -> None:
         """The disk comes first, so that its number is never below that in etcd unless it is an older image."""
-        if not self._starts:
-            self._starts = await asyncio.to_thread(self._count_on_disk)
-        command = CountStart(node_id=self._context.node_id, starts=self._starts)
+        node_id = self._context.node_id
+        if self._uncommitted is None:
+            changes = self._count_changes()  # rows that are stored from now on need another raise
+            self._uncommitted = await asyncio.to_thread(self._count_on_disk)
+            self._counted_changes = changes
+        command: Command
+        if self._is_start_counted:
+            command = RaiseStartCount(node_id=node_id, count=self._uncommitted)
+        else:
+            command = CountStart(node_id=node_id, starts=self._uncommitted)
         await asyncio.to_thread(self._context.commits.execute, command)
-        return Sleep()
+        self._is_start_counted = True
+        self._uncommitted = None
 
     def _count_on_disk(self) -> int:
         context = self._context
         snapshot = context.read_as_member()
         if self._gate.has_missed_a_start(snapshot):
-            log.error("%s, so node %d does not trust its copies", _OLD_DISK, context.node_id)
-            mark_own_copies(context, snapshot, self._find_copies_in_use(snapshot), _OLD_DISK)
+            log.error("%s, so node %d does not trust its copies", OLD_DISK, context.node_id)
+            mark_own_copies(context, snapshot, self._find_copies_in_use(snapshot), OLD_DISK)
             snapshot = context.read_as_member()
             for shard_id in self._find_copies_in_use(snapshot):
-                self._gate.report_damage(shard_id, _OLD_DISK)
+                self._gate.report_damage(shard_id, OLD_DISK)
         return self._gate.count_start(snapshot)
 
     def _find_copies_in_use(self, snapshot: Snapshot) -> list[int]:

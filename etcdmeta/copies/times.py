@@ -41,6 +41,9 @@ class CopyTimes:
     longest_yield: float = 1.0
     """The longest of these pauses, so that the other node does not give up the connection."""
 
+    raise_start_count: float = 300.0
+    """How often a node that stores rows raises its count of starts. Only an image of two such periods may pass."""
+
     rest_per_work: float = 10.0
     """The rest after a look at all files or all damaged shards, so that looking takes a tenth of the time."""
 

@@ -49,6 +49,7 @@ async def copy_shard(context: JobContext, snapshot: Snapshot, copy: RequestedCop
     ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
     job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, _with_pace(context, report), ticket)
     await context.transfer.copy(job)
+    context.finished_copies += 1
     source_node = context.store.latest().find_node(copy.source)
     both_have_gates = context.gate is not None and source_node is not None and source_node.uses_gate
     if both_have_gates and not job.has_read_ticket:
@@ -67,6 +68,7 @@ async def merge_shard(context: JobContext, step: MergeStep) -> None:
     source = _find_source(snapshot, step.source)
     ticket = make_destination(snapshot, group, shard, step.source).ticket._replace(token=MERGE_TOKEN)
     await context.transfer.copy(CopyJob(shard, group, source, 0, _with_pace(context, _no_report), ticket))
+    context.finished_copies += 1
 
 
 def _find_source(snapshot: Snapshot, node_id: int) -> CopySource:

@@ -55,7 +55,8 @@ class VerificationAnswer(FrozenModel):
 class Verification(Record):
     """Only a node that can share its rows has this record.
 
-    - ``starts``: how often the node has started.
+    - ``starts``: the node's count of starts at its last start. It rises only with a start.
+    - ``running_count``: the same count when the node last raised it without a start, because it had stored rows.
     - ``verified``: covers only shards that the node served at ``revision`` and ``reported_at``, in ``epoch``.
     - ``findings``: the latest differences, and the problems that remain. Their number is limited.
     - ``repaired_rows``: how many rows the node has ever given to owners that lacked them.
@@ -73,3 +74,4 @@ class Verification(Record):
     request: int = 0
     requested_shards: tuple[int, ...] = ()
     answer: VerificationAnswer | None = None
+    running_count: int = 0

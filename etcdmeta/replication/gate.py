@@ -28,6 +28,9 @@ from etcdmeta.store import MetaStore
 
 log = logging.getLogger("etcdmeta.replication")
 
+OLD_DISK = "the disk is an older image of the node's disk"
+"""The reason for the damage of a node that `Gate.has_missed_a_start`."""
+
 _MAX_WAITING_THREADS = 32
 _NEVER_ENTERED = (
     "a request at the gate was never entered, so its ticket was not checked and points can be lost; "
@@ -95,6 +98,7 @@ class Gate:
         self._inside: dict[int, list[tuple[_Use, Ticket]]] = {}
         self._removals: WeakValueDictionary[int, threading.Event] = WeakValueDictionary()
         """For each shard with open streams, an event that its next deletion or salvage sets. ``_left`` guards it."""
+        self._ended_writes = 0
         self._threads = ThreadPoolExecutor(_MAX_WAITING_THREADS, thread_name_prefix="etcdmeta-gate")
         self._is_closed = False
         self._is_file_failing = False
@@ -190,6 +194,11 @@ class Gate:
             counts = {i: sum(use is _Use.WRITE for use, _ in inside) for i, inside in self._inside.items()}
         return {shard_id: count for shard_id, count in counts.items() if count}
 
+    def count_ended_writes(self) -> int:
+        """How many writes have left this gate, also with an error. By it, `Copying` sees that the disk has changed."""
+        with self._left:
+            return self._ended_writes
+
     def salvage(self, shard_id: int) -> Admission:
         """For removing the damaged parts of a shard. `Copying` does this.
 
@@ -199,19 +208,18 @@ class Gate:
         return self._own_admission(_Use.SALVAGE, shard_id)
 
     def has_missed_a_start(self, snapshot: Snapshot) -> bool:
-        """Whether the gate's file is from before the node's last start, and so perhaps the whole disk."""
-        counted, record = self._file.starts, snapshot.verification(self.node_id)
-        return counted is not None and record is not None and counted < record.starts
+        """Whether the gate's file is from before the last `count_start`, and so perhaps the whole disk."""
+        counted = self._file.starts
+        return counted is not None and counted < _find_start_count(snapshot, self.node_id)
 
     def count_start(self, snapshot: Snapshot) -> int:
-        """Stores the number of this start, and returns it. `Copying` does this, with a consistent snapshot.
+        """Raises the count of starts, and returns it. `Copying` does this, with a consistent snapshot.
 
         It has marked the node before if it `has_missed_a_start`. So the floor rises too, or an older cache could hide
         these marks after a restart.
         """
-        record = snapshot.verification(self.node_id)
         with self._floor_lock:
-            starts = 1 + max(self._file.starts or 0, 0 if record is None else record.starts)
+            starts = 1 + max(self._file.starts or 0, _find_start_count(snapshot, self.node_id))
             if self.has_missed_a_start(snapshot):
                 self._damage.require_saved()  # from now on, only that list says which copies are outdated
                 self._save_floor(snapshot, starts)
@@ -269,6 +277,8 @@ class Gate:
         with self._left:
             inside = self._inside[ticket.shard_id]
             inside.remove((use, ticket))
+            if use is _Use.WRITE:
+                self._ended_writes += 1
             if not inside:
                 del self._inside[ticket.shard_id]
             self._release_file_if_done()
@@ -285,7 +295,7 @@ class Gate:
         if use in _EXCLUSIVE or _is_merge(snapshot, use, ticket):
             return
         if self.has_missed_a_start(snapshot):
-            raise make_refusal(self.node_id, shard_id, "the disk is older than the node's last start")
+            raise make_refusal(self.node_id, shard_id, OLD_DISK)
         shard = snapshot.shard(shard_id)
         owner, damage = shard.owner(self.node_id), self._damage.find(shard_id)
         assert owner is not None  # `_check_owner` has passed
@@ -398,6 +408,12 @@ def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
         raise _stale(ticket, f"{node} does not serve shard {shard_id}: its status is {owner.status}")
     elif use is _Use.WRITE and ticket.token < found[1].last_attempt:
         raise _stale(ticket, f"the router does not know the latest copy of shard {shard_id}")
+
+
+def _find_start_count(snapshot: Snapshot, node_id: int) -> int:
+    """The highest number that the node has told etcd, at a start or later."""
+    record = snapshot.verification(node_id)
+    return 0 if record is None else max(record.starts, record.running_count)
 
 
 def _is_merge(snapshot: Snapshot, use: _Use, ticket: Ticket) -> bool:

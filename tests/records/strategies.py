@@ -206,7 +206,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
     ),
     Verification: st.builds(
         Verification,
-        **dict.fromkeys(("node_id", "starts", "epoch", "repaired_rows", "request"), ids),
+        **dict.fromkeys(("node_id", "starts", "running_count", "epoch", "repaired_rows", "request"), ids),
         revision=times,
         reported_at=times,
         verified=st.lists(st.builds(VerifiedSpan, first_shard=ids, last_shard=ids, time=times), max_size=3).map(tuple),

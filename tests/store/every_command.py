@@ -9,7 +9,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from etcdmeta.commands.cluster import AcceptRestore, InitCluster, RaiseLedgerFloor, SetReadOnly, UpgradeSchema
-from etcdmeta.commands.damage import AcceptDamage, CountStart, EndDamage, ReportDamage
+from etcdmeta.commands.damage import AcceptDamage, CountStart, EndDamage, RaiseStartCount, ReportDamage
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import (
@@ -103,6 +103,7 @@ BASE: tuple[Command, ...] = (
     CreateDatabase(name="empty"),
     ReportFiles(node_id=1, epoch=1, kept=(900,)),
     CountStart(node_id=1, starts=1),
+    RaiseStartCount(node_id=1, count=2),
     RequestVerification(node_id=1, shard_ids=(1,)),
     DiscardShardFiles(shard_id=910, node_id=1, epoch=1),
     CreatePolicy(database="metrics", name="long", duration=Duration(0), replicas=1, group_duration=Duration(HOUR)),
@@ -398,7 +399,11 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
         CreateUser(name="bob", password_hash=HASH),
     ),
     # The number of pairs grows with the square of the requests, so commands for the same record share one.
-    (CountStart(node_id=1, starts=2), RequestVerification(node_id=1, shard_ids=(2,))),
+    (
+        CountStart(node_id=1, starts=2),
+        RaiseStartCount(node_id=1, count=3),
+        RequestVerification(node_id=1, shard_ids=(2,)),
+    ),
     (
         AnswerVerification(node_id=1, epoch=1, request=1, done=1),
         ReportFinding(node_id=1, epoch=1, shard_id=1, at=NOW, lacking=2, sent_rows=900),

@@ -190,7 +190,7 @@ class PackedSteps(_message.Message):
     def __init__(self, source: _Optional[int] = ..., merged: _Optional[_Iterable[int]] = ..., failed: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Verification(_message.Message):
-    __slots__ = ("starts", "epoch", "revision", "reported_at", "verified", "findings", "repaired_rows", "request", "requested_shards", "answer")
+    __slots__ = ("starts", "epoch", "revision", "reported_at", "verified", "findings", "repaired_rows", "request", "requested_shards", "answer", "running_count")
     STARTS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -201,6 +201,7 @@ class Verification(_message.Message):
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     REQUESTED_SHARDS_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_COUNT_FIELD_NUMBER: _ClassVar[int]
     starts: int
     epoch: int
     revision: int
@@ -211,7 +212,8 @@ class Verification(_message.Message):
     request: int
     requested_shards: _containers.RepeatedScalarFieldContainer[int]
     answer: VerificationAnswer
-    def __init__(self, starts: _Optional[int] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., reported_at: _Optional[int] = ..., verified: _Optional[_Iterable[_Union[VerifiedSpan, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., repaired_rows: _Optional[int] = ..., request: _Optional[int] = ..., requested_shards: _Optional[_Iterable[int]] = ..., answer: _Optional[_Union[VerificationAnswer, _Mapping]] = ...) -> None: ...
+    running_count: int
+    def __init__(self, starts: _Optional[int] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., reported_at: _Optional[int] = ..., verified: _Optional[_Iterable[_Union[VerifiedSpan, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., repaired_rows: _Optional[int] = ..., request: _Optional[int] = ..., requested_shards: _Optional[_Iterable[int]] = ..., answer: _Optional[_Union[VerificationAnswer, _Mapping]] = ..., running_count: _Optional[int] = ...) -> None: ...
 
 class VerifiedSpan(_message.Message):
     __slots__ = ("first_shard", "last_shard", "time")
