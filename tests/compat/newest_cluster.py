@@ -7,7 +7,7 @@ Older releases back it up, export it and write to it in `tests.compat.releases`.
 from unittest.mock import patch
 
 from etcdmeta.backup.import_source import read_source
-from etcdmeta.commands.damage import AcceptDamage, CountStart, ReportDamage
+from etcdmeta.commands.damage import AcceptDamage, CountStart, RaiseStartCount, ReportDamage
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.commands.node_maintenance import StartMaintenance
@@ -77,6 +77,7 @@ def _restore(store):
 def _verify_shards(store):
     sender = {"node_id": 1, "epoch": store.snapshot().position.epoch}
     store.execute(CountStart(node_id=1, starts=3))
+    store.execute(RaiseStartCount(node_id=1, count=4))
     store.execute(RequestVerification(node_id=1, shard_ids=(1, 2)))
     difference, problem = (1, NOW, 2, 900, 0, ""), (2, NOW, 2, 0, 5, "rows without a checksum differ")
     counts = {"done": 2, "compared_rows": 5000, "sent_rows": 900}
