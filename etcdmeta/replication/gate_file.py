@@ -51,8 +51,9 @@ class GateFile:
         """Raises `NodeAlreadyRunning`, `ConfigurationInvalid`."""
         self.path = path
         self.starts: int | None = None
+        self._lock_path = path.with_name(f"{path.name}.lock")
         try:
-            self._lock = path.with_name(f"{path.name}.lock").open("ab")
+            self._lock = self._lock_path.open("ab")
         except OSError as error:
             raise self._unusable(error) from None
         try:
@@ -97,10 +98,26 @@ class GateFile:
         starts = starts or self.starts
         counted = {} if starts is None else {"starts": starts}
         try:
+            self._require_same_disk()
             self._store({"format": GATE_FILE_FORMAT, **floor._asdict(), **counted})
         except OSError as error:
             raise self._unusable(error) from None
         self.starts = starts
+
+    def _require_same_disk(self) -> None:
+        """A file in an empty mount point would make the next start take that folder for the node's disk."""
+        try:
+            is_same = os.path.samestat(os.fstat(self._lock.fileno()), self._lock_path.stat())
+        except FileNotFoundError:
+            is_same = False
+        if not is_same:
+            raise ConfigurationInvalid(
+                f"{self.path.parent} is not the disk with which the node has started, or {self._lock_path.name} "
+                "was deleted there",
+                value=str(self.path.parent),
+                rule="the gate's file stays with the shards of its node",
+                remedy="stop the node, mount the right disk, and start the node again",
+            )
 
     def _store(self, fields: Mapping[str, object]) -> None:
         try:
