@@ -80,7 +80,7 @@ def test_commands_survive_encoding(kind: type[Command]) -> None:
 
 
 NUMBERS = {
-    "at_once", "attempt", "cluster_id", "compared_rows", "databases", "done", "epoch", "expected_cluster_id",
+    "at_once", "attempt", "cluster_id", "compared_rows", "count", "databases", "done", "epoch", "expected_cluster_id",
     "first_database", "first_group", "first_policy", "first_shard", "first_user", "floor", "generation", "grace",
     "group_id", "groups", "import_id", "lacking", "most", "node_id", "number", "page", "per_source", "per_target",
     "plan_id", "policies", "records", "replacement", "replicas", "request", "revision", "seen", "sent_rows", "shard_id",
