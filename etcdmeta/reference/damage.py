@@ -32,7 +32,8 @@ _WRITE_VERSION_AT = 18
 _NEWEST_WRITE_VERSION = 2
 
 _NEIGHBOUR = """
-    SELECT time, series, field, received, value, {checksum}, {time_check} IS NULL OR {time_check} = time % {prime}
+    SELECT time, series, field, received, value, {checksum},
+        {time_check} IS NULL OR ({time_check} - time % {prime}) % {prime} = 0, {is_foreign}
     FROM points
     WHERE (time, series, field) {operator} (?, ?, ?)
     ORDER BY time {order}, series {order}, field {order}
@@ -78,7 +79,7 @@ def check_neighbours(
 
     A row whose key has changed can make a scan begin too late or end too early, and then the node never sees that row.
     But it lies directly before or behind the rows that were found. A neighbour whose time is right, and is another one
-    than at the edge of the scan, cannot have misled it.
+    than at the edge of the scan, cannot have misled it. One of another shard stands in the place of unknown rows.
     """
     _check_neighbour(connection, columns, after, "<=", "DESC")
     if is_last_page and (not rows or is_intact(rows[-1])):  # the node notices a changed row among these
@@ -89,7 +90,9 @@ def _check_neighbour(
     connection: sqlite3.Connection, columns: ChecksumColumns, edge: RowKey, operator: str, order: str
 ) -> None:
     query = _NEIGHBOUR.format(**columns._asdict(), prime=TIME_CHECK, operator=operator, order=order)
-    for *values, has_right_time in connection.execute(query, edge):
+    for *values, has_right_time, is_foreign in connection.execute(query, edge):
+        if is_foreign:
+            raise ShardDamaged("its file has a block of another shard")
         row = Row(*values)
         is_elsewhere = has_right_time and type(row.time) is int and row.time != edge.time
         if not is_elsewhere and not is_intact(row):

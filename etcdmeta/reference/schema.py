@@ -1,8 +1,8 @@
 """The table in a shard's SQLite file, in its two versions.
 
 Version 1 is that of release 0.2.0. Version 2 adds two columns, which are NULL in the rows from before. A file is read
-in either version, and gets the new columns with its first write. Its header then also names
-its shard.
+in either version, and gets the new columns with its first write. Its header then also names its shard, and so does each
+row that is written from then on.
 """
 
 import sqlite3
@@ -11,7 +11,11 @@ from typing import NamedTuple
 from etcdmeta.errors import ShardDamaged
 
 TIME_CHECK = 65521
-"""The column ``time_check`` is the remainder of the time by this prime, which any one changed byte alters."""
+"""The column ``time_check`` is the remainder of the time by this prime, which any one changed byte alters.
+
+The name in the file's header, times this prime, is added to it. So a block from the file of another shard shows,
+although its checksums are right. Rows of release 0.3.0 have no name, and that release reads those that have one.
+"""
 
 # The column `received` has the version of the row.
 CREATE = """
@@ -33,25 +37,43 @@ _VERSION_2 = [*_VERSION_1, ("checksum", "INTEGER", 0), ("time_check", "INTEGER",
 
 
 class ChecksumColumns(NamedTuple):
-    """What a query must select to get the two columns of version 2."""
+    """What a query must select to get the two columns of version 2, and whether a row is that of another shard."""
 
     checksum: str
     time_check: str
+    is_foreign: str
 
     @property
     def are_present(self) -> bool:
-        return self == _PRESENT
+        return self != _ABSENT
 
 
-_PRESENT = ChecksumColumns("checksum", "time_check")
-_ABSENT = ChecksumColumns("NULL", "NULL")
+_ABSENT = ChecksumColumns("NULL", "NULL", "0")
+_NO_VALID_CHECKSUM = -1
+
+
+def _make_present_columns(name: int) -> ChecksumColumns:
+    """A row of another shard is selected with a wrong checksum, so the node treats it like any other damaged row."""
+    if not name:
+        return ChecksumColumns("checksum", "time_check", "0")
+    added = f"(time_check - time % {TIME_CHECK})"
+    is_foreign = f"({added} NOT IN (0, {name * TIME_CHECK}) AND {added} % {TIME_CHECK} = 0)"
+    checksum = f"CASE WHEN {is_foreign} THEN {_NO_VALID_CHECKSUM} ELSE checksum END"
+    return ChecksumColumns(checksum, "time_check", is_foreign)
+
+
+def is_foreign_row(time: int, time_check: int, name: int) -> bool:
+    """`ChecksumColumns.is_foreign` for a row that was read without SQLite. ``name``: see `read_name`."""
+    remainder = time % TIME_CHECK if time >= 0 else -(-time % TIME_CHECK)  # SQLite's has the sign of the time
+    name_in_row, mismatch = divmod(time_check - remainder, TIME_CHECK)
+    return bool(name) and not mismatch and name_in_row not in (0, name)
 
 
 def find_checksum_columns(connection: sqlite3.Connection) -> ChecksumColumns:
     """Raises `ShardDamaged` if the table is of neither version."""
     columns = connection.execute(_DESCRIBE).fetchall()
     if columns == _VERSION_2:
-        return _PRESENT
+        return _make_present_columns(read_name(connection))
     if columns == _VERSION_1:
         return _ABSENT
     raise ShardDamaged("its file has an unknown table" if columns else "its file is empty")
@@ -68,6 +90,12 @@ def is_of_another_shard(connection: sqlite3.Connection, shard_id: int) -> bool:
     """The name stands twice in the header, so that one changed byte does not make a file look like another one."""
     first, second = _read_names(connection)
     return first == second and first not in (0, _name_of(shard_id))
+
+
+def read_name(connection: sqlite3.Connection) -> int:
+    """The name in the header. 0 if it has none, or if its two instances differ."""
+    first, second = _read_names(connection)
+    return first if first == second else 0
 
 
 def write_name(connection: sqlite3.Connection, shard_id: int) -> None:

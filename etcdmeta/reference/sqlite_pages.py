@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from etcdmeta.node import Row
+from etcdmeta.reference.schema import is_foreign_row
 
 _PAGE_BYTES = 4096
 """SQLite's default. The header of the file may be lost, so it is not asked."""
@@ -26,8 +27,11 @@ _COLUMNS_IN_VERSION_1, _COLUMNS_IN_VERSION_2 = 5, 7
 _ReadPage = Callable[[int], bytes]
 
 
-def read_rows(path: Path) -> Iterator[Row]:
-    """Whatever looks like a row, in no order. The caller must check each. A file that cannot be opened has none."""
+def read_rows(path: Path, name: int = 0) -> Iterator[Row]:
+    """Whatever looks like a row, in no order. The caller must check each. A file that cannot be opened has none.
+
+    ``name``: that of the shard, as in the header. Rows with another one are left out.
+    """
     try:
         file = path.open("rb")
     except (FileNotFoundError, IsADirectoryError, PermissionError):
@@ -36,7 +40,7 @@ def read_rows(path: Path) -> Iterator[Row]:
         pages = -(-os.fstat(file.fileno()).st_size // _PAGE_BYTES)
         read_page = partial(_read_page, file.fileno())
         for number in range(2, pages + 1):  # the first page has the header and the schema
-            yield from _parse_page(read_page(number), read_page, pages)
+            yield from _parse_page(read_page(number), read_page, pages, name)
 
 
 def _read_page(descriptor: int, number: int) -> bytes:
@@ -47,7 +51,7 @@ def _read_page(descriptor: int, number: int) -> bytes:
         return b""
 
 
-def _parse_page(page: bytes, read_page: _ReadPage, pages: int) -> Iterator[Row]:
+def _parse_page(page: bytes, read_page: _ReadPage, pages: int, name: int) -> Iterator[Row]:
     if not page or page[0] not in (_INTERIOR, _LEAF):
         return
     # An interior page has a pointer to a child at the end of its header, and at the start of each cell.
@@ -56,7 +60,7 @@ def _parse_page(page: bytes, read_page: _ReadPage, pages: int) -> Iterator[Row]:
     for at in range(header_bytes, min(header_bytes + 2 * cells, len(page)), 2):
         cell_at = int.from_bytes(page[at : at + 2]) + child_bytes
         with suppress(ValueError, IndexError):
-            yield _parse_record(_read_payload(page, cell_at, read_page, pages))
+            yield _parse_record(_read_payload(page, cell_at, read_page, pages), name)
 
 
 def _read_payload(page: bytes, at: int, read_page: _ReadPage, pages: int) -> bytes:
@@ -79,7 +83,7 @@ def _read_payload(page: bytes, at: int, read_page: _ReadPage, pages: int) -> byt
     return bytes(payload[:size])
 
 
-def _parse_record(record: bytes) -> Row:
+def _parse_record(record: bytes, name: int) -> Row:
     """A record has a header with the type of each column, and then their values."""
     value_at, type_at = _parse_varint(record, 0)
     header_bytes = value_at
@@ -91,8 +95,10 @@ def _parse_record(record: bytes) -> Row:
         value_at += size
     if value_at != len(record) or len(values) not in (_COLUMNS_IN_VERSION_1, _COLUMNS_IN_VERSION_2):
         raise ValueError("not a record of a row")
-    match [*values, None]:
-        case [int(time), str(series), str(field), int(version), str(value), int() | None as checksum, *_]:
+    match [*values, None, None]:
+        case [int(time), str(series), str(field), int(version), str(value), int() | None as checksum, time_check, *_]:
+            if isinstance(time_check, int) and is_foreign_row(time, time_check, name):
+                raise ValueError("a row of another shard")
             # Without a checksum, nothing else would show that zeros have replaced a part of the row.
             if checksum is not None or "\0" not in series + field + value:
                 return Row(time, series, field, version, value, checksum)

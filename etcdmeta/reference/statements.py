@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from itertools import chain
 
 from etcdmeta.node import Row, RowKey
-from etcdmeta.reference.schema import TIME_CHECK, ChecksumColumns
+from etcdmeta.reference.schema import TIME_CHECK, ChecksumColumns, read_name
 
 _MAX_ROWS_PER_STATEMENT = 1000
 _ROW_OF_VARIABLES = "(?, ?, ?, ?, ?, ?)"
@@ -20,7 +20,7 @@ _ROW_OF_VARIABLES = "(?, ?, ?, ?, ?, ?)"
 # With OR FAIL, SQLite needs no temporary file to undo half a statement. Without the first WHERE, it would take ON for
 # the start of a join.
 _MERGE = """
-    INSERT OR FAIL INTO points SELECT *, column1 % {prime} FROM (VALUES {rows}) WHERE true
+    INSERT OR FAIL INTO points SELECT *, column1 % {prime} + {name} * {prime} FROM (VALUES {rows}) WHERE true
     ON CONFLICT (time, series, field) DO UPDATE
     SET received = excluded.received, value = excluded.value,
         checksum = excluded.checksum, time_check = excluded.time_check
@@ -39,9 +39,10 @@ def merge_rows(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
     """See `ShardStorage.merge`. After an error, the caller must roll back its transaction."""
     max_variables = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
     size = min(_MAX_ROWS_PER_STATEMENT, max_variables // len(Row._fields))
+    name = read_name(connection)
     for start in range(0, len(rows), size):
         part = rows[start : start + size]
-        statement = _MERGE.format(prime=TIME_CHECK, rows=",".join([_ROW_OF_VARIABLES] * len(part)))
+        statement = _MERGE.format(prime=TIME_CHECK, name=name, rows=",".join([_ROW_OF_VARIABLES] * len(part)))
         connection.execute(statement, list(chain.from_iterable(part)))
 
 

@@ -19,6 +19,7 @@ from etcdmeta.reference.schema import (
     find_checksum_columns,
     is_of_another_shard,
     migrate,
+    read_name,
     write_name,
 )
 from etcdmeta.reference.sqlite_pages import read_rows
@@ -70,8 +71,7 @@ class Storage(ShardStorage):
 
     def drop(self, shard_id: int) -> None:
         path = self._path(shard_id)
-        if (aside := self._folder_of_damaged_files(shard_id)).exists():
-            shutil.rmtree(aside)
+        self.drop_set_aside(shard_id)
         for file in (path.with_suffix(".sqlite.new"), path, _journal(path)):
             file.unlink(missing_ok=True)
 
@@ -81,10 +81,12 @@ class Storage(ShardStorage):
             yield from make_digests(connection, after, counts)
 
     def recover(self, shard_id: int) -> Iterator[Row]:
+        name = 0
         with suppress(sqlite3.DatabaseError, UnicodeDecodeError), closing(self._connect(shard_id)) as connection:
             if is_of_another_shard(connection, shard_id):
                 return iter(())
-        return read_rows(self._path(shard_id))
+            name = read_name(connection)
+        return read_rows(self._path(shard_id), name)
 
     def set_aside(self, shard_id: int) -> None:
         path, aside = self._path(shard_id), self._folder_of_damaged_files(shard_id)
@@ -95,6 +97,10 @@ class Storage(ShardStorage):
             sync_folder(aside)
         _journal(path).unlink(missing_ok=True)
         sync_folder(self.folder)
+
+    def drop_set_aside(self, shard_id: int) -> None:
+        if (aside := self._folder_of_damaged_files(shard_id)).exists():
+            shutil.rmtree(aside)
 
     def _folder_of_damaged_files(self, shard_id: int) -> Path:
         return self.folder / f"{shard_id}.damaged"

@@ -155,3 +155,27 @@ def test_the_file_of_another_shard_has_no_rows_of_this_one(tmp_path):
     with path.open("r+b") as file:
         os.pwrite(file.fileno(), b"\x07", 63)  # in one of the two names
     assert list(storage.recover(1)) == rows
+
+
+@pytest.mark.parametrize("time", [-(2**62), -65522, -1, 0, 65521, END - 1])
+def test_a_row_names_its_shard_whatever_its_time(tmp_path, time):
+    rows = [checked(time, "m", "v", 1, "9")]
+    storage, path = make_shard(tmp_path, rows)
+    assert storage.scan(1, FIRST_KEY, END, 9) == list(storage.recover(1)) == rows
+
+    storage.create(2)
+    header = (tmp_path / "2.sqlite").read_bytes()[:4096]
+    (tmp_path / "2.sqlite").write_bytes(header + path.read_bytes()[4096:])
+    assert not any(map(is_intact, storage.scan(2, FIRST_KEY, END, 9)))
+    assert list(storage.recover(2)) == []
+    with pytest.raises(ShardDamaged, match="block of another shard"):
+        storage.scan(2, key_before(time + 1), END, 9)
+
+
+def test_a_file_that_was_given_another_id_on_purpose_keeps_its_rows(tmp_path):
+    rows = [checked(1, "m", "v", 1, "9"), checked(2, "m", "v", 1, "9")]
+    storage, path = make_shard(tmp_path, rows[:1])
+    with closing(sqlite3.connect(path.rename(tmp_path / "2.sqlite"))) as connection:
+        connection.executescript("PRAGMA application_id = 0; PRAGMA user_version = 0")
+    storage.merge(2, rows[1:])
+    assert storage.scan(2, FIRST_KEY, END, 9) == sorted(storage.recover(2)) == rows
