@@ -50,7 +50,7 @@ class ReportDamage(Command):
         copy = f"the copy of shard {self.shard_id} on node {self.node_id}"
         if owner.damage and not steps_back:
             return edit.unchanged(f"{copy} is already known to be damaged", owner)
-        edit.put_owner(self.node_id, damage=self.reason, damage_accepted=False)
+        edit.put_owner(self.node_id, damage=self.reason, damage_accepted=False, healing_problem="")
         summary = f"{copy} is damaged: {self.reason}"
         if steps_back:
             mark_owner(edit, owner, "damaged")
@@ -103,6 +103,34 @@ class AcceptDamage(Command):
         return edit.build(f"node {self.node_id} will serve what is left of its damaged shard {self.shard_id}", owner)
 
 
+class ReportHealingProblem(Command):
+    """Records why a node could not remove the damaged parts of its copy. An empty ``problem`` says that it has now.
+
+    Compares: ``mod(group)``.
+    Writes: ``group``.
+    Result: ``shard_id``, ``node_id``, ``attempt``.
+    Errors: `InvalidInput`, `ShardNotFound`, `OwnerNotFound`, `TransitionRefused` (the group is deleted).
+    """
+
+    NAME: ClassVar[str] = "report healing problem"
+
+    shard_id: int
+    node_id: int
+    problem: str = ""
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        check_reason(self.problem)
+        edit = ShardEdit(context, self.shard_id)
+        owner = edit.owner(self.node_id)
+        parts = f"the damaged parts of shard {self.shard_id}"
+        if not owner.damage or owner.healing_problem == self.problem:
+            return edit.unchanged(f"node {self.node_id} has no news about {parts}", owner)
+        edit.put_owner(self.node_id, healing_problem=self.problem)
+        if self.problem:
+            return edit.build(f"node {self.node_id} cannot remove {parts} yet: {self.problem}", owner)
+        return edit.build(f"node {self.node_id} has removed {parts}", owner)
+
+
 class EndDamage(Command):
     """Reports that a node has removed the damaged parts of a copy whose loss was accepted.
 
@@ -124,7 +152,7 @@ class EndDamage(Command):
         check_attempt(edit, owner, self.attempt)
         if not (owner.serves and owner.damage_accepted):
             return edit.unchanged(f"node {self.node_id} has no accepted damage at shard {self.shard_id}", owner)
-        edit.put_owner(self.node_id, damage="", damage_accepted=False)
+        edit.put_owner(self.node_id, damage="", damage_accepted=False, healing_problem="")
         return edit.build(f"node {self.node_id} has removed the damaged parts of shard {self.shard_id}", owner)
 
 

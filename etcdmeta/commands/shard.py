@@ -240,7 +240,7 @@ def finish_copy(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
     edit.set_status(owner, OwnerStatus.ACTIVE)
     summary = f"node {owner.node_id} is now an active owner of shard {edit.shard.id} (attempt {owner.attempt})"
     if owner.damage:
-        edit.put_owner(owner.node_id, damage="", damage_accepted=False)
+        edit.put_owner(owner.node_id, damage="", damage_accepted=False, healing_problem="")
         summary += "; its damaged copy has healed"
     return edit.build(summary, owner)
 

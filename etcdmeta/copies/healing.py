@@ -8,20 +8,20 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from etcdmeta.commands.damage import EndDamage, ReportDamage
+from etcdmeta.commands.damage import EndDamage, ReportDamage, ReportHealingProblem
 from etcdmeta.commands.replication import Mark
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.shard_tasks import ShardTasks
-from etcdmeta.errors import StoreClosed, UnknownCommand
+from etcdmeta.errors import EtcdMetaError, StoreClosed, UnknownCommand
 from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import parse_group
-from etcdmeta.replication.marks import commit_marks, format_reason
+from etcdmeta.replication.marks import commit_marks, format_reason, shorten_reason
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
 
@@ -195,6 +195,16 @@ class Healing(NodeJob):
             raise
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
             log.warning("cannot %s yet: %s", what, format_reason(error))
+            if shard_id != _UNOWNED:
+                await self._tell_problem(shard_id, _describe_problem(error))
+
+    async def _tell_problem(self, shard_id: int, problem: str) -> None:
+        """Otherwise the screens would say that the copy heals by itself."""
+        context = self._context
+        owner = find_owner(context.store.latest(), context.node_id, shard_id)
+        if owner is not None and owner.damage and owner.healing_problem != problem:
+            report = ReportHealingProblem(shard_id=shard_id, node_id=context.node_id, problem=problem)
+            await asyncio.to_thread(context.commits.try_once, report)
 
     async def _heal(self, shard_id: int) -> None:
         """If an older agent does not know `EndDamage`, the damage stays recorded, and the shard heals again later."""
@@ -213,6 +223,7 @@ class Healing(NodeJob):
                     self._salvaging.add(shard_id)
                     log.info("removing the damaged parts of shard %d", shard_id)
                     await context.salvage(shard_id)
+                    await self._tell_problem(shard_id, "")
             finally:
                 self._salvaging.discard(shard_id)
         if owner.damage_accepted:
@@ -236,6 +247,10 @@ def mark_own_copies(context: JobContext, snapshot: Snapshot, shard_ids: Iterable
         if others := [other.node_id for other in shard.intact_owners() if other.node_id != node_id]:
             marks.append(Mark(shard.id, owner.attempt, others[0]))
     commit_marks(context.store, node_id, marks, reason, lambda: None)
+
+
+def _describe_problem(error: Exception) -> str:
+    return shorten_reason(error.message) if isinstance(error, EtcdMetaError) else format_reason(error)
 
 
 def _find_own_copy(snapshot: Snapshot, node_id: int, shard_id: int) -> tuple[Shard, ShardOwner] | None:

@@ -164,7 +164,8 @@ class ShardOwner(FrozenModel):
 
     ``damage``: why the node has found its copy damaged; empty if it has not, or if the copy has healed. A damaged owner
     still `serves` only while no other one can. ``damage_accepted``: an operator has accepted the loss, and the node has
-    not removed the damaged parts yet. ``faulty_source``: see `blamed_source`.
+    not removed the damaged parts yet. ``healing_problem``: why its last try to remove them has failed.
+    ``faulty_source``: see `blamed_source`.
     """
 
     node_id: Id
@@ -179,6 +180,7 @@ class ShardOwner(FrozenModel):
     damage: str = ""
     damage_accepted: bool = False
     faulty_source: int = 0
+    healing_problem: str = ""
 
     @property
     def failed_copies(self) -> int:

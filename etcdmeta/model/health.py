@@ -171,8 +171,19 @@ class OwnerDetails(NamedTuple):
         return "database down" if self.database_problem else f"node {self.availability}"
 
     @property
+    def healing_problem(self) -> str:
+        """Why the node could not remove the damaged parts. An older release leaves this in the record for too long."""
+        is_waiting = self.record.damage and self.status != OwnerStatus.COPYING
+        return self.record.healing_problem if is_waiting else ""
+
+    @property
     def catch_up_failure(self) -> str:
-        """Why the last try to catch up has failed. Empty before the first one, which sets a source, and during one."""
+        """Why the last try to catch up has failed. Empty before the first one, which sets a source, and during one.
+
+        For a damaged owner, a try begins with the removal of the damaged parts.
+        """
+        if self.healing_problem:
+            return self.healing_problem
         has_failed = self.catching_up and self.status == OwnerStatus.FAILED and self.record.source is not None
         is_new_damage = self.record.damage and self.record.reason == DAMAGED  # no try has failed: it was marked again
         return self.record.reason if has_failed and not is_new_damage else ""
@@ -489,12 +500,12 @@ class ShardStatusBuilder:
             return self._describe_downtime(owner)
         if owner.storage_problem:
             return self._describe_storage_problem(owner.storage_problem)
+        if owner.catch_up_failure:
+            return f"last try to heal failed ({owner.catch_up_failure})"
         if owner.record.serves:
             return "steps back" if ready else "refuses the reads that touch the damage"
         if owner.status == OwnerStatus.COPYING:
             return f"heals{self._describe_copy(owner)}"
-        if owner.catch_up_failure:
-            return f"last try to heal failed ({owner.catch_up_failure})"
         return "heals by itself" if owner.catching_up and ready else ""
 
     def _describe_copy(self, details: OwnerDetails) -> str:

@@ -280,6 +280,7 @@ def _read_owner(o: pb.ShardOwner) -> dict[str, Any]:
         "damage": o.damage,
         "damage_accepted": o.damage_accepted,
         "faulty_source": o.faulty_source,
+        "healing_problem": o.healing_problem,
     }
 
 

@@ -52,4 +52,5 @@ def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
         return shard.id
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
     failures = min(o.retries, MAX_FAILED_COPIES), o.faulty_source
-    return o.status, o.reason, o.source, missed_writes, o.has_served, failures, o.damage, o.damage_accepted
+    damage = o.damage, o.damage_accepted, o.healing_problem
+    return o.status, o.reason, o.source, missed_writes, o.has_served, failures, damage

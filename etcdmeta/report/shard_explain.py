@@ -303,6 +303,8 @@ def _explain_damage(status: ShardStatus) -> Iterator[str]:
             yield f"{node} refuses the reads that touch the damage, and discards nothing by itself. {writes}."
         if owner.storage_problem:
             yield f"{node} can neither remove the damaged parts nor heal now: {owner.storage_problem.summary}."
+        elif owner.healing_problem:
+            yield f"{node} could not remove the damaged parts, and tries again: {owner.healing_problem}."
         elif record.damage_accepted:
             yield f"The loss was accepted, so {node} removes the damaged parts, and then serves the rest."
         elif intact and not owner.has_failed:

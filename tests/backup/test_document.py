@@ -224,7 +224,7 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
         (Subscription, cluster_document.DocumentSubscription, set()),
         (ShardGroup, cluster_document.DocumentGroup, set()),
         (Shard, cluster_document.DocumentShard, set()),
-        (ShardOwner, cluster_document.DocumentOwner, {"retries", "faulty_source"}),
+        (ShardOwner, cluster_document.DocumentOwner, {"retries", "faulty_source", "healing_problem"}),
         (User, cluster_document.DocumentUser, set()),
         (Grant, cluster_document.DocumentGrant, set()),
         (

@@ -7,7 +7,7 @@ Older releases back it up, export it and write to it in `tests.compat.releases`.
 from unittest.mock import patch
 
 from etcdmeta.backup.import_source import read_source
-from etcdmeta.commands.damage import AcceptDamage, CountStart, RaiseStartCount, ReportDamage
+from etcdmeta.commands.damage import AcceptDamage, CountStart, RaiseStartCount, ReportDamage, ReportHealingProblem
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.commands.node_maintenance import StartMaintenance
@@ -61,6 +61,7 @@ def _damage_shards(store):
     store.set_owner_status(lost.id, lost.owners[0].node_id, "active", reason="nothing else is left", force=True)
     store.execute(ReportDamage(shard_id=lost.id, node_id=lost.owners[0].node_id, reason="a row was changed"))
     store.execute(AcceptDamage(shard_id=lost.id, node_id=lost.owners[0].node_id))
+    store.execute(ReportHealingProblem(shard_id=lost.id, node_id=lost.owners[0].node_id, problem="no room"))
 
 
 def _restore(store):

@@ -63,6 +63,7 @@ owners = st.builds(
     damage=words | st.just(""),
     damage_accepted=st.booleans(),
     faulty_source=ids,
+    healing_problem=words | st.just(""),
 )
 findings = st.lists(
     st.builds(

@@ -9,7 +9,14 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from etcdmeta.commands.cluster import AcceptRestore, InitCluster, RaiseLedgerFloor, SetReadOnly, UpgradeSchema
-from etcdmeta.commands.damage import AcceptDamage, CountStart, EndDamage, RaiseStartCount, ReportDamage
+from etcdmeta.commands.damage import (
+    AcceptDamage,
+    CountStart,
+    EndDamage,
+    RaiseStartCount,
+    ReportDamage,
+    ReportHealingProblem,
+)
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import (
@@ -237,6 +244,7 @@ def _give_up_damage(degraded: int, last: int) -> tuple[Command, ...]:
     return (
         ReportDamage(shard_id=degraded, node_id=last, reason="bad row"),
         AcceptDamage(shard_id=degraded, node_id=last),
+        ReportHealingProblem(shard_id=degraded, node_id=last, problem="no room"),
         EndDamage(shard_id=degraded, node_id=last, attempt=0),
     )
 

@@ -366,7 +366,7 @@ class DataLoss(_message.Message):
     def __init__(self, time: _Optional[int] = ..., node_id: _Optional[int] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class ShardOwner(_message.Message):
-    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries", "damage", "damage_accepted", "faulty_source")
+    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries", "damage", "damage_accepted", "faulty_source", "healing_problem")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -379,6 +379,7 @@ class ShardOwner(_message.Message):
     DAMAGE_FIELD_NUMBER: _ClassVar[int]
     DAMAGE_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     FAULTY_SOURCE_FIELD_NUMBER: _ClassVar[int]
+    HEALING_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     status: str
     source: int
@@ -391,7 +392,8 @@ class ShardOwner(_message.Message):
     damage: str
     damage_accepted: bool
     faulty_source: int
-    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: bool = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: bool = ..., faulty_source: _Optional[int] = ...) -> None: ...
+    healing_problem: str
+    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: bool = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: bool = ..., faulty_source: _Optional[int] = ..., healing_problem: _Optional[str] = ...) -> None: ...
 
 class ContinuousQuery(_message.Message):
     __slots__ = ("name", "query", "place")
