@@ -14,6 +14,7 @@ from etcdmeta.admin.verification import verify_shards
 from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import InvalidInput, NodeUnavailable
+from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.damage import must_step_back
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.entities import Shard, ShardOwner
@@ -205,13 +206,26 @@ def merge_after_damage(
 
 
 def _describe_unhealed(shard_ids: Collection[int], snapshot: Snapshot) -> str:
-    """A second damaged owner must step back first, because nothing can be compared with it while it serves."""
-    waiting = set()
-    for shard in map(snapshot.shard, find_shards_served_damaged(snapshot).intersection(shard_ids)):
-        for owner in shard.serving_owners(snapshot):
-            if owner.damage_accepted or (owner.damage and must_step_back(snapshot, shard, owner)):
-                waiting.add(shard.id)
-    return f"the damaged parts of {describe_shard_data(snapshot, waiting)} are not removed yet" if waiting else ""
+    shards = filter(None, map(snapshot.find_shard, shard_ids))
+    waiting = {shard.id: owner for shard in shards for owner in shard.owners if _is_awaited(snapshot, shard, owner)}
+    if not waiting:
+        return ""
+    text = f"the damaged parts of {describe_shard_data(snapshot, waiting)} are not removed yet"
+    problems = {f"n{owner.node_id}: {owner.healing_problem}" for owner in waiting.values() if owner.healing_problem}
+    return f"{text} ({list_some(sorted(problems))})" if problems else text
+
+
+def _is_awaited(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
+    """Whether the copies cannot be merged before this owner has done something about its damage.
+
+    A second damaged owner must step back, because nothing can be compared with it while it serves. Then it must remove
+    its damaged parts, because it can send no rows meanwhile.
+    """
+    if not owner.damage or snapshot.is_live(owner.node_id) is False:
+        return False
+    if owner.serves:
+        return owner.damage_accepted or must_step_back(snapshot, shard, owner)
+    return why_no_catch_up(snapshot, shard, owner) is NoCatchUp.DAMAGED_PARTS
 
 
 def _find_without_intact_copy(snapshot: Snapshot, shard_ids: Collection[int] | None) -> list[Shard]:

@@ -45,6 +45,8 @@ class RowSharing:
         self._shards = shards
         self._peers = peers
         self._job = job
+        self.last_key = FIRST_KEY
+        """The owners have read and checked their own rows up to this key."""
         self._waiting: list[_Page] = []
         """Pages with rows that an owner lacked. They are compared again, in case the rows were on their way."""
         self._old_nodes: set[int] = set()
@@ -53,13 +55,12 @@ class RowSharing:
 
     async def run(self) -> ShareResult:
         """Raises the errors of `Peers` and `LocalShards`. Damage of this node's copy is reported, and skipped."""
-        after = FIRST_KEY
         async with aclosing(self._shards.valid_pages(self._job.shard_id)) as pages:
             async for rows in pages:
                 if self._job.compare_with:
                     stored_at = self._shards.stored_at(self._job.shard_id)
-                    await self._share_page(_Page(rows, _describe(after, rows), stored_at))
-                after = rows[-1].key
+                    await self._share_page(_Page(rows, _describe(self.last_key, rows), stored_at))
+                self.last_key = rows[-1].key
                 await self._job.report(len(rows))
         await self._repair_waiting_pages()
         return ShareResult(dict(+self._sent), dict(+self._withheld))
@@ -90,6 +91,8 @@ class RowSharing:
             await asyncio.sleep(min(seconds_left, self._times.check))
 
     async def _repair(self, lacking: dict[int, _Lacking]) -> None:
+        if self._shards.has_misplaced_rows(self._job.shard_id):
+            return  # what the owners lack may be a block of another shard, which has valid checksums
         # One changed byte in a row without a checksum can make it win, and nothing shows which of two values is right.
         conflicts = {key for each in lacking.values() for key in each.conflicts}
         to_send: dict[RowKey, Row] = {}

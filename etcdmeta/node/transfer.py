@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
-from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.digests import RANGE_ROWS, Comparison
+from etcdmeta.node.healing import RowHealing
 from etcdmeta.node.owner import Pages
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, key_before
 from etcdmeta.node.sharing import RowSharing
@@ -36,10 +36,10 @@ class RowTransfer(ShardTransfer):
 
     def __init__(self, store: MetaStore, node_id: int, shards: LocalShards, peers: Peers, times: NodeTimes) -> None:
         self._times = times
-        self._store = store
         self._node_id = node_id
         self._shards = shards
         self._peers = peers
+        self._healing = RowHealing(store, node_id, shards, peers, times)
         self._loop = asyncio.get_running_loop()
 
     async def copy(self, job: CopyJob) -> None:
@@ -52,10 +52,7 @@ class RowTransfer(ShardTransfer):
         return await _run_on(self._loop, self._shards.list_ids())
 
     async def salvage(self, shard_id: int) -> None:
-        # A row without a checksum may be the damaged one. It is kept only if no copy will bring it again.
-        owner = find_owner(self._store.latest(), self._node_id, shard_id)
-        is_last_copy = owner is not None and owner.serves
-        await _run_on(self._loop, self._shards.salvage(shard_id, keeps_unchecked_rows=is_last_copy))
+        await _run_on(self._loop, self._healing.remove_damage(shard_id))
 
     async def share(self, job: ShareJob) -> ShareResult:
         callers_loop = asyncio.get_running_loop()
@@ -64,14 +61,23 @@ class RowTransfer(ShardTransfer):
             await job.report(rows)
 
         passed_on = replace(job, report=lambda rows: _run_on(callers_loop, report(rows)))
-        return await _run_on(self._loop, RowSharing(self._shards, self._peers, passed_on, self._times).run())
+        return await _run_on(self._loop, self._share(passed_on))
+
+    async def _share(self, job: ShareJob) -> ShareResult:
+        result = await RowSharing(self._shards, self._peers, job, self._times).run()
+        if not result.withheld:
+            await self._healing.note_verified(job.shard_id)
+        return result
 
     async def _copy(self, job: CopyJob) -> None:
+        owner = job.shard.owner(self._node_id)
+        is_healing = owner is not None and bool(owner.damage)
+        merge = self._shards.merge_healing if is_healing else self._shards.merge_copied
         done = 0
         async with aclosing(self._fetch(job)) as pages:
             async for rows in pages:
                 # The rows are added to the shard, because routers already write to it.
-                await self._shards.merge_copied(job.shard.id, rows)
+                await merge(job.shard.id, rows)
                 done += _count_bytes(rows)
                 await job.report(done, None)
 

@@ -16,6 +16,7 @@ from etcdmeta.reference.storage import Storage
 from tests.damage import faults
 from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
 from tests.damage.reference_node import ReferenceNode
+from tests.damage.simulated_disk import SimulatedDisk
 from tests.rigs.waiting import TIMEOUT, wait_until
 
 pytestmark = pytest.mark.long
@@ -163,12 +164,13 @@ def test_a_damaged_copy_waits_for_the_intact_owner_that_is_down(cluster, rng):
     assert not cluster.store.read_consistent().shard(shard.id).data_losses
 
 
-def test_a_deleted_file_is_noticed_although_older_files_were_set_aside(cluster, rng):
+def test_a_deleted_file_is_noticed_although_older_files_were_set_aside(cluster, rng, monkeypatch):
     shard, victim, intact = make_shard(cluster, 2, times=replace(cluster.times, file_search=0.1))
     shard.change_value(victim, DAMAGED_POINT, rng)
+    SimulatedDisk(monkeypatch, victim, used_part=0.1)
     shard.read(victim)
-    wait_until(lambda: list(victim.file(shard).parent.glob("*.damaged/*.sqlite")), shard.explain)
     shard.wait_until_complete_on(victim, intact)
+    assert list(victim.file(shard).parent.glob("*.damaged/*.sqlite"))
 
     # Nothing reads or writes the shard, and without the intact owner the report stays.
     intact.stop()

@@ -93,7 +93,7 @@ def test_salvage_reads_past_a_part_that_is_unreadable(checked, monkeypatch):
         return rows
 
     monkeypatch.setattr(storage, "scan", scan_with_hole)
-    list(salvage(checked, 1, 10, keeps_unchecked_rows=True))
+    list(salvage(checked, 1, 10))
     assert storage.times(1) == [time for time in times(make_rows(50)) if time not in hole]
 
 
@@ -103,7 +103,7 @@ def test_an_interrupted_salvage_loses_no_row_and_serves_no_part(checked):
     checked.storage.rows[1][bad.key] = bad
     for steps in itertools.count(1):
         checked, _ = restart(checked)
-        with closing(salvage(checked, 1, 10, keeps_unchecked_rows=True)) as work:
+        with closing(salvage(checked, 1, 10)) as work:
             if len(list(itertools.islice(work, steps))) < steps:
                 break
         with suppress(errors.ShardDamaged):
@@ -111,12 +111,11 @@ def test_an_interrupted_salvage_loses_no_row_and_serves_no_part(checked):
     assert restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99) == good
 
 
-@pytest.mark.parametrize("keeps_unchecked_rows", [False, True])
-def test_rows_without_a_checksum_survive_only_the_salvage_of_the_last_copy(checked, keeps_unchecked_rows):
+def test_rows_without_a_checksum_survive_a_salvage(checked):
     bad, unchecked = make_rows(1)[0]._replace(value="7"), Row(NOW + 99, "m", "v", 1, "9")
     checked.storage.rows[1] |= {bad.key: bad, unchecked.key: unchecked}
-    list(salvage(checked, 1, 10, keeps_unchecked_rows=keeps_unchecked_rows))
-    assert len(checked.storage.rows[1]) == 49 + keeps_unchecked_rows
+    list(salvage(checked, 1, 10))
+    assert len(checked.storage.rows[1]) == 50
 
 
 def test_a_salvage_on_a_full_disk_sets_the_shard_aside_only_once(checked, monkeypatch):
@@ -126,9 +125,9 @@ def test_a_salvage_on_a_full_disk_sets_the_shard_aside_only_once(checked, monkey
     for _ in range(3):
         storage.fail("merge", OSError(errno.ENOSPC, "full"), after_calls=2)
         with pytest.raises(OSError, match="full"):
-            list(salvage(checked, 1, 10, keeps_unchecked_rows=True))
+            list(salvage(checked, 1, 10))
     storage.before.clear()
-    list(salvage(checked, 1, 10, keeps_unchecked_rows=True))
+    list(salvage(checked, 1, 10))
     assert (storage.set_aside.call_count, len(storage.rows[1])) == (1, 49)
 
 

@@ -18,7 +18,7 @@ class ShardStorage(ABC):
     the same shard never overlap. Calls for different shards do, and `shards` may be called at any time.
 
     Raise `ShardDamaged` if the files of a shard are missing or unreadable. Its text is shown to operators. The node
-    then builds the shard again from its valid rows, and copies the others. Raise `PointsRefused` for rows that no node
+    then copies the shard anew, or builds it again from its valid rows. Raise `PointsRefused` for rows that no node
     could store. Any other exception means that this node cannot do the work at the moment, for example because its disk
     is full. Other owners then take over.
 
@@ -60,11 +60,17 @@ class ShardStorage(ABC):
     # --- Optional methods
 
     def set_aside(self, shard_id: int) -> None:
-        """Remove a damaged shard, so that `create` makes a new one. The node has saved its valid rows.
+        """Remove a damaged shard, so that `create` makes a new one. Another owner has its rows, or the node saved them.
 
-        By default this is `drop`. Override it to keep the files for an expert, until the shard is dropped.
+        By default this is `drop`. Override it, and `drop_set_aside`, to keep the files for an expert.
         """
         self.drop(shard_id)
+
+    def drop_set_aside(self, shard_id: int) -> None:  # noqa: B027 - it is optional
+        """Delete the files that `set_aside` has kept, if there are any. Leave the shard itself as it is.
+
+        The node calls this when the copy has healed and is verified, or earlier if the disk needs the space.
+        """
 
     def recover(self, shard_id: int) -> Iterable[Row]:  # noqa: ARG002 - overrides use it
         """Return rows of a damaged shard that `scan` cannot reach, in any order. The node checks them.

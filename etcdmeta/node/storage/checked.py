@@ -6,7 +6,7 @@ import errno
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 from etcdmeta.durable_files import is_out_of_space
@@ -16,6 +16,7 @@ from etcdmeta.node.digests import Comparison, RowDigest, digest_scans
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
 from etcdmeta.node.storage.base import ShardStorage
 from etcdmeta.node.storage.full_disk import is_full
+from etcdmeta.node.storage.room import has_ample_room
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
 from etcdmeta.throttle import Throttle
@@ -34,6 +35,10 @@ class CheckedStorage:
         self.storage = storage
         self.rescued = MarkerFolder(storage.folder / "gate.salvage")
         """The valid rows of each shard that is being salvaged. Its files are incomplete until that has ended."""
+        self.misplaced: set[int] = set()
+        """Damaged shards with valid rows in a wrong place. Those may be another shard's, so no row can be trusted."""
+        self.rescue_bytes: dict[int, int] = {}
+        """For each shard whose valid rows did not fit on the disk, how much space they need at least."""
         self._on_damage = on_damage
         self._recorded = MarkerFolder(storage.folder / "gate.stored")
         self._set_aside = MarkerFolder(storage.folder / "gate.aside")
@@ -120,7 +125,7 @@ class CheckedStorage:
     def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
         """The rows have their checksums."""
         self.open(shard_id)
-        with self._noticing_damage(shard_id):
+        with self.freeing_space(shard_id), self._noticing_damage(shard_id):
             self.storage.merge(shard_id, rows)
         if not self._has_rows[shard_id] and any(MIN_TIME <= row.time < MAX_TIME for row in rows):
             self._record(shard_id)
@@ -194,7 +199,41 @@ class CheckedStorage:
 
     def set_aside(self, shard_id: int) -> None:
         self._set_aside.add(shard_id)
+        self._kept_aside.add(shard_id)
         self.storage.set_aside(shard_id)
+
+    def discard(self, shard_id: int) -> None:
+        """Removes a damaged shard without saving any row."""
+        if is_full(self.storage.folder):  # even the marker for files that are set aside needs space
+            self.drop(shard_id)
+        else:
+            self.set_aside(shard_id)
+            self.forget(shard_id)
+
+    def drop_set_aside(self, shard_id: int) -> None:
+        self.storage.drop_set_aside(shard_id)
+        self._kept_aside.discard(shard_id)
+        # Without that method, the storage may still have the files, and list the shard for them.
+        if type(self.storage).drop_set_aside is not ShardStorage.drop_set_aside:
+            self._set_aside.remove(shard_id)
+
+    @contextmanager
+    def freeing_space(self, shard_id: int) -> Iterator[None]:
+        """For a block that stores rows. The shard's files that were set aside must not take the space that it needs."""
+        if shard_id in self._kept_aside and not has_ample_room(self.storage.folder):
+            self.drop_set_aside(shard_id)
+        try:
+            yield
+        except Exception:
+            # A quota does not show in the numbers of the file system.
+            if shard_id in self._kept_aside and is_full(self.storage.folder):
+                self.drop_set_aside(shard_id)
+            raise
+
+    @cached_property
+    def _kept_aside(self) -> set[int]:
+        """The shards whose files that were set aside may still take space. Each write asks, so this is in memory."""
+        return self._set_aside.list_ids()
 
     def drop(self, shard_id: int) -> None:
         self.forget(shard_id)
@@ -202,6 +241,7 @@ class CheckedStorage:
         self.storage.drop(shard_id)
         self.rescued.remove(shard_id)
         self._set_aside.remove(shard_id)
+        self._kept_aside.discard(shard_id)
 
     def forget(self, shard_id: int) -> None:
         """Allows the shard to be created again."""
@@ -209,6 +249,8 @@ class CheckedStorage:
         self._uncreated.discard(shard_id)
         self._recorded.remove(shard_id)
         self._failed.discard(shard_id)
+        self.misplaced.discard(shard_id)
+        self.rescue_bytes.pop(shard_id, None)
 
     def _record(self, shard_id: int) -> None:
         self._recorded.add(shard_id)

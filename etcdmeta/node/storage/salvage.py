@@ -13,9 +13,9 @@ from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import PointsRefused, ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import row_json
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, is_intact, key_before
-from etcdmeta.node.storage.base import ShardStorage
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact, key_before
 from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.room import NoRoom, require_room
 from etcdmeta.replication.markers import MarkerFolder
 
 log = logging.getLogger("etcdmeta.node")
@@ -43,7 +43,10 @@ def _try_to_read(checked: CheckedStorage, shard_id: int, after: RowKey, limit: i
         rows = checked.scan_unchecked(shard_id, after, MAX_TIME, limit)
     except ShardDamaged:
         return None
-    valid = {row.key: row for row in rows if is_intact(row) and row.key > after}
+    intact = [row for row in rows if is_intact(row)]
+    if find_misplaced(intact, after, MAX_TIME) is not None:
+        checked.misplaced.add(shard_id)
+    valid = {row.key: row for row in intact if row.key > after}
     return None if rows and not valid else [valid[key] for key in sorted(valid)]
 
 
@@ -68,30 +71,28 @@ def _read_behind_damage(checked: CheckedStorage, shard_id: int, after: RowKey) -
     return rows
 
 
-def salvage(checked: CheckedStorage, shard_id: int, page_rows: int, *, keeps_unchecked_rows: bool) -> Steps:
+def has_valid_rows(checked: CheckedStorage, shard_id: int) -> bool:
+    """Whether a salvage would find any row."""
+    return any(_find_pages(checked, shard_id, 1))
+
+
+def salvage(checked: CheckedStorage, shard_id: int, page_rows: int) -> Steps:
     """Leaves a shard that has only the valid rows, and takes writes.
 
     The rows wait in a file while the shard is replaced. So this can be interrupted at any point, and repeated.
+    Raises `NoRoom` before it fills the disk.
     """
-    rescued = checked.rescued.file(shard_id)
     replaced = MarkerFolder(checked.rescued.path / "replaced")
     if not checked.rescued.has(shard_id):
-        # After a restart, or if the whole disk was an older image, the files may turn out to be sound.
-        for _ in () if checked.has_failed(shard_id) else _valid_pages(checked, shard_id, page_rows):
-            yield
-        if not checked.has_failed(shard_id):
-            return
         replaced.remove(shard_id)
-        pages = chain(_valid_pages(checked, shard_id, page_rows), _recovered_pages(checked, shard_id, page_rows))
-        kept = pages if keeps_unchecked_rows else map(_without_unchecked_rows, pages)
-        yield from _save_pages(rescued, checked.unfinished_rescue(shard_id), kept)
+        yield from _rescue(checked, shard_id, _find_pages(checked, shard_id, page_rows))
     # Only once, or each try on a full disk would set another unfinished shard aside.
     if not replaced.has(shard_id):
         checked.set_aside(shard_id)
         replaced.add(shard_id)
     checked.forget(shard_id)
     try:
-        yield from _fill(checked.storage, shard_id, _load_pages(rescued))
+        yield from _fill(checked, shard_id, _load_pages(checked.rescued.file(shard_id)))
     except ShardDamaged:
         replaced.remove(shard_id)
         raise
@@ -100,16 +101,20 @@ def salvage(checked: CheckedStorage, shard_id: int, page_rows: int, *, keeps_unc
     checked.scan(shard_id, FIRST_KEY, MAX_TIME, 1)  # records the shard if it has rows
 
 
-def _fill(storage: ShardStorage, shard_id: int, pages: Iterable[list[Row]]) -> Steps:
-    storage.create(shard_id)
+def _fill(checked: CheckedStorage, shard_id: int, pages: Iterable[list[Row]]) -> Steps:
+    storage = checked.storage
+    with checked.freeing_space(shard_id):
+        storage.create(shard_id)
     for rows in pages:
         if rows:
-            storage.merge(shard_id, rows)
+            with checked.freeing_space(shard_id):
+                require_room(storage.folder)
+                storage.merge(shard_id, rows)
         yield
 
 
-def _without_unchecked_rows(rows: list[Row]) -> list[Row]:
-    return [row for row in rows if row.checksum is not None]
+def _find_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
+    return chain(_valid_pages(checked, shard_id, limit), _recovered_pages(checked, shard_id, limit))
 
 
 def _valid_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
@@ -125,13 +130,25 @@ def _recovered_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iter
         yield page
 
 
-def _save_pages(path: Path, unfinished: Path, pages: Iterable[list[Row]]) -> Steps:
-    """The file gets its name only when it is complete and durable."""
+def _rescue(checked: CheckedStorage, shard_id: int, pages: Iterable[list[Row]]) -> Steps:
+    """Saves the rows in a file, which gets its name only when it is complete and durable."""
+    folder, path = checked.storage.folder, checked.rescued.file(shard_id)
+    with checked.freeing_space(shard_id):
+        # Without this, each try would read the shard and fill the disk up to the reserve again.
+        require_room(folder, checked.rescue_bytes.get(shard_id, 0))
     path.parent.mkdir(exist_ok=True)
-    sync_folder(path.parent.parent)
-    with write_atomically(path, unfinished) as file, gzip.open(file, "wb", compresslevel=1) as compressed:
+    sync_folder(folder)
+    with (
+        write_atomically(path, checked.unfinished_rescue(shard_id)) as file,
+        gzip.open(file, "wb", compresslevel=1) as compressed,
+    ):
         for rows in pages:
             compressed.write(row_json.encode_checked_rows(rows) + b"\n")
+            try:
+                require_room(folder)
+            except NoRoom:
+                checked.rescue_bytes[shard_id] = file.tell()
+                raise
             yield
 
 

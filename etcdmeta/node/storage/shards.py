@@ -20,7 +20,8 @@ from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import Call
-from etcdmeta.node.storage.salvage import Steps, read_valid_page, salvage
+from etcdmeta.node.storage.room import require_room
+from etcdmeta.node.storage.salvage import Steps, has_valid_rows, read_valid_page, salvage
 from etcdmeta.node.storage.scan_end import ScanEnd
 from etcdmeta.node.storage.slices import RangeSlices
 from etcdmeta.node.storage.turns import Purpose
@@ -87,6 +88,17 @@ class LocalShards:
             page = rows[start : start + PAGE_ROWS]
             call = _make_merge_call(shard_id, page, Purpose.BACKGROUND)
             await self._calls.run(call, partial(self._store, shard_id, page))
+
+    async def merge_healing(self, shard_id: int, rows: Sequence[Row]) -> None:
+        """`merge_copied` for a copy that was damaged. Raises `NoRoom` before it fills the disk."""
+
+        def make_room() -> None:
+            with self._checked.freeing_space(shard_id):
+                require_room(self._checked.storage.folder)
+
+        if rows:
+            await self._calls.run(Call("merge", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS), make_room)
+            await self.merge_copied(shard_id, rows)
 
     def stored_at(self, shard_id: int) -> float:
         """When this process last stored rows in the shard, by ``time.monotonic()``. Minus infinity if it never did."""
@@ -189,15 +201,55 @@ class LocalShards:
                 break
         return [*differing, len(comparison.digests)] if comparison.to_end else differing
 
-    # --- Removing
+    # --- Judging a copy that was reported as damaged
 
-    async def salvage(self, shard_id: int, *, keeps_unchecked_rows: bool) -> None:
-        """Removes the damaged parts of a shard. The gate must keep all requests away from it."""
+    async def is_sound(self, shard_id: int) -> bool:
+        """Reads the whole shard, unless this process has found damage in it."""
+        if self._checked.has_failed(shard_id):
+            return False
+        async with aclosing(self.valid_pages(shard_id)) as pages:
+            async for _ in pages:
+                if self._checked.has_failed(shard_id):
+                    break
+        return not self._checked.has_failed(shard_id)
+
+    async def has_saved_rows(self, shard_id: int) -> bool:
+        """Whether an interrupted salvage has the valid rows of the shard in its file."""
+        return await self._calls.run(_make_healing_call(shard_id), partial(self._checked.rescued.has, shard_id))
+
+    async def has_valid_rows(self, shard_id: int) -> bool:
+        return await self._calls.run(_make_healing_call(shard_id), partial(has_valid_rows, self._checked, shard_id))
+
+    def has_misplaced_rows(self, shard_id: int) -> bool:
+        """Whether `valid_pages` has met rows that may be those of another shard."""
+        return shard_id in self._checked.misplaced
+
+    # --- Removing. The gate must keep all requests away from the shard, except for `drop_set_aside`.
+
+    async def discard(self, shard_id: int) -> None:
+        """Removes a damaged shard without saving any row."""
+
+        def discard() -> None:
+            self._end_salvage(shard_id)
+            self._checked.discard(shard_id)
+
+        await self._calls.run(_make_healing_call(shard_id), discard)
+
+    async def drop_set_aside(self, shard_id: int) -> None:
+        """Deletes the damaged files of a shard that has healed, unless it is damaged again."""
+
+        def drop_set_aside() -> None:
+            if not self._checked.has_failed(shard_id):
+                self._checked.drop_set_aside(shard_id)
+
+        await self._calls.run(Call("drop", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS), drop_set_aside)
+
+    async def salvage(self, shard_id: int) -> None:
+        """Removes the damaged parts of a shard. Raises `NoRoom` before it fills the disk."""
 
         def begin() -> None:
             self._end_salvage(shard_id)
-            steps = salvage(self._checked, shard_id, PAGE_ROWS, keeps_unchecked_rows=keeps_unchecked_rows)
-            self._salvages[shard_id] = steps
+            self._salvages[shard_id] = salvage(self._checked, shard_id, PAGE_ROWS)
 
         def continue_salvage() -> bool:
             has_more = False
@@ -208,7 +260,7 @@ class LocalShards:
                     del self._salvages[shard_id]
             return has_more
 
-        call = Call("salvage", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS)
+        call = _make_healing_call(shard_id)
         await self._calls.run(call, begin)
         while await self._calls.run(call, continue_salvage):
             pass
@@ -274,6 +326,10 @@ class LocalShards:
 def _make_merge_call(shard_id: int, rows: Sequence[Row], purpose: Purpose) -> Call:
     size = sum(len(row.series) + len(row.value) for row in rows)
     return Call("merge", shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND)
+
+
+def _make_healing_call(shard_id: int) -> Call:
+    return Call("salvage", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS)
 
 
 def _make_background_scan(shard_id: int) -> Call:

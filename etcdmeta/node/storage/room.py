@@ -1,0 +1,32 @@
+"""How much of a disk healing may take. Writes come first. Everything here blocks, and raises OSError."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from etcdmeta.agent.disk_space import read_space
+from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.disks import AMPLE_ROOM_UP_TO, HIGH_WATERMARK
+
+_RESERVE_BYTES = 128 << 20
+"""Healing leaves this much free, so that writes do not find the disk full. On a small disk, the watermark decides."""
+
+
+class NoRoom(ShardUnavailable):
+    """Healing would fill the disk."""
+
+
+def require_room(folder: Path, more_bytes: int = 0) -> None:
+    """Raises `NoRoom` unless the reserve is free, and ``more_bytes``. A disk that has no numbers passes."""
+    disk = read_space(folder)
+    if disk is None:
+        return
+    reserve = min(_RESERVE_BYTES, (1 - HIGH_WATERMARK) * (disk.used_bytes + disk.free_bytes))
+    if disk.free_bytes < reserve + more_bytes:
+        raise NoRoom("its disk has too little free space to heal", remedy="free some space, or enlarge the disk")
+
+
+def has_ample_room(folder: Path) -> bool:
+    """Whether the disk can afford files that only an expert might want. True if it has no numbers."""
+    disk = read_space(folder)
+    return disk is None or disk.used_bytes <= AMPLE_ROOM_UP_TO * (disk.used_bytes + disk.free_bytes)

@@ -1,0 +1,211 @@
+"""Healing spreads no foreign row, discards nothing that is still needed, and fills no disk."""
+
+import sqlite3
+from contextlib import closing, suppress
+
+import pytest
+
+from etcdmeta import errors
+from etcdmeta.node import DataPoint
+from tests.damage import faults
+from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
+from tests.damage.reference_node import ReferenceNode
+from tests.damage.simulated_disk import SimulatedDisk
+from tests.rigs.waiting import TIMEOUT, wait_until
+
+pytestmark = pytest.mark.long
+
+POINTS = 300
+LEAF = 0x0A
+"""The first byte of a block of SQLite that has only rows."""
+
+
+def make_shard(cluster, owners, points=POINTS):
+    """Returns the shard with its points, and then its owners."""
+    nodes = [ReferenceNode(cluster) for _ in range(owners)]
+    shard = CheckedShard(cluster, "metrics")
+    shard.write(nodes[0], range(points))
+    return shard, *nodes
+
+
+def change_file(path, statement):
+    with closing(sqlite3.connect(path, TIMEOUT)) as connection, connection:
+        connection.execute(statement)
+
+
+def find_block(content, number):
+    """The offset of the leaf that has this point, or else one of the next."""
+    for later in range(number, number + 3):
+        at = content.find(f".point {later} of write".encode())
+        offset = at - at % faults.BLOCK_BYTES
+        if content[offset] == LEAF:
+            return offset
+    raise AssertionError(f"no leaf has point {number}")
+
+
+def replace_block(path, number, block):
+    with path.open("r+b") as file:
+        file.seek(find_block(file.read(), number))
+        file.write(block)
+
+
+def try_to_read(shard, node, *time_range):
+    """A read makes the node notice its damage. It has no rows if it is refused."""
+    with suppress(errors.ShardUnavailable):
+        return shard.read(node, *time_range)
+    return {}
+
+
+def list_set_aside(node):
+    return list(node.folder.glob("shards/*.damaged/*"))
+
+
+# --- A block of another shard
+
+
+def take_block_of_dropped_database(cluster, node, number, *, is_of_older_release=False):
+    """It has the same times as the block with this point in the shard, and another series."""
+    other = CheckedShard(cluster, "dropped")
+    values = {n: f"point {n} of write 0".center(VALUE_BYTES, ".") for n in range(POINTS)}
+    node.database.write("dropped", [DataPoint(time_of(n), "mem", {"host": "a"}, {"used": values[n]}) for n in values])
+    if is_of_older_release:
+        change_file(node.file(other), "UPDATE points SET time_check = time % 65521")
+    content = node.file(other).read_bytes()
+    cluster.store.drop_database("dropped")
+    return content[find_block(content, number) :][: faults.BLOCK_BYTES]
+
+
+@pytest.mark.parametrize(("taken_at", "is_of_older_release"), [(100, False), (200, True), (20, True)])
+def test_a_block_of_another_shard_is_neither_served_nor_sent(cluster, taken_at, is_of_older_release):
+    shard, victim, intact = make_shard(cluster, 2)
+    block = take_block_of_dropped_database(cluster, victim, taken_at, is_of_older_release=is_of_older_release)
+    replace_block(victim.file(shard), 100, block)
+
+    cluster.run(f"shard verify {shard.id}")
+    shard.check_disks(damaged=victim)
+    shard.check_reads()
+    shard.wait_until_complete_on(victim, intact)
+    cluster.do(f"shard verify {shard.id}")
+    shard.check_disks()
+
+
+@pytest.mark.parametrize("taken_at", [100, 200])
+def test_the_repair_of_the_only_copy_leaves_out_a_block_of_another_shard(cluster, taken_at):
+    shard, node = make_shard(cluster, 1)
+    replace_block(node.file(shard), 100, take_block_of_dropped_database(cluster, node, taken_at))
+    with pytest.raises(errors.ShardUnavailable, match="damaged"):
+        shard.read(node, time_of(100), time_of(110))
+    wait_until(lambda: shard.owners()[node.id].damage, shard.explain)
+
+    cluster.do(f"shard repair {shard.id} --yes")
+    shard.check_reads(may_be_incomplete=True)
+    assert shard.count_lacking(shard.read(node)) <= faults.BLOCK_BYTES // VALUE_BYTES
+
+
+# --- An owner that only looks intact
+
+
+def test_two_copies_without_checksums_that_are_damaged_in_other_places_lose_nothing(cluster):
+    shard, first, second = make_shard(cluster, 2)
+    for node, number in (first, 100), (second, 200):
+        for column in ("checksum", "time_check"):  # which gives the files of release 0.2.0
+            change_file(node.file(shard), f"ALTER TABLE points DROP COLUMN {column}")
+        change_file(node.file(shard), "VACUUM")
+        replace_block(node.file(shard), number, bytes(faults.BLOCK_BYTES))
+
+    assert len(shard.read(first, time_of(90), time_of(110))) == 20  # only the first owner notices its damage
+    wait_until(lambda: all(owner.damage for owner in shard.owners().values()), shard.explain)
+    cluster.do(f"shard repair {shard.id} --yes")
+    shard.check_reads()
+    shard.wait_until_complete_on(first, second)
+
+
+def test_a_damaged_copy_keeps_the_rows_that_the_other_owner_has_lost_without_a_trace(cluster, rng):
+    shard, victim, older = make_shard(cluster, 2)
+    image = older.file(shard).read_bytes()
+    shard.write(victim, range(POINTS, POINTS + 10))
+    faults.put_back(older.file(shard), image)
+    shard.change_value(victim, 50, rng)
+
+    try_to_read(shard, victim)
+    wait_until(lambda: victim.stored(shard) == shard.acknowledged, shard.explain)
+    shard.wait_until_served_by(victim, older)
+    cluster.do(f"shard verify {shard.id}")
+    shard.wait_until_complete_on(victim, older)
+
+
+# --- Space
+
+
+@pytest.fixture
+def small_pages(monkeypatch):
+    """A page is then a small part of the disk, as on a real one."""
+    monkeypatch.setattr("etcdmeta.node.storage.shards.PAGE_ROWS", 20)
+
+
+def test_a_shard_that_takes_more_than_half_of_its_disk_heals(cluster, rng, monkeypatch, small_pages):
+    shard, victim, intact = make_shard(cluster, 2, points=1000)
+    disk = SimulatedDisk(monkeypatch, victim, used_part=0.57)
+    shard.change_value(victim, 50, rng)
+    try_to_read(shard, victim)
+    shard.wait_until_complete_on(victim, intact)
+    assert disk.fullest < 0.8
+
+
+def test_a_salvage_without_room_waits_and_says_so(cluster, rng, monkeypatch, small_pages):
+    shard, node = make_shard(cluster, 1)
+    noise = {time_of(n): rng.randbytes(VALUE_BYTES // 2).hex() for n in range(POINTS, 4000)}
+    node.database.write(shard.database, [DataPoint(at, "noise", {}, {"v": text}) for at, text in noise.items()])
+    disk = SimulatedDisk(monkeypatch, node, used_part=0.8)
+    change_file(node.file(shard), f"UPDATE points SET value = 'changed' WHERE time = {time_of(50)}")
+    try_to_read(shard, node)
+    wait_until(lambda: shard.owners()[node.id].damage, shard.explain)
+
+    repair = cluster.background.submit(cluster.run, f"shard repair {shard.id} --yes")
+    wait_until(lambda: "too little free space" in shard.explain(), shard.explain)
+    assert "too little free space" in cluster.run("shard status").text
+    wait_until(lambda: len(try_to_read(shard, node, time_of(POINTS))) == len(noise), shard.explain)  # between two tries
+    assert disk.fullest < 0.95
+
+    disk.size *= 2
+    assert repair.result(TIMEOUT).code == 0
+    assert len(shard.read(node)) == POINTS - 1 + len(noise)
+    assert "too little free space" not in shard.explain()
+
+
+def test_the_copy_of_a_lost_file_waits_for_room_and_says_so(cluster, monkeypatch, small_pages):
+    shard, victim, intact = make_shard(cluster, 2, points=1000)
+    disk = SimulatedDisk(monkeypatch, victim, used_part=1.2)
+    faults.delete(victim.file(shard))
+    disk.fullest = 0.0
+    try_to_read(shard, victim)
+    wait_until(lambda: "too little free space" in cluster.run("shard status").text, shard.explain)
+    assert "no operator" not in cluster.run("shard status").text
+    assert disk.fullest < 0.95
+
+    disk.size *= 2
+    shard.wait_until_complete_on(victim, intact)
+
+
+def test_files_that_were_set_aside_go_when_the_copy_is_verified(cluster, rng, monkeypatch):
+    shard, victim, intact = make_shard(cluster, 2)
+    SimulatedDisk(monkeypatch, victim, used_part=0.1)
+    shard.change_value(victim, 50, rng)
+    try_to_read(shard, victim)
+    shard.wait_until_complete_on(victim, intact)
+    assert list_set_aside(victim)
+
+    cluster.do(f"shard verify {shard.id}")
+    assert not list_set_aside(victim)
+    assert [path.name for path in victim.folder.glob(f"shards/{shard.id}.*")] == [f"{shard.id}.sqlite"]
+
+
+def test_files_that_were_set_aside_stay_if_points_were_given_up(cluster, rng, monkeypatch):
+    shard, node = make_shard(cluster, 1)
+    SimulatedDisk(monkeypatch, node, used_part=0.1)
+    shard.change_value(node, 50, rng)
+    try_to_read(shard, node)
+    wait_until(lambda: shard.owners()[node.id].damage, shard.explain)
+    cluster.do(f"shard repair {shard.id} --yes")
+    cluster.do(f"shard verify {shard.id}")
+    assert list_set_aside(node)
