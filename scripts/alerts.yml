@@ -291,8 +291,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "the storage of node {{ $labels.node }} hangs"
-          description: "Check its disk and the log of its database. `etcdmeta node show {{ $labels.node }}` shows the ways out."
+          summary: "the storage of node {{ $labels.node }} hangs, or its disk is missing"
+          description: "Check its disk, its mount and the log of its database. `etcdmeta node show {{ $labels.node }}` shows the ways out."
       - alert: EtcdmetaDiskFull
         expr: max by (job, node) (last_over_time(etcdmeta_disk_full[90s]))
         for: 2m

@@ -17,7 +17,7 @@ from etcdmeta.agent.storage_problems import StorageProblems
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.errors import EtcdMetaError, StoreClosed
-from etcdmeta.model.entities import DiskUsage
+from etcdmeta.model.entities import DiskUsage, StorageProblemKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.services.runner import ServiceRunner, ServiceStatus
@@ -70,6 +70,8 @@ class AgentInfo:
 
     def disk_usage(self) -> DiskUsage | None:
         """What this node reports about its disk, even while etcd is unreachable. None if the usage is unknown."""
+        if any(problem.kind == StorageProblemKind.MISSING for problem in self.storage_problems.current()):
+            return None  # the monitor measures whichever disk has the folder now
         return None if self.disk_monitor is None else self.disk_monitor.usage()
 
     def snapshot(self) -> Snapshot | None:

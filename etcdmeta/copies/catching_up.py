@@ -40,7 +40,7 @@ class _Place(NamedTuple):
 class _Drawbacks(NamedTuple):
     """The order in which sources are chosen. The fields are compared in turn, and the lower value comes first."""
 
-    hangs: bool
+    is_unusable: bool
     was_last_source: bool
     lot: float
 
@@ -152,7 +152,8 @@ def _choose_source(snapshot: Snapshot, copy: RequestedCopy) -> int:
     """If possible, one whose storage answers, and another one than at the last try."""
 
     def find_drawbacks(source: int) -> _Drawbacks:
-        return _Drawbacks(snapshot.storage_hangs(source), was_last_source=source == copy.source, lot=random.random())
+        is_unusable = snapshot.is_storage_unusable(source)
+        return _Drawbacks(is_unusable, was_last_source=source == copy.source, lot=random.random())
 
     return min((owner.node_id for owner in copy.shard.intact_owners(snapshot)), key=find_drawbacks)
 

@@ -125,7 +125,7 @@ class Copier(NodeJob):
     async def _may_source_return(self, snapshot: Snapshot, copy: RequestedCopy) -> bool:
         """A lapsed lease says nothing about the source while this node, or all nodes, are just returning to etcd."""
         source = copy.shard.owner(copy.source)
-        if source is None or not source.has_intact_copy or snapshot.storage_hangs(copy.source):
+        if source is None or not source.has_intact_copy or snapshot.is_storage_unusable(copy.source):
             return False
         if copy.source in find_returning_nodes(snapshot, self._context.clock.now()):
             return True
@@ -243,4 +243,6 @@ def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:
     source = copy.shard.owner(copy.source)
     if source is not None and source.damage:
         return "is damaged"
-    return "hangs" if snapshot.storage_hangs(copy.source) else "is gone"
+    if snapshot.storage_hangs(copy.source):
+        return "hangs"
+    return "lacks its disk" if snapshot.is_storage_unusable(copy.source) else "is gone"

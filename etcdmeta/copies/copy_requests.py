@@ -129,17 +129,18 @@ def is_useless(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:
 
 
 def replacement_source(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> int:
-    """Another node to copy the shard from, if the source is down, damaged or no longer serves the shard, or hangs.
+    """Another node to copy the shard from, if the source is down, damaged, unusable or no longer serves the shard.
 
     0 if the source is still usable, or if there is no other one.
     """
     sources = {other.node_id for other in copy.shard.intact_owners(snapshot)}
     others = sorted(sources - {copy.source, node_id})
-    working = [other for other in others if not snapshot.storage_hangs(other)]
+    working = [other for other in others if not snapshot.is_storage_unusable(other)]
     if copy.source not in sources:
         return next(iter(working or others), 0)
     # Without the gate, a source may have points that the others lack, and its storage may answer again soon.
-    if working and snapshot.storage_hangs(copy.source) and all(uses_gate(snapshot, source) for source in sources):
+    is_unusable = snapshot.is_storage_unusable(copy.source)
+    if working and is_unusable and all(uses_gate(snapshot, source) for source in sources):
         return working[0]
     return 0
 

@@ -490,6 +490,8 @@ FLAPPING_WINDOW = 10 * MINUTE
 class StorageProblemKind(StrEnum):
     """What can be wrong with the storage of a node whose process works. The worst comes first."""
 
+    MISSING = "missing"
+    """The disk with the shards was unmounted or exchanged."""
     HANGS = "hangs"
     """Calls of the storage do not return."""
     FULL = "full"
@@ -506,7 +508,12 @@ class StorageProblem(FrozenModel):
     @property
     def summary(self) -> str:
         """A few words for screens, such as "disk full"."""
-        return "disk full" if self.kind == StorageProblemKind.FULL else f"storage {self.kind}"
+        is_about_disk = self.kind in (StorageProblemKind.MISSING, StorageProblemKind.FULL)
+        return f"disk {self.kind}" if is_about_disk else f"storage {self.kind}"
+
+    @property
+    def prevents_reads(self) -> bool:
+        return self.kind in (StorageProblemKind.MISSING, StorageProblemKind.HANGS)
 
 
 class DiskUsage(FrozenModel):

@@ -4,7 +4,7 @@ Everything here is calculated from one snapshot and the current time.
 
 - An owner **serves** a shard if its status is active or leaving and its node is live. If the node never reported its
   liveness, only the status counts. A damaged owner does not count, even while it answers the reads that it can.
-  Neither does one whose storage hangs. One whose disk is full does, because it can be read.
+  Neither does one whose storage hangs or whose disk is missing. One whose disk is full does: it can be read.
 - **Health** (`Health`, the worst applicable value): `unavailable`, no owner serves the shard; `unknown`, the snapshot
   is older than the caller accepts; `degraded`, fewer owners serve it than the retention policy requires, not counting
   those with a full disk, or one is damaged; `orphan`, an owner's node was removed; `surplus`, more owners serve it than
@@ -36,7 +36,6 @@ from etcdmeta.model.entities import (
     ShardGroup,
     ShardOwner,
     StorageProblem,
-    StorageProblemKind,
 )
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
@@ -398,8 +397,8 @@ class ShardStatusBuilder:
     def _build_owner(self, shard: Shard, owner: ShardOwner) -> OwnerDetails:
         availability = self.availability.get(owner.node_id, NodeAvailability.GONE)
         storage_problem = self._storage_problems.get(owner.node_id)
-        hangs = storage_problem is not None and storage_problem.kind == StorageProblemKind.HANGS
-        serves = owner.has_intact_copy and availability in _MAY_BE_UP and not hangs
+        is_unusable = storage_problem is not None and storage_problem.prevents_reads
+        serves = owner.has_intact_copy and availability in _MAY_BE_UP and not is_unusable
         progress, stalled = None, False
         if owner.status == OwnerStatus.COPYING:
             progress = self._reports.progress(shard.id, owner.node_id)

@@ -212,20 +212,22 @@ def allowed_sources(snapshot: Snapshot, move: Move) -> Sequence[ShardOwner]:
 
     If the old owner serves an intact copy on a node that is up, it is the only one, even if it is busy: it may have
     points that the others lack, and the move deletes its copy. A source that the move names is an exception. So is
-    an old owner that hangs or from which a copy has failed, if all use the gate: then each of them has all points.
+    an old owner whose storage is unusable or from which a copy has failed, if all use the gate: then each of them has
+    all points.
 
-    An owner whose storage hangs is allowed only if no other one is.
+    An owner whose storage is unusable is allowed only if no other one is.
     """
     found = find_live_shard(snapshot, move.shard_id)
     if found is None:
         return ()
     owners = _source_owners(snapshot, found[1], move.to_node)
     nodes = [owner.node_id for owner in owners]
-    is_old_owner_in_doubt = _failed_source(found[1], move) == move.from_node or snapshot.storage_hangs(move.from_node)
+    has_old_owner_failed = _failed_source(found[1], move) == move.from_node
+    is_old_owner_in_doubt = has_old_owner_failed or snapshot.is_storage_unusable(move.from_node)
     may_skip_old_owner = is_old_owner_in_doubt and all(uses_gate(snapshot, node) for node in nodes)
     if move.from_node in nodes and not may_skip_old_owner:
         owners = [owner for owner in owners if owner.node_id in {move.from_node, move.source}]
-    return [owner for owner in owners if not snapshot.storage_hangs(owner.node_id)] or owners
+    return [owner for owner in owners if not snapshot.is_storage_unusable(owner.node_id)] or owners
 
 
 def uses_gate(snapshot: Snapshot, node_id: int) -> bool:

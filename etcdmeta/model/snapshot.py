@@ -475,8 +475,12 @@ class Snapshot:
         return next((found for found in self.storage_problems(node_id) if kind in (None, found.kind)), None)
 
     def storage_hangs(self, node_id: int) -> bool:
-        """Whether the node reports that its storage hangs. Then it is the last choice for a read or a copy."""
+        """Whether the node reports that its storage hangs."""
         return self.storage_problem(node_id, StorageProblemKind.HANGS) is not None
+
+    def is_storage_unusable(self, node_id: int) -> bool:
+        """Whether the node's storage hangs or its disk is missing. Then it is the last choice for a read or a copy."""
+        return any(problem.prevents_reads for problem in self.storage_problems(node_id))
 
     def all_storage_problems(self) -> dict[int, tuple[StorageProblem, ...]]:
         """The `storage_problems` of each node that has any, ordered by node id."""

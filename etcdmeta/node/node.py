@@ -27,6 +27,7 @@ from etcdmeta.node.reading import RowReader, TimeRange
 from etcdmeta.node.rows import AnyPoint, Row
 from etcdmeta.node.storage.base import ShardStorage
 from etcdmeta.node.storage.full_disk import FullDiskCheck
+from etcdmeta.node.storage.missing_disk import MissingDiskCheck
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.transfer import RowTransfer
@@ -115,6 +116,7 @@ class DatabaseNode(Agent):
         self._parts = AsyncExitStack()
         """What has been started. It ends in the opposite order."""
         self._gate: Gate | None = None
+        self._missing_disk = MissingDiskCheck(self._find_disk_problem, self)
         self._serving: _Serving | None = None
         self._is_stopping = False
         self._has_started = asyncio.Event()
@@ -238,9 +240,14 @@ class DatabaseNode(Agent):
 
     async def _start(self) -> None:
         disk = FullDiskCheck(self._storage.folder, self)
-        self._disk_watch.check_room = disk.look
+        self._disk_watch.check_room = partial(self._look_at_disk, disk)
         shards = LocalShards(
-            self._storage, self._report_damage, reports=self, on_failure=disk.note_failure, times=self._times
+            self._storage,
+            self._report_damage,
+            reports=self,
+            on_failure=disk.note_failure,
+            require_disk=self._missing_disk.require_disk,
+            times=self._times,
         )
         self._parts.push_async_callback(self._close_storage, shards)
         # The port comes first, so that a node which nobody could reach does not join the cluster.
@@ -312,9 +319,19 @@ class DatabaseNode(Agent):
         self._serving = _Serving(guarded, writer, RowReader(router, peers, self._times), calls)
         self._has_started.set()
 
+    def _look_at_disk(self, full_disk: FullDiskCheck) -> None:
+        self._missing_disk.look()
+        if not self._missing_disk.is_missing:  # otherwise it would measure, and write to, another disk
+            full_disk.look()
+
+    def _find_disk_problem(self) -> str:
+        """The gate finds out at its start whether the disk is the node's own."""
+        return "" if self._gate is None else self._gate.find_disk_problem()
+
     def _report_damage(self, shard_id: int, reason: str) -> None:
         """The node checks whatever it reads, so the rest of the shard can still be read."""
         assert self._gate is not None  # nothing calls the storage before there is one
+        self._missing_disk.require_disk()  # the files may be intact on a disk that went away during the call
         self._gate.report_damage(shard_id, reason, is_partial=True)
 
     async def _shut_down(self) -> None:

@@ -87,7 +87,7 @@ class Gate:
         self._timeout = timeout
         self._file = GateFile(Path(path))
         try:
-            self._damage = KnownDamage(Path(path))
+            self._damage = KnownDamage(Path(path), self._file.find_disk_problem)
             self._floor = load_floor(store, node_id, self._file, shard_files)
         except BaseException:
             self._file.close()
@@ -183,6 +183,14 @@ class Gate:
         while no intact owner is live.
         """
         self._damage.add(shard_id, reason, is_partial=is_partial)
+
+    def find_disk_problem(self) -> str:
+        """Why the gate's folder is not on the disk with which the gate has started. Empty if it is.
+
+        Ask before and after each use of the shards' files, and fail the request if there is a problem. The call reads
+        the status of one file, so it blocks if the disk hangs.
+        """
+        return self._file.find_disk_problem()
 
     def damaged_shards(self) -> dict[int, str]:
         """The reasons by shard id, for all shards whose damaged parts are not removed yet."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,8 +29,9 @@ class Damage(NamedTuple):
 class KnownDamage:
     """The damaged shards of one node. They survive a restart in a folder beside the gate's file. Thread-safe."""
 
-    def __init__(self, gate_path: Path) -> None:
+    def __init__(self, gate_path: Path, find_disk_problem: Callable[[], str] = lambda: "") -> None:
         """Raises `ConfigurationInvalid`."""
+        self._find_disk_problem = find_disk_problem
         self._markers = MarkerFolder(gate_path.with_name(f"{gate_path.name}.damaged"))
         self._lock = threading.Lock()
         """Orders the changes. Readers need no lock, so that a slow disk does not delay them."""
@@ -84,6 +87,7 @@ class KnownDamage:
             return
         with self._lock:
             try:
+                self._require_same_disk()
                 self._markers.remove(shard_id)
             except OSError as error:
                 log.warning("shard %d will count as damaged again after a restart: %s", shard_id, error.strerror)
@@ -94,8 +98,14 @@ class KnownDamage:
     def _save(self, shard_id: int) -> None:
         damage = self._shards[shard_id]
         self._unsaved.add(shard_id)
+        self._require_same_disk()
         self._markers.add(shard_id, f"{_PARTIAL if damage.is_partial else _WHOLE}\n{damage.reason}")
         self._unsaved.discard(shard_id)
+
+    def _require_same_disk(self) -> None:
+        """The folder may now have the list of another node."""
+        if problem := self._find_disk_problem():
+            raise OSError(errno.ENODEV, problem)
 
     def _read(self, shard_id: int) -> Damage:
         try:

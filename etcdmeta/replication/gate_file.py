@@ -51,9 +51,11 @@ class GateFile:
         """Raises `NodeAlreadyRunning`, `ConfigurationInvalid`."""
         self.path = path
         self.starts: int | None = None
+        self._absolute_folder = path.parent.absolute()
         self._lock_path = path.with_name(f"{path.name}.lock")
         try:
             self._lock = self._lock_path.open("ab")
+            self._lock_status = os.fstat(self._lock.fileno())
         except OSError as error:
             raise self._unusable(error) from None
         try:
@@ -104,19 +106,25 @@ class GateFile:
             raise self._unusable(error) from None
         self.starts = starts
 
+    def find_disk_problem(self) -> str:
+        """See `Gate.find_disk_problem`. While the lock file is open, no other file can have its device and inode."""
+        folder = self._absolute_folder
+        try:
+            is_same = os.path.samestat(self._lock_status, self._lock_path.stat())
+        except FileNotFoundError:
+            return f"unmounted, or {self._lock_path.name} was deleted: {folder}"
+        except OSError as error:
+            return f"{error.strerror}: {folder}"
+        return "" if is_same else f"another disk, or a copy: {folder}"
+
     def _require_same_disk(self) -> None:
         """A file in an empty mount point would make the next start take that folder for the node's disk."""
-        try:
-            is_same = os.path.samestat(os.fstat(self._lock.fileno()), self._lock_path.stat())
-        except FileNotFoundError:
-            is_same = False
-        if not is_same:
+        if problem := self.find_disk_problem():
             raise ConfigurationInvalid(
-                f"{self.path.parent} is not the disk with which the node has started, or {self._lock_path.name} "
-                "was deleted there",
+                f"the gate's folder is not the disk with which the node has started ({problem})",
                 value=str(self.path.parent),
                 rule="the gate's file stays with the shards of its node",
-                remedy="stop the node, mount the right disk, and start the node again",
+                remedy="mount its disk again; if the disk is there, restart the node",
             )
 
     def _store(self, fields: Mapping[str, object]) -> None:

@@ -26,7 +26,7 @@ _MAX_PERMUTED_OWNERS: Final = 3
 class ShardRead(NamedTuple):
     """A shard to read. Each of the ``owners`` has all its points: ask them in this order until one answers.
 
-    Those that are down, or whose storage hangs, come last. Damaged ones follow only if no intact owner is live.
+    Those that are down, or whose storage is unusable, come last. Damaged ones follow only if no intact owner is live.
     """
 
     group: ShardGroup
@@ -38,7 +38,7 @@ class _Rank(NamedTuple):
     """Owners are asked in the order of their ranks, in which False comes first."""
 
     is_damaged: bool
-    hangs: bool
+    is_unusable: bool
     is_down: bool
     is_remote: bool
 
@@ -127,7 +127,8 @@ def _describe_node(snapshot: Snapshot, local_node: int | None, node_id: int) -> 
     node, is_live = snapshot.find_node(node_id), snapshot.is_live(node_id)
     is_remote = node_id != local_node
     is_down = is_live is False if is_remote else bool(snapshot.database_problem(node_id))
-    rank = _Rank(is_damaged=False, hangs=snapshot.storage_hangs(node_id), is_down=is_down, is_remote=is_remote)
+    is_unusable = snapshot.is_storage_unusable(node_id)
+    rank = _Rank(is_damaged=False, is_unusable=is_unusable, is_down=is_down, is_remote=is_remote)
     return _NodeFacts("" if node is None else node.host, is_live, rank)
 
 

@@ -270,7 +270,8 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
     if DAMAGED in used:
         serving_rule += " A damaged owner does not count."
     if any(owner.storage_problem for owner in status.owners):
-        serving_rule += " One whose storage hangs does not serve it, and one with a full disk only serves reads."
+        serving_rule += " One whose storage hangs does not serve it, nor does one whose disk is missing."
+        serving_rule += " One with a full disk only serves reads."
     match status.health:
         case Health.UNAVAILABLE if is_served_only_damaged(status):
             return (f"No owner serves an intact copy of it; {policy_wants}.",)

@@ -42,7 +42,8 @@ class ShardOwnerItem(Item):
     - ``databaseProblem``: null unless the node is down because the check of its database fails.
     - ``damage``: why the node has found its copy damaged; null if it has not, or if the copy has healed. ``serves`` is
       false for a damaged owner, whatever its status.
-    - ``storageProblem``: null, or the worst that its node reports: hangs, or full. ``serves`` is false if it hangs.
+    - ``storageProblem``: null, or the worst that its node reports: missing, hangs, or full. Only with full may
+      ``serves`` be true.
     """
 
     node_id: Id

@@ -35,6 +35,7 @@ def add_label(label: str, lines: Sequence[str]) -> list[str]:
 PROBLEM_NAMES = {
     "down": "node down",
     "database down": "database down",
+    StorageProblemKind.MISSING: "disk missing",
     StorageProblemKind.HANGS: "storage hangs",
     StorageProblemKind.FULL: "disk full",
     "storage": "storage problem",

@@ -1,4 +1,4 @@
-"""What to do about a node whose storage hangs or is full."""
+"""What to do about a node whose storage hangs, or whose disk is missing or full."""
 
 from __future__ import annotations
 
@@ -36,9 +36,11 @@ def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advi
     shards = [shard for shard, _ in evaluate_node_shards(snapshot, node.id, now).kinds()]
     can_drain = any(shard.ready and targets - {owner.node_id for owner in shard.owners} for shard in shards)
     drain, delete_files = f"etcdmeta node drain {node.id}", f"etcdmeta cluster delete-files {node.id}"
-    if snapshot.storage_problem(node.id, StorageProblemKind.FULL) is None or snapshot.storage_hangs(node.id):
+    if snapshot.storage_problem(node.id, StorageProblemKind.FULL) is None or snapshot.is_storage_unusable(node.id):
         if can_drain:
             yield Advice(drain, "only if its storage stays like this")
+        if node.uses_gate and snapshot.storage_problem(node.id, StorageProblemKind.MISSING):
+            yield _start_with_new_disk(snapshot, node, now)
         return
     leftovers = snapshot.leftovers(node.id)
     former_shards = 0 if leftovers is None else len(leftovers.shard_ids)
@@ -57,12 +59,26 @@ def advise_on_storage(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advi
         yield Advice(delete_files, "afterwards; only this frees the space")
 
 
+def _start_with_new_disk(snapshot: Snapshot, node: Node, now: int) -> Advice:
+    counted = evaluate_node_shards(snapshot, node.id, now).kinds()
+    unserved = sum(number for shard, number in counted if not shard.ready)
+    result = "It then copies its shards again."
+    if unserved:
+        result = f"That gives up its copy of {pluralize(unserved, 'shard')} that no other node serves."
+    return Advice(
+        remark='Only if the disk is lost for good: mount a new one, and start the database once with '
+        f'shard_files="lost" (reference node: --shard-files lost). {result}'
+    )
+
+
 def mend_storage(snapshot: Snapshot, node: Node, now: int) -> Advice:
     """Return the first step for a node with a storage problem."""
     problems = snapshot.storage_problems(node.id)
     step = "Check its disk and the log of its database."
     if problems[0].kind == StorageProblemKind.FULL:
         step = _first_step_for_full_disk(snapshot, node)
+    elif problems[0].kind == StorageProblemKind.MISSING:
+        step = "Mount its disk again. If the disk is there and this stays, restart its database."
     facts = "; ".join(_describe_storage_problem(problem, now) for problem in problems)
     return Advice(remark=f"n{node.id} ({node.host}): {facts}. {step} It then catches up by itself.")
 

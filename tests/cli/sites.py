@@ -53,6 +53,7 @@ CAUSES = {
     "A node is down": Cause("down: n", "node down: n"),
     "A database is down, and its agent runs": Cause("database down: n1", "database down: n1"),
     "A node has missed writes": Cause("1 shard catching up", "catching up: n2"),
+    "A node's disk is missing": Cause("disk missing: n2", "disk missing: n2"),
     "A node's storage hangs": Cause("storage hangs: n2", "storage hangs: n2"),
     "A node's disk is above the high watermark": Cause("high watermark: n1", "high watermark: n1"),
     "A node's disk is full": Cause("disk full: n2", "disk full: n2"),

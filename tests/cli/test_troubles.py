@@ -265,10 +265,11 @@ def test_database_down(secured: SecuredSite) -> None:
 @pytest.mark.parametrize(
     ("kind", "row", "words"),
     [
+        (StorageProblemKind.MISSING, "A node's disk is missing", "disk missing"),
         (StorageProblemKind.HANGS, "A node's storage hangs", "storage hangs"),
         (StorageProblemKind.FULL, "A node's disk is full", "disk full"),
     ],
-    ids=["hangs", "full"],
+    ids=["missing", "hangs", "full"],
 )
 def test_storage_problem(secured: SecuredSite, kind: StorageProblemKind, row: str, words: str) -> None:
     secured.create(nodes=2)

@@ -98,6 +98,7 @@ STATES = {
     "running-plan": State(start_plan, 0, 0),
     "high-watermark": State(lambda c: c.report(2, disk=DiskUsage(used_bytes=95, free_bytes=5)), 0, 10),
     "full-disk": State(report_storage("full", 2), 0, 10),
+    "missing-disk": State(report_storage("missing", 2), 0, 10),
     "hanging-storage": State(report_storage("hangs", 2), 0, 10),
     "all-storage-hangs": State(report_storage("hangs", 1, 2), 10, 10),
     "all-copies-damaged": State(damage(2, 1), 10, 10),

@@ -63,10 +63,11 @@ def list_(
     STATE is live, down, draining, joining (for 10 seconds), unknown (the node never reported), removing or removed. A
     node that lost its lease or was restarted three times in ten minutes is flapping. GENERATION is the one that the
     node last reported; LAG is how far that is behind, or "current" if the node is up to date and waits for its turn to
-    report. "(database)" means that the agent runs, but its check of the database fails. "(storage hangs)" and "(disk
-    full)" are what a live node reports about its storage; node show has the ways out. DISK is how full the disk with
-    its shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node gets new shards only if no
-    other can take them. Above the high one (90 %, "> high"), plan rebalance moves shards away from it.
+    report. "(database)" means that the agent runs, but its check of the database fails. "(disk missing)", "(storage
+    hangs)" and "(disk full)" are what a live node reports about its storage; node show has the ways out. DISK is how
+    full the disk with its shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node gets new
+    shards only if no other can take them. Above the high one (90 %, "> high"), plan rebalance moves shards away from
+    it.
 
     Exit code with --exit-code: 10 if a node is down, 11 if all nodes are down, 12 if the data is not current.
     """

@@ -30,9 +30,19 @@ _LOG_INTERVAL_SECONDS = 60.0
 
 
 class StorageCalls:
-    """Belongs to one event loop. ``on_failure`` is called in a thread, for each error that is the node's own."""
+    """Belongs to one event loop. ``on_failure`` is called in a thread, for each error that is the node's own.
 
-    def __init__(self, reports: ProblemReports | None, on_failure: Callable[[], None], times: NodeTimes) -> None:
+    ``require_disk`` runs in the thread before and after each call, and raises `ShardUnavailable` to refuse it.
+    """
+
+    def __init__(
+        self,
+        reports: ProblemReports | None,
+        on_failure: Callable[[], None],
+        times: NodeTimes,
+        require_disk: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._require_disk = require_disk
         self._on_failure = on_failure
         self._threads = StorageThreads(MAX_THREADS)
         self._turns = Turns(MAX_THREADS)
@@ -112,7 +122,7 @@ class StorageCalls:
 
     def _explain_errors(self, call: Call, work: Callable[[], T]) -> T:
         try:
-            return work()
+            return self._run_on_own_disk(work)
         except PointsRefused:
             raise
         except ShardDamaged as error:  # the gate has logged it
@@ -127,6 +137,14 @@ class StorageCalls:
             if isinstance(error, ShardUnavailable):
                 raise
             raise ShardUnavailable(problem, remedy="the log of its node has the details") from error
+
+    def _run_on_own_disk(self, work: Callable[[], T]) -> T:
+        self._require_disk()
+        try:
+            return work()
+        finally:
+            # If the disk went away meanwhile, neither a result nor an error says anything about the node's shards.
+            self._require_disk()
 
     def _is_log_due(self, method: str, error: BaseException) -> bool:
         """A failing disk must not flood the log."""

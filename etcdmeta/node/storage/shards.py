@@ -40,7 +40,8 @@ class LocalShards:
     """Belongs to one event loop. Its methods raise only `ShardUnavailable` and `PointsRefused`.
 
     ``on_damage`` gets the id of each shard that turns out to be damaged, and the reason. ``on_failure`` is called for
-    any other error of the storage. Both run in a thread. ``reports`` learns whether the storage hangs.
+    any other error of the storage. Both run in a thread. ``reports`` learns whether the storage hangs. For
+    ``require_disk``, see `StorageCalls`.
     """
 
     def __init__(
@@ -50,11 +51,12 @@ class LocalShards:
         *,
         reports: ProblemReports | None = None,
         on_failure: Callable[[], None] = lambda: None,
+        require_disk: Callable[[], None] = lambda: None,
         times: NodeTimes = DEFAULT_TIMES,
     ) -> None:
         self._times = times
         self._checked = CheckedStorage(storage, on_damage)
-        self._calls = StorageCalls(reports, on_failure, times)
+        self._calls = StorageCalls(reports, on_failure, times, require_disk)
         self._newest_times: dict[int, int] = {}
         """By shard id, the greatest time of a row that this process has stored."""
         self._stored_at: dict[int, float] = {}

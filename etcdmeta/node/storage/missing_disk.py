@@ -1,0 +1,44 @@
+"""Notices that a node's folder is no longer on the disk with which the node has started, and that it is again.
+
+The errors of a storage do not show that. In an empty mount point it creates new shards without an error, and on the
+disk of another node it finds shards with the right ids.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.entities import StorageProblemKind
+from etcdmeta.node.storage.full_disk import ProblemReports
+
+log = logging.getLogger("etcdmeta.node")
+
+_REMEDY = "mount its disk again; if the disk is there, restart the node"
+
+
+class MissingDiskCheck:
+    """``find_problem`` is `Gate.find_disk_problem`. The methods block."""
+
+    def __init__(self, find_problem: Callable[[], str], reports: ProblemReports) -> None:
+        self._find_problem = find_problem
+        self._reports = reports
+        self.is_missing = False
+        """The result of the last `look`."""
+
+    def require_disk(self) -> None:
+        """Raises `ShardUnavailable` if the disk is missing at this moment. Any thread may call this."""
+        if problem := self._find_problem():
+            raise ShardUnavailable(f"the node's disk is missing ({problem})", remedy=_REMEDY)
+
+    def look(self) -> None:
+        """Reports a change. The calls must not overlap."""
+        problem = self._find_problem()
+        if problem and not self.is_missing:
+            log.error("the node's disk is missing (%s), so it serves no shard; %s", problem, _REMEDY)
+            self._reports.report_storage_problem(StorageProblemKind.MISSING, problem)
+        elif self.is_missing and not problem:
+            log.warning("the node's disk is back")
+            self._reports.clear_storage_problem(StorageProblemKind.MISSING)
+        self.is_missing = bool(problem)
