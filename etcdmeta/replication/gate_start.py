@@ -58,7 +58,8 @@ def create_floor(
     snapshot = read_current(store, None)
     require_readable_groups(snapshot, f"cannot check whether node {node_id} owns shards")
     has_had_gate = snapshot.node(node_id).uses_gate or is_damaged
-    owned = sum(owner.in_write_set for _, _, owner in snapshot.shards_of(node_id))
+    # Failed copies count, too: a node whose disk was unmounted has usually missed writes before it is restarted.
+    owned = sum(1 for _ in snapshot.shards_of(node_id))
     if shard_files == "lost":
         snapshot = _give_up_copies(store, node_id)
     elif owned and has_had_gate and shard_files is None:
