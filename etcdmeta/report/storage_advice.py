@@ -66,7 +66,7 @@ def _start_with_new_disk(snapshot: Snapshot, node: Node, now: int) -> Advice:
     if unserved:
         result = f"That gives up its copy of {pluralize(unserved, 'shard')} that no other node serves."
     return Advice(
-        remark='Only if the disk is lost for good: mount a new one, and start the database once with '
+        remark="Only if the disk is lost for good: mount a new one, and start the database once with "
         f'shard_files="lost" (reference node: --shard-files lost). {result}'
     )
 
