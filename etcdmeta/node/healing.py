@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from contextlib import aclosing, suppress
 
 from etcdmeta.copies.sharing import ShareJob
@@ -116,4 +117,5 @@ def _choose_intact_owner(snapshot: Snapshot, shard: Shard) -> ShardOwner:
     owners = shard.intact_owners(snapshot)
     if not owners:
         raise ShardUnavailable("no owner with an intact copy is live")
-    return min(owners, key=lambda owner: snapshot.storage_hangs(owner.node_id))
+    working = [owner for owner in owners if not snapshot.is_storage_unusable(owner.node_id)]
+    return random.choice(working or owners)  # so that an owner which always fails cannot hold up each try

@@ -289,8 +289,8 @@ class CheckedStorage:
         return False
 
     def _report(self, shard_id: int, reason: str) -> ShardDamaged:
+        self._on_damage(shard_id, reason)  # It raises if the whole disk is missing, which is no damage.
         self._failed.add(shard_id)
-        self._on_damage(shard_id, reason)
         return ShardDamaged(reason, value=shard_id)
 
 
