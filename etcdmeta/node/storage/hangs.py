@@ -65,8 +65,14 @@ class HangWatch:
     def watch(self, call: Call, result: asyncio.Future[T]) -> HangTimer[T]:
         """Watches a call that has just begun, until ``result`` is done."""
         timer = HangTimer(result, partial(self._find_limit, call), self._times.check)
-        timer.hung.add_done_callback(lambda _: self._on_hang(call, timer))
+
+        def on_hang(_: asyncio.Future[None]) -> None:
+            self._on_hang(call, timer)
+
+        timer.hung.add_done_callback(on_hang)
         result.add_done_callback(lambda _: self._on_return(call, timer))
+        # The callback and the timer refer to each other. That would keep each page until the garbage collector runs.
+        result.add_done_callback(lambda _: timer.hung.remove_done_callback(on_hang))
         return timer
 
     def _find_limit(self, call: Call) -> float:
