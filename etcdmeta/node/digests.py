@@ -6,10 +6,11 @@ Nodes with different storages compare them, so their form never changes. etcdmet
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.pages import PAGE_BYTES, count_bytes
 from etcdmeta.node.rows import Row, RowKey
 
 RANGE_ROWS = 256
@@ -20,6 +21,8 @@ _TEXT_SEPARATOR = b"\xff"
 _COLUMN_SEPARATOR = b"\xfe"
 """No text in UTF-8 has either of these two bytes."""
 _DIGESTS_PER_SCAN = 8
+
+_Scan = Callable[[RowKey, int, int], list[Row]]
 
 
 class RowDigest(NamedTuple):
@@ -34,11 +37,11 @@ class RowDigest(NamedTuple):
     sha256: str
 
     @classmethod
-    def for_copy(cls, rows: Sequence[Row]) -> RowDigest:
-        """There must be at least one row."""
+    def for_copy(cls, rows: Sequence[Row], values: Iterable[str] | None = None) -> RowDigest:
+        """There must be at least one row. ``values``: see `of_contents`."""
         checksums = [b"%d" % row.checksum for row in rows if row.checksum is not None]
         if len(checksums) < len(rows):
-            return cls.of_contents(rows)
+            return cls.of_contents(rows, values)
         return cls.of_checksums(
             rows[-1].key, _COMMA.join(checksums), sum(row.version % VERSION_MODULUS for row in rows)
         )
@@ -53,15 +56,21 @@ class RowDigest(NamedTuple):
         return cls(last, checksums.count(_COMMA) + 1, hashlib.sha256(content).hexdigest())
 
     @classmethod
-    def of_contents(cls, rows: Sequence[Row]) -> RowDigest:
-        """There must be at least one row."""
-        return cls.of_columns(
+    def of_contents(cls, rows: Sequence[Row], values: Iterable[str] | None = None) -> RowDigest:
+        """There must be at least one row. ``values`` replace those of the rows, and need not be in memory together."""
+        columns = (
             _COMMA.join([b"%d" % row.time for row in rows]),
             _TEXT_SEPARATOR.join([row.series.encode() for row in rows]),
             _TEXT_SEPARATOR.join([row.field.encode() for row in rows]),
             _COMMA.join([b"%d" % row.version for row in rows]),
-            _TEXT_SEPARATOR.join([row.value.encode() for row in rows]),
         )
+        if values is None:
+            return cls.of_columns(*columns, _TEXT_SEPARATOR.join([row.value.encode() for row in rows]))
+        sha256 = hashlib.sha256(_COLUMN_SEPARATOR.join(columns))
+        for index, value in enumerate(values):
+            sha256.update(_TEXT_SEPARATOR if index else _COLUMN_SEPARATOR)
+            sha256.update(value.encode())
+        return cls(rows[-1].key, len(rows), sha256.hexdigest())
 
     @classmethod
     def of_columns(cls, times: bytes, series: bytes, fields: bytes, versions: bytes, values: bytes) -> RowDigest:
@@ -96,22 +105,41 @@ class Comparison(NamedTuple):
 
 
 def digest_scans(
-    scan: Callable[[RowKey, int, int], list[Row]],
-    make_digest: Callable[[Sequence[Row]], RowDigest],
+    scan: _Scan,
+    make_digest: Callable[[Sequence[Row], Iterable[str] | None], RowDigest],
     after: RowKey,
     counts: Sequence[int],
 ) -> Generator[RowDigest, None, None]:
-    """`ShardStorage.digests` by means of `ShardStorage.scan`. Each scan fetches the rows of several digests."""
+    """`ShardStorage.digests` by means of a scan that returns pages. Each scan may fetch the rows of several digests.
+
+    The values of a range that is larger than a page are not kept. They are read again if its digest needs them.
+    """
     rows: list[Row] = []
+    start = after
     for index, count in enumerate(counts):
         wanted = sum(counts[index : index + _DIGESTS_PER_SCAN])
-        while len(rows) < count and (more := scan(after, MAX_TIME, wanted - len(rows))):
+        has_values = True
+        while len(rows) < count:
+            if count_bytes(rows) >= PAGE_BYTES:
+                rows = [row._replace(value="") if row.value else row for row in rows]
+                has_values = False
+            more = scan(after, MAX_TIME, wanted - len(rows))
+            if not more:
+                break
             after = more[-1].key
             rows += more
         if not rows:
             return
-        yield make_digest(rows[:count])
-        del rows[:count]
+        in_range, rows = rows[:count], rows[count:]
+        yield make_digest(in_range, None if has_values else _scan_values(scan, start, len(in_range)))
+        start = in_range[-1].key
+
+
+def _scan_values(scan: _Scan, after: RowKey, count: int) -> Iterator[str]:
+    while count > 0 and (rows := scan(after, MAX_TIME, count)[:count]):
+        yield from (row.value for row in rows)
+        after = rows[-1].key
+        count -= len(rows)
 
 
 def _last_text(column: bytes) -> str:

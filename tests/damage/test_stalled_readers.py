@@ -43,9 +43,10 @@ def test_a_stream_outlives_its_owner_but_not_the_files(meta_store, tmp_path, kin
             guarded = GuardedShards(gate, shards)
             await guarded.write(ticket, rows)
             pages = await open_pages(guarded, stack)
-            assert (await anext(pages))[0].time == 0
+            first_page = await anext(pages)
+            assert first_page[0].time == 0
             meta_store.drop_database("metrics")
-            assert (await anext(pages))[0].time == PAGE_ROWS
+            assert (await anext(pages))[0].time == len(first_page)
             async with gate.drop(ticket.shard_id):
                 await shards.drop(ticket.shard_id)
             with pytest.raises(errors.StaleRoute, match="removed"):

@@ -1,0 +1,81 @@
+"""How large a page of rows may be. Whatever reads, stores or sends many rows works on one page at a time.
+
+A page ends at its limit of rows, or with the row that brings it to `PAGE_BYTES`. So a row of any size fits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import islice
+
+from etcdmeta.node.rows import Row, is_intact
+
+PAGE_BYTES = 1_000_000
+_FIRST_LIMIT = 64
+_GROWTH = 8
+
+
+def count_bytes(rows: Iterable[Row]) -> int:
+    """The size of the rows' texts. A character counts as one byte, because encoding them would take too long."""
+    return sum(len(row.series) + len(row.field) + len(row.value) for row in rows)
+
+
+def split_pages(rows: Iterable[Row], limit: int) -> Iterator[list[Row]]:
+    """The rows in pages of at most ``limit``. It takes no row before it is needed."""
+    remaining = iter(rows)
+    while True:
+        page, _ = _take_page(islice(remaining, limit))
+        if not page:
+            return
+        yield page
+
+
+class PageReader:
+    """Reads pages from one shard of a storage, which takes only a limit of rows.
+
+    Most storages load all these rows at once. So it asks for as many as would have filled the last page, and begins
+    with few. A page that is shorter than the caller's limit therefore does not show the end of the shard.
+    """
+
+    def __init__(self) -> None:
+        self._fitting_rows = _FIRST_LIMIT
+
+    def read(self, scan: Callable[[int], Iterable[Row]], limit: int) -> list[Row]:
+        """``scan`` gets the number of rows to return. They need not be intact."""
+        asked = min(limit, self._fitting_rows)
+        page, size = _take_page_and_close(scan(asked))
+        # A reader gets past damage by continuing behind an intact row, so it needs one.
+        while len(page) == asked < limit and not any(map(is_intact, page)):
+            asked = min(limit, asked * _GROWTH)
+            page, size = _take_page_and_close(scan(asked))
+        if size >= PAGE_BYTES:
+            self._fitting_rows = len(page)
+        elif len(page) >= self._fitting_rows:
+            rows_to_fill_page = len(page) * PAGE_BYTES // max(size, 1) + 1
+            self._fitting_rows = min(rows_to_fill_page, len(page) * _GROWTH)
+        return page
+
+
+def _take_page_and_close(rows: Iterable[Row]) -> tuple[list[Row], int]:
+    """A generator may have a file open, which it must release before the next call for its shard."""
+    try:
+        return _take_page(rows)
+    finally:
+        if isinstance(rows, Generator):
+            rows.close()
+
+
+def _take_page(rows: Iterable[Row]) -> tuple[list[Row], int]:
+    """The first page, and its size. It does not end early with a damaged row, whose key may be wrong."""
+    page: list[Row] = []
+    size = 0
+    for given in rows:
+        row = given if type(given) is Row else Row(*given)
+        page.append(row)
+        try:
+            size += len(row.series) + len(row.field) + len(row.value)
+        except TypeError:  # it is damaged, and has something else in place of a text
+            continue
+        if size >= PAGE_BYTES and is_intact(row):
+            break
+    return page, size
