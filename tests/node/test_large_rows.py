@@ -173,16 +173,19 @@ def test_the_digest_of_a_large_range_is_the_same_and_needs_little_memory(tmp_pat
         assert checked.find_differences(1, asked, checks_rows=checks_rows) == []
 
 
+@pytest.mark.long
 def test_nodes_exchange_only_small_messages(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     rows, messages, encode = make_rows([LARGE] * 50), [], row_json.encode_json
     monkeypatch.setattr(row_json, "encode_json", lambda value: messages.append(encode(value)) or messages[-1])
     node_times = patient_times(settle=0)
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, page_rows=PAGE_ROWS, times=node_times) as site:
         site.start_nodes(3, storage=MeasuringStorage, verify_every=None)
+        site.wait_for(lambda now: all(now.verification(node.node_id) is not None for node in site.nodes))
         shard = site.create_shard(replicas=2)
         (complete, lacking), (target,) = shard.owners, shard.others
         complete.storage.put(shard.id, rows)
-        admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT)
+        result = admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT)
+        assert (result.is_complete, result.problems) == (True, {}), result
         assert sorted(lacking.storage.rows[shard.id].values()) == rows
         assert [row.key for row in target.read(shard.database)] == [row.key for row in rows]
         shard.move(lacking, target)
