@@ -191,7 +191,7 @@ class DatabaseNode(Agent):
         """Yields the rows with ``start <= time < end`` in the order of their keys, each key once.
 
         They include every point that was acknowledged before the iteration began. If an owner fails, another one
-        continues. Only a few thousand rows of each shard are in memory.
+        continues. Only a few MB of each shard are in memory.
 
         ``consistent`` False finds the shards in the cache. That works without etcd, but the rows may be incomplete.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncGenerator, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -17,7 +17,8 @@ from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.healing import RowHealing
 from etcdmeta.node.owner import Pages
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, key_before
+from etcdmeta.node.pages import count_bytes
+from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.source_errors import blaming_source
 from etcdmeta.node.storage.shards import LocalShards
@@ -78,7 +79,7 @@ class RowTransfer(ShardTransfer):
             async for rows in pages:
                 # The rows are added to the shard, because routers already write to it.
                 await merge(job.shard.id, rows)
-                done += _count_bytes(rows)
+                done += count_bytes(rows)
                 await job.report(done, None)
 
     async def _fetch(self, job: CopyJob) -> Pages:
@@ -159,10 +160,6 @@ class RowTransfer(ShardTransfer):
         counts = [RANGE_ROWS] * _RANGES_PER_REQUEST
         digests = await self._shards.digest(job.shard.id, after, counts, checks_rows=not is_returning)
         return Comparison(after, digests, to_end=len(digests) < _RANGES_PER_REQUEST)
-
-
-def _count_bytes(rows: Sequence[Row]) -> int:
-    return sum(len(row.series) + len(row.field) + len(row.value) for row in rows)
 
 
 async def _run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.digests import RowDigest, digest_scans
+from etcdmeta.node.pages import PageReader
 from etcdmeta.node.rows import Row, RowKey, is_intact
 
 
@@ -86,9 +88,10 @@ class ShardStorage(ABC):
         are no more. The node may stop the iteration early. By default this uses `scan`. Override it if the storage can
         join the checksums faster than it returns rows.
         """
+        reader = PageReader()
 
         def scan(after: RowKey, end: int, limit: int) -> list[Row]:
-            rows = [Row(*row) for row in self.scan(shard_id, after, end, limit)]
+            rows = reader.read(partial(self.scan, shard_id, after, end), limit)
             if not all(map(is_intact, rows)):
                 raise ShardDamaged("a row does not match its checksum", value=shard_id)
             return rows

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
@@ -13,6 +14,7 @@ from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.digests import Comparison, RowDigest, digest_scans
+from etcdmeta.node.pages import PageReader
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
 from etcdmeta.node.storage.base import ShardStorage
 from etcdmeta.node.storage.full_disk import is_full
@@ -49,6 +51,7 @@ class CheckedStorage:
         """Shards that have never had rows, and that a read could not create because the disk was full."""
         self._failed: set[int] = set()
         self._listings = Throttle()
+        self._readers = defaultdict[int, PageReader](PageReader)
 
     def has_failed(self, shard_id: int) -> bool:
         """Whether this process has found damage in the shard's present files."""
@@ -131,7 +134,7 @@ class CheckedStorage:
             self._record(shard_id)
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
-        """Returns only rows that are intact and in order."""
+        """Returns one page, with only rows that are intact and in order. Only an empty one shows the end."""
         if not self._open_for_reading(shard_id):
             return []
         rows = self.scan_unchecked(shard_id, after, end, limit)
@@ -144,7 +147,7 @@ class CheckedStorage:
 
     def scan_unchecked(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
         with self._noticing_damage(shard_id, is_reading=True):
-            return [Row(*row) for row in self.storage.scan(shard_id, after, end, limit)]
+            return self._readers[shard_id].read(partial(self.storage.scan, shard_id, after, end), limit)
 
     def check_not_emptied(self, shard_id: int) -> None:
         """For a read that has found nothing. Some storages take a file that was emptied for a shard without rows."""
@@ -251,6 +254,7 @@ class CheckedStorage:
         self._failed.discard(shard_id)
         self.misplaced.discard(shard_id)
         self.rescue_bytes.pop(shard_id, None)
+        self._readers.pop(shard_id, None)
 
     def _record(self, shard_id: int) -> None:
         self._recorded.add(shard_id)

@@ -6,13 +6,14 @@ import gzip
 import logging
 import zlib
 from collections.abc import Generator, Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain
 from pathlib import Path
 
 from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import PointsRefused, ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import row_json
+from etcdmeta.node.pages import split_pages
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact, key_before
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.room import NoRoom, require_room
@@ -126,8 +127,7 @@ def _valid_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator
 
 def _recovered_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
     rows = filter(is_intact, (Row(*row) for row in checked.storage.recover(shard_id)))
-    while page := list(islice(rows, limit)):
-        yield page
+    yield from split_pages(rows, limit)
 
 
 def _rescue(checked: CheckedStorage, shard_id: int, pages: Iterable[list[Row]]) -> Steps:

@@ -14,6 +14,7 @@ from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.digests import Comparison, RowDigest
+from etcdmeta.node.pages import split_pages
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, compute_checksum, key_before
 from etcdmeta.node.storage.base import ShardStorage
 from etcdmeta.node.storage.calls import StorageCalls
@@ -86,8 +87,7 @@ class LocalShards:
 
     async def merge_copied(self, shard_id: int, rows: Sequence[Row]) -> None:
         """The rows keep the checksums of their source. One that has none gets none: it may have changed there."""
-        for start in range(0, len(rows), PAGE_ROWS):  # a source in another language may send larger pages
-            page = rows[start : start + PAGE_ROWS]
+        for page in split_pages(rows, PAGE_ROWS):  # an older source, or one in another language, may send larger pages
             call = _make_merge_call(shard_id, page, Purpose.BACKGROUND)
             await self._calls.run(call, partial(self._store, shard_id, page))
 
