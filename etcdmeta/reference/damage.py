@@ -39,6 +39,7 @@ _NEIGHBOUR = """
     ORDER BY time {order}, series {order}, field {order}
     LIMIT 1
 """
+_FIND = "SELECT 1 FROM points WHERE (time, series, field) = (?, ?, ?)"
 
 
 def explain_damage(error: Exception, path: Path) -> str:
@@ -84,6 +85,16 @@ def check_neighbours(
     _check_neighbour(connection, columns, after, "<=", "DESC")
     if is_last_page and (not rows or is_intact(rows[-1])):  # the node notices a changed row among these
         _check_neighbour(connection, columns, rows[-1].key if rows else after, ">", "ASC")
+
+
+def check_place(connection: sqlite3.Connection, last: Row) -> None:
+    """Raises `ShardDamaged` if a scan has ended in a block that is in the wrong place, such as one of another shard.
+
+    Its rows can follow the earlier ones in order, and the next scan would skip all rows up to their keys. But a search
+    for such a row leads to another block.
+    """
+    if is_intact(last) and connection.execute(_FIND, last.key).fetchone() is None:
+        raise ShardDamaged(f"a row at the time {last.time} is in the wrong place")
 
 
 def _check_neighbour(

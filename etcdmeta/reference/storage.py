@@ -11,7 +11,7 @@ from pathlib import Path
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Row, RowDigest, RowKey, ShardStorage
-from etcdmeta.reference.damage import check_neighbours, explain_damage
+from etcdmeta.reference.damage import check_neighbours, check_place, explain_damage
 from etcdmeta.reference.digests import make_digests
 from etcdmeta.reference.schema import (
     CREATE,
@@ -63,6 +63,8 @@ class Storage(ShardStorage):
             columns = find_checksum_columns(connection)
             rows = select_rows(connection, columns, after, end, limit)
             check_neighbours(connection, columns, after, rows, is_last_page=len(rows) < limit)
+            if rows:
+                check_place(connection, rows[-1])
             return rows
 
     def shards(self) -> list[int]:
