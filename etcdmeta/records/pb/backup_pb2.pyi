@@ -17,7 +17,7 @@ class BackupBlock(_message.Message):
     def __init__(self, header: _Optional[_Union[BackupHeader, _Mapping]] = ..., records: _Optional[_Union[BackupRecords, _Mapping]] = ..., end: _Optional[_Union[BackupEnd, _Mapping]] = ...) -> None: ...
 
 class BackupHeader(_message.Message):
-    __slots__ = ("oldest_reader", "cluster", "cluster_id", "epoch", "generation", "revision", "created_at", "made_by")
+    __slots__ = ("oldest_reader", "cluster", "cluster_id", "epoch", "generation", "revision", "created_at", "made_by", "agents")
     OLDEST_READER_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -26,6 +26,7 @@ class BackupHeader(_message.Message):
     REVISION_FIELD_NUMBER: _ClassVar[int]
     CREATED_AT_FIELD_NUMBER: _ClassVar[int]
     MADE_BY_FIELD_NUMBER: _ClassVar[int]
+    AGENTS_FIELD_NUMBER: _ClassVar[int]
     oldest_reader: int
     cluster: str
     cluster_id: int
@@ -34,7 +35,8 @@ class BackupHeader(_message.Message):
     revision: int
     created_at: int
     made_by: str
-    def __init__(self, oldest_reader: _Optional[int] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., generation: _Optional[int] = ..., revision: _Optional[int] = ..., created_at: _Optional[int] = ..., made_by: _Optional[str] = ...) -> None: ...
+    agents: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, oldest_reader: _Optional[int] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., generation: _Optional[int] = ..., revision: _Optional[int] = ..., created_at: _Optional[int] = ..., made_by: _Optional[str] = ..., agents: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackupRecords(_message.Message):
     __slots__ = ("records", "uncounted")
