@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from etcdmeta.admin.hints import names_cluster
@@ -12,15 +13,18 @@ from etcdmeta.admin.operator import ASK_SECONDS, AgentTls, Operator
 from etcdmeta.backup.create import READ_TIMEOUT, require_etcd_access, write_backup
 from etcdmeta.backup.expired import find_expired
 from etcdmeta.backup.file import Backup, read_backup_file
+from etcdmeta.backup.other_etcd import MOVE_STEPS, EtcdComparison, compare_etcds, find_move_refusal, select_cluster
 from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery, recover_cluster
 from etcdmeta.backup.restore import RestoreResult, check_restorable, restore_backup
 from etcdmeta.backup.sources import FOLLOW_TIMEOUT, RecoverySource, ask_agents, read_source, wait_for_agents
 from etcdmeta.cache.metadata import load_snapshot
-from etcdmeta.model.epochs import ID_MARGIN
+from etcdmeta.model.epochs import ID_MARGIN, ClusterState
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.store import MetaStore
+
+_GIVE_UP_OTHER_ETCD = "to give up the other etcd and its changes instead, stop it"
 
 
 def backup(store: MetaStore, file: str | Path, *, overwrite: bool = False, timeout: float | None = None) -> Backup:
@@ -30,19 +34,26 @@ def backup(store: MetaStore, file: str | Path, *, overwrite: bool = False, timeo
 
 @dataclass(frozen=True, slots=True)
 class AskedAgents:
-    """What the agents of the cluster have answered before a restore."""
+    """What the agents of the cluster have answered before a restore.
+
+    ``elsewhere``: the addresses of those that still run on another etcd, from which the cluster is being moved.
+    """
 
     store: MetaStore = field(repr=False)
     answers: Sequence[RecoverySource]
     tls: AgentTls
+    elsewhere: Sequence[str] = ()
 
     @property
     def snapshots(self) -> list[Snapshot]:
         return [state.snapshot for state in {answer.state for answer in self.answers} if state]
 
     def wait(self, generation: int, *, timeout: float = FOLLOW_TIMEOUT) -> list[str]:
-        """Wait until those that have answered follow the restored cluster. Returns the addresses of the late ones."""
-        addresses = [answer.name for answer in self.answers if answer.generation]
+        """Wait until those that have answered follow the restored cluster. Returns the addresses of the late ones.
+
+        It does not wait for those ``elsewhere``, which need new endpoints first.
+        """
+        addresses = [answer.name for answer in self.answers if answer.generation and answer.name not in self.elsewhere]
         store = self.store
         return wait_for_agents(
             store.strategy, store.keyspace, addresses, generation, timeout=timeout, **self.tls._asdict()
@@ -118,7 +129,14 @@ def prepare_recovery(
         id_margin=id_margin,
         timeout=operator.seconds_left(),
     )
-    return Recovery(store, plan, asked)
+    if plan.chosen is None or plan.chosen.state is None:
+        return Recovery(store, plan, asked)
+    chosen = ClusterState(plan.chosen.state.cluster, plan.chosen.state.generation)
+    found = _compare_etcds(operator, asked, [address for source in sources for address in source.agents])
+    others = select_cluster(found.others, chosen.cluster.cluster_id)
+    if (refusal := find_move_refusal(others, chosen, plan.chosen.name, [_GIVE_UP_OTHER_ETCD])) is not None:
+        plan = RecoveryPlan(plan.sources, refusal)
+    return Recovery(store, plan, replace(asked, elsewhere=list(others)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,18 +190,30 @@ def prepare_restore(
     """Check that a backup can be restored under the store's name, and ask agents for the ids in use. Changes nothing.
 
     ``keep_expired``: policies with expired shard groups keep their data forever.
-    Raises `InvalidInput` if the file is damaged, and `PrefixNotEmpty` if there is a cluster.
+    Raises `InvalidInput` if the file is damaged, and `PrefixNotEmpty` if there is a cluster. Raises `Refused` if the
+    cluster still runs on another etcd, unless it is read-only there and the backup has all its changes.
     """
     operator = Operator(store, timeout)
     require_etcd_access(store.strategy)
     content = read_backup_file(Path(file))
-    expired, unlimited_policies = find_expired(load_snapshot(content.records), keep=keep_expired)
+    snapshot = load_snapshot(content.records)
+    expired, unlimited_policies = find_expired(snapshot, keep=keep_expired)
     if unlimited_policies:
         content = content.with_policies(unlimited_policies)
     asked = _ask_agents(operator, agents, tls or AgentTls())
     deadline = store.internal.deadline(READ_TIMEOUT if timeout is None else operator.seconds_left())
     unfinished = check_restorable(store.strategy, store.keyspace, content, deadline, asked.snapshots).marker
     warnings = [expired] if expired else []
+    if content.header.cluster == store.cluster_name and snapshot.cluster is not None:
+        found = _compare_etcds(operator, asked, content.header.agents)
+        others = select_cluster(found.others, snapshot.cluster.cluster_id)
+        saved = ClusterState(snapshot.cluster, content.header.generation)
+        other_ways = ["to try the backup, choose another name with --cluster", _GIVE_UP_OTHER_ETCD]
+        if (refusal := find_move_refusal(others, saved, "the backup", other_ways)) is not None:
+            raise refusal
+        asked = replace(asked, elsewhere=list(others))
+        if content.header.agents and not found.has_answer and not snapshot.cluster.read_only:
+            warnings.append(f"no agent says which etcd it uses; if the old etcd still runs, follow {MOVE_STEPS}")
     if (newest := max((answer.generation or 0 for answer in asked.answers), default=0)) > content.header.generation:
         warnings.append(
             f"the agents have generation {newest}, and this gives up all changes after generation "
@@ -200,6 +230,24 @@ def _ask_agents(
     store, timeout = operator.store, operator.at_most(ASK_SECONDS * 4) / 4  # leaves time for the rest
     answers = ask_agents(store.strategy, store.keyspace, addresses, timeout=timeout, files=files, **tls._asdict())
     return AskedAgents(store, answers, tls)
+
+
+def _compare_etcds(operator: Operator, asked: AskedAgents, more: Sequence[str]) -> EtcdComparison:
+    """Reads the cluster through the agents that have answered, and through those at ``more`` addresses."""
+    from etcdmeta.consensus.agent import AgentStrategy  # imports gRPC, which takes long
+
+    silent = {answer.name for answer in asked.answers if not answer.generation}
+    addresses = [*(answer.name for answer in asked.answers), *more]
+    tls = asked.tls
+    connect = {
+        address: partial(AgentStrategy, address, ca=tls.ca, cert=tls.cert, key=tls.key)
+        for address in addresses
+        if address not in silent
+    }
+    if not connect:
+        return EtcdComparison(None, {}, has_answer=False)
+    store = operator.store
+    return compare_etcds(store.strategy, store.keyspace, connect, timeout=operator.at_most(ASK_SECONDS * 4) / 4)
 
 
 def _list_warnings(plan: RecoveryPlan) -> list[str]:

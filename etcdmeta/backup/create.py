@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 from etcdmeta import __version__
 from etcdmeta.backup.file import Backup, belongs_in_backup, encode_backup, find_id_counters, parse_backup
 from etcdmeta.cache.continuity import find_emptied_cluster
-from etcdmeta.cache.metadata import ClusterMetadata, load_metadata
+from etcdmeta.cache.metadata import ClusterMetadata, load_metadata, load_snapshot
 from etcdmeta.consensus.base import Compacted, DelegatingStrategy, Strategy
 from etcdmeta.durable_files import NameNotDurable, write_atomically
 from etcdmeta.errors import HistoryCompacted, InvalidInput, NotInitialised, Refused
@@ -39,16 +39,20 @@ def read_records(store: MetaStore, timeout: float | None = None) -> tuple[int, l
     `PermissionDenied` if the etcd user must not read some of the keys, and `HistoryCompacted` if etcd is compacted
     faster than its content can be read.
     """
+    revision, found = _list_existing_cluster(store, timeout)
+    return revision, list(filter(belongs_in_backup, found))
+
+
+def _list_existing_cluster(store: MetaStore, timeout: float | None) -> tuple[int, list[KeyValue]]:
     deadline = time.monotonic() + (READ_TIMEOUT if timeout is None else timeout)
     revision, found = list_cluster_keys(store.strategy, store.keyspace, deadline)
-    records = [record for record in found if belongs_in_backup(record)]
-    if not any(record.key == keys.CLUSTER for record in records):
+    if not any(record.key == keys.CLUSTER and belongs_in_backup(record) for record in found):
         raise find_emptied_cluster(store.latest()) or NotInitialised(
             f"there is no cluster named {store.keyspace.cluster!r}",
             value=store.keyspace.cluster,
             remedy="check --cluster and --endpoints",
         )
-    return revision, records
+    return revision, found
 
 
 def list_cluster_keys(strategy: Strategy, keyspace: keys.Keyspace, deadline: float) -> tuple[int, list[KeyValue]]:
@@ -99,14 +103,21 @@ def write_backup(
     ``now`` is in nanoseconds since 1970. Records that cannot be decoded are copied as they are. Raises the errors of
     `read_records` and `create_output_file`.
     """
-    revision, records = read_records(store, timeout)
+    revision, found = _list_existing_cluster(store, timeout)
+    records, agents = list(filter(belongs_in_backup, found)), _list_agent_addresses(found)
     with create_output_file(path, overwrite=overwrite) as file:
-        file.write(encode_cluster(store.keyspace.cluster, revision, records, now=now))
+        file.write(encode_cluster(store.keyspace.cluster, revision, records, now=now, agents=agents))
         file.seek(0)
         return parse_backup(file.read())
 
 
-def encode_cluster(name: str, revision: int, records: list[KeyValue], *, now: int) -> bytes:
+def _list_agent_addresses(found: Sequence[KeyValue]) -> list[str]:
+    leased = load_snapshot(kv for kv in found if kv.lease)
+    running = map(leased.liveness, sorted(leased.tables.liveness.keys()))
+    return [node.agent_address for node in running if node and node.agent_address]
+
+
+def encode_cluster(name: str, revision: int, records: list[KeyValue], *, now: int, agents: Sequence[str] = ()) -> bytes:
     """Returns the content of a backup of these records, which must be in order and include the cluster record."""
     by_key = {record.key: record for record in records}
     cluster = decode_record(ClusterRecord, (by_key[keys.CLUSTER].value, 0, 0))
@@ -120,6 +131,7 @@ def encode_cluster(name: str, revision: int, records: list[KeyValue], *, now: in
         revision=revision,
         created_at=now,
         made_by=f"etcdmeta {__version__}",
+        agents=agents,
     )
     return encode_backup(header, records)
 

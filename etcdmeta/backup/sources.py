@@ -140,7 +140,7 @@ class RecoverySource:
     """An agent, a file or etcd. ``name``: its address, its path, or "etcd".
 
     Without a ``state``, ``problem`` says why. ``generation`` can be known even then. ``node_id``: 0 if there is none.
-    ``warning``: why the state may be older than the file was meant to be.
+    ``warning``: why the state may be older than the file was meant to be. ``agents``: those that a backup names.
     """
 
     name: str
@@ -149,6 +149,7 @@ class RecoverySource:
     node_id: int = 0
     problem: str = ""
     warning: str = ""
+    agents: tuple[str, ...] = ()
 
 
 def read_source(path: Path, cluster: str) -> RecoverySource:
@@ -178,9 +179,11 @@ def read_source(path: Path, cluster: str) -> RecoverySource:
         message = f"cannot read {path}: {error.strerror}"
         raise InvalidInput(message, value=str(path), remedy="check the path, or leave the file out") from None
     name, state, warning = cluster, None, ""
+    agents: tuple[str, ...] = ()
     if is_backup(content):
         backup = parse_backup(content)
         name, state = backup.header.cluster, SavedState.of_records(backup.records, is_complete=True)
+        agents = tuple(backup.header.agents)
     elif (parsed := parse_cache_file(content, changes_file_of(path))) is not None:
         name, snapshot, warning = parsed.cluster, parsed.cached.snapshot, parsed.warning
         commits = snapshot.generation_record.version if snapshot.generation_record else 0
@@ -198,7 +201,7 @@ def read_source(path: Path, cluster: str) -> RecoverySource:
             rule="a cluster is recovered under its own name",
             remedy="check --cluster, or leave the file out",
         )
-    return RecoverySource(str(path), state, state.generation, warning=warning)
+    return RecoverySource(str(path), state, state.generation, warning=warning, agents=agents)
 
 
 def ask_agents(

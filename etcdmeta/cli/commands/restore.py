@@ -9,6 +9,7 @@ import typer
 
 from etcdmeta.admin.recovery import AskedAgents, prepare_restore
 from etcdmeta.backup.create import compare_with_backup, require_etcd_access
+from etcdmeta.backup.other_etcd import MOVE_STEPS
 from etcdmeta.backup.restore import abort_restore, read_unfinished_restore
 from etcdmeta.backup.sources import FOLLOW_TIMEOUT
 from etcdmeta.cli.commands.backup import read_backup
@@ -107,7 +108,10 @@ def finish_restore(session: CliSession, agents: AskedAgents, generation: int) ->
         late = agents.wait(generation, timeout=timeout)
     if late:
         session.note(f"not following yet: {', '.join(late)}; see `etcdmeta agent status`", level="warning")
-    session.note("plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`")
+    if agents.elsewhere:
+        session.note(f"the nodes still use the old etcd; restart them with the new endpoints: see {MOVE_STEPS}")
+    else:
+        session.note("plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`")
 
 
 def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: int) -> None:
