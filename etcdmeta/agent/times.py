@@ -24,5 +24,8 @@ class AgentTimes:
     disk_hang: float = 10.0
     """While a look at the disk takes longer, its usage is unknown."""
 
+    other_etcd_pause: float = 10.0
+    """The time between two checks whether the nodes that are down run on another etcd."""
+
 
 DEFAULT_TIMES = AgentTimes()

@@ -1,0 +1,171 @@
+"""Keeps an agent from splitting its cluster between two etcds, and reports agents that run on another etcd."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+
+from etcdmeta.agent.config import AgentConfig
+from etcdmeta.agent.datadir import DataDirectory
+from etcdmeta.agent.sources import MAX_PEERS_ASKED, MetadataSources, connect_agents, connect_etcd, load_sources
+from etcdmeta.agent.status import AgentInfo, live_agent_addresses
+from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.agent.times import AgentTimes
+from etcdmeta.backup.other_etcd import (
+    MOVE_STEPS,
+    compare_etcds,
+    find_move_refusal,
+    has_all_changes,
+    select_cluster,
+)
+from etcdmeta.backup.sources import read_source
+from etcdmeta.consensus.base import Strategy
+from etcdmeta.errors import EtcdMetaError, InvalidInput
+from etcdmeta.model.epochs import ClusterState
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
+from etcdmeta.records.keys import Keyspace
+from etcdmeta.store import MetaStore
+
+log = logging.getLogger("etcdmeta.agent")
+
+
+class OtherEtcdCheck:
+    """Call `check_move` before the store is opened, so that a refused node can return to its etcd unchanged.
+
+    ``sources``: those with which the agent starts. ``cluster_id``: that of the node; 0 if it has not joined yet.
+    """
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        directory: DataDirectory,
+        sources: MetadataSources,
+        cluster_id: int,
+        times: AgentTimes,
+    ) -> None:
+        self._config = config
+        self._directory = directory
+        self._sources = sources
+        self._cluster_id = cluster_id
+        self._times = times
+        self._keyspace = Keyspace(config.cluster)
+        self._before = load_sources(directory.sources_file) or sources
+        self._is_move_unchecked = bool(cluster_id and sources.etcd) and set(sources.etcd) != set(self._before.etcd)
+        self._agents = set(self._before.agents)
+        """The addresses at which other nodes have been live. A node that is down has no address in etcd."""
+        self._seen: ClusterState | None = None
+        """The last state that the node has seen before its endpoints changed."""
+
+    # --- The agent's own endpoints have changed
+
+    def check_move(self) -> None:
+        """Raises `Refused` if the node leaves an etcd that the cluster must not leave. Blocks.
+
+        If the new etcd does not answer, the agent starts as in any outage, and `watch` repeats the check.
+        """
+        if not self._is_move_unchecked:
+            return
+        if self._seen is None:
+            self._read_cache()
+        # The password may be meant only for the new etcd. If the old one demands a user, its agents still answer.
+        anonymous = replace(self._config, user=None, password=None)
+        old_members = (endpoint for endpoint in self._before.etcd if endpoint not in self._sources.etcd)
+        connect: dict[str, Callable[[], Strategy]] = {
+            endpoint: partial(connect_etcd, anonymous, [endpoint]) for endpoint in old_members
+        }
+        connect |= self._connect_agents(sorted(self._agents))
+        try:
+            with closing(connect_etcd(self._config, self._sources.etcd)) as etcd:
+                found = compare_etcds(etcd, self._keyspace, connect, timeout=self._times.attempt)
+        except EtcdMetaError as error:
+            log.debug("cannot compare %s with the etcd that was used before: %s", self._sources, error.message)
+            return
+        self._is_move_unchecked = False
+        if found.own is not None and found.own.cluster.cluster_id != self._cluster_id:
+            return  # The join refuses another cluster, with a better explanation.
+        other_ways = (
+            f"until then, start this node as before, with {self._before}",
+            "to give up the other etcd and its changes instead, stop it",
+        )
+        others = select_cluster(found.others, self._cluster_id)
+        if (refusal := find_move_refusal(others, found.own, str(self._sources), other_ways)) is not None:
+            raise refusal
+        if self._seen is not None:
+            self._log_move(self._seen, found.own)
+
+    def _read_cache(self) -> None:
+        with suppress(InvalidInput):  # The store reports a file that it cannot use.
+            if (state := read_source(self._directory.cache_file, self._config.cluster).state) is not None:
+                self._seen = ClusterState(state.cluster, state.generation)
+                self._agents.update(live_agent_addresses(state.snapshot))
+
+    def _log_move(self, seen: ClusterState, stored: ClusterState | None) -> None:
+        if not has_all_changes(stored, seen):
+            log.warning(
+                "this node has moved from %s to %s, which lacks changes up to generation %d, so reads may miss points; "
+                "to get the changes back, follow `etcdmeta help recovery`",
+                self._before,
+                self._sources,
+                seen.generation,
+            )
+        elif stored is not None and stored.cluster.epoch != seen.cluster.epoch:
+            log.info(
+                "this node has moved from %s to %s, which has all changes it has seen", self._before, self._sources
+            )
+
+    # --- Other agents run on another etcd
+
+    async def watch(self, store: MetaStore, info: AgentInfo) -> None:
+        """Keeps ``info.other_etcd`` up to date until it is cancelled. Raises what `check_move` raises."""
+        while self._is_move_unchecked:
+            await asyncio.sleep(self._times.look)
+            await run_in_daemon_thread(self.check_move)
+        elsewhere: list[str] = []
+        while True:
+            with suppress(EtcdMetaError):  # Without its own etcd, the agent keeps what it has found last.
+                elsewhere = await self._find_agents_elsewhere(store, info.address, elsewhere)
+            problem = _describe(elsewhere)
+            if problem and problem != info.other_etcd:
+                log.warning("%s", problem)
+            info.other_etcd = problem
+            await asyncio.sleep(self._times.other_etcd_pause)
+
+    async def _find_agents_elsewhere(self, store: MetaStore, own_address: str, last: list[str]) -> list[str]:
+        """Asks only the agents of nodes that are down here. ``last``: the result of the previous call."""
+        snapshot = store.latest()
+        live = set(live_agent_addresses(snapshot))
+        if not _has_absent_agent(snapshot):
+            self._agents = live
+        self._agents |= live
+        absent = self._agents - live - {own_address}
+        if not absent or snapshot.cluster is None:
+            return []
+        # Those that were found are asked again, so that the report does not change with the sample.
+        asked = [address for address in last if address in absent]
+        untried = sorted(absent.difference(asked))
+        asked += random.sample(untried, min(len(untried), MAX_PEERS_ASKED - len(asked)))
+        connect = self._connect_agents(asked)
+        found = await run_in_daemon_thread(
+            partial(compare_etcds, store.strategy, self._keyspace, connect, timeout=self._times.attempt)
+        )
+        return sorted(select_cluster(found.others, snapshot.cluster.cluster_id))
+
+    def _connect_agents(self, addresses: Iterable[str]) -> dict[str, Callable[[], Strategy]]:
+        return {address: partial(connect_agents, self._config, [address]) for address in addresses}
+
+
+def _has_absent_agent(snapshot: Snapshot) -> bool:
+    members = (node for node in snapshot.nodes() if node.reports_liveness and node.state != NodeState.REMOVED)
+    return any(snapshot.liveness(node.id) is None for node in members)
+
+
+def _describe(addresses: list[str]) -> str:
+    if not addresses:
+        return ""
+    return f"another etcd runs this cluster, too: see {MOVE_STEPS}; it is used by {', '.join(addresses)}"
