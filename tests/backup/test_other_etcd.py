@@ -1,0 +1,202 @@
+"""What `restore`, `cluster recover` and agents do when they meet a second real etcd. `test_move.py` adds the points."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import pytest
+
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.agent.times import AgentTimes
+from etcdmeta.backup.file import read_backup_file
+from etcdmeta.backup.restore import restore_backup
+from etcdmeta.embedded.ports import PortLease
+from etcdmeta.errors import Refused
+from tests.backup.disaster import Disaster, wait_until
+from tests.backup.sample_cluster import NOW
+
+pytestmark = pytest.mark.long
+
+TIMES = AgentTimes(attempt=3, look=0.05, other_etcd_pause=0.05)
+
+
+def restore_unchecked(site, file):
+    """As an older release does, which does not look for another etcd."""
+    store = site.open_store(wait=False)
+    restore_backup(store.strategy, store.keyspace, read_backup_file(Path(file)), source=file, actor="test", now=NOW)
+
+
+def start_agent(site, number, endpoints=None, **options):
+    config = AgentConfig(
+        data_dir=site.directory / f"agent-{number}",
+        host=f"db-{number}:8088",
+        listen=f"127.0.0.1:{site.ports[number - 1]}",
+        endpoints=endpoints or site.etcd.endpoints,
+        timeout=30,
+        reconnect_delay=0.1,
+        **options,
+    )
+    site.agents[number] = site.enter_context(Agent(config, times=TIMES))
+    return site.agents[number]
+
+
+@pytest.fixture
+def sites(etcd_cluster_factory, tmp_path, monkeypatch):
+    """The old etcd with two agents, and an empty new one."""
+    monkeypatch.chdir(tmp_path)
+    lease = PortLease("127.0.0.1", 2)
+    with Disaster(etcd_cluster_factory(1), tmp_path) as old, Disaster(etcd_cluster_factory(1), tmp_path) as new:
+        old.callback(lease.release)
+        old.ports = new.ports = lease.ports
+        start_agent(old, 1)
+        start_agent(old, 2)
+        yield old, new
+
+
+def ask_problem(site, agent):
+    (item,) = site.cli("agent", "status", agent.address, "-o", "json").items
+    return item["problem"] or ""
+
+
+def test_only_the_last_state_of_a_read_only_etcd_is_restored_or_recovered(sites):
+    old, new = sites
+    old.cli("backup", "early.backup")
+    for words in (("early.backup",), ("--agent", old.agents[1].address)):
+        assert "which accepts changes" in new.cli("cluster", "recover", *words, "--yes", code=4).messages
+    new.cli("restore", "early.backup", "--cluster", "trial", "--yes")
+
+    old.cli("db", "create", "late")
+    old.cli("cluster", "read-only", "on", "--yes")
+    assert "has changes that the backup lacks" in new.cli("restore", "early.backup", "--yes", code=4).messages
+    assert not new.etcd.etcdctl("get", "--prefix", "--keys-only", "/etcdmeta/default/").strip()
+
+    recovered = new.cli("cluster", "recover", "--agent", old.agents[1].address, "--yes").messages
+    assert "the nodes still use the old etcd" in recovered
+    assert "not following" not in recovered
+    old.stop_agent(1)
+    assert start_agent(new, 1).store.snapshot().find_database("late") is not None
+
+
+@pytest.mark.parametrize("is_read_only", [False, True])
+def test_the_last_agent_does_not_leave_the_changes_of_the_old_etcd_behind(sites, is_read_only):
+    old, new = sites
+    old.cli("backup", "early.backup")
+    old.cli("db", "create", "late")
+    old.cli("cluster", "read-only", "on" if is_read_only else "off", "--yes")
+    old.stop_agent(1)
+    old.stop_agent(2)
+    assert "if the old etcd still runs" in new.cli("restore", "early.backup", "--yes").messages
+
+    with pytest.raises(Refused, match="has changes that etcd at .* lacks" if is_read_only else "accepts changes"):
+        start_agent(new, 1)
+
+    assert not start_agent(old, 1).store.read_consistent().has_unaccepted_restore
+
+
+def test_the_other_agents_tell_of_an_old_etcd_that_demands_a_user(sites):
+    old, new = sites
+    old.cli("backup", "early.backup")
+    restore_unchecked(new, "early.backup")
+    old.stop_agent(1)
+    old.stop_agent(2)
+    old.etcd.etcdctl("user", "add", "root:secret")
+    old.etcd.etcdctl("user", "grant-role", "root", "root")
+    old.etcd.etcdctl("auth", "enable")
+    start_agent(old, 1, user="root", password="secret")
+    peer = start_agent(old, 2, user="root", password="secret")
+    old.agents[1].store.internal.read_with_liveness()
+    old.stop_agent(1)
+
+    with pytest.raises(Refused, match=f"accepts changes .* at {peer.address}"):
+        start_agent(new, 1)
+
+
+def test_a_copy_by_the_tools_of_etcd_is_another_etcd(sites, tmp_path):
+    """It has the same epoch and the same records."""
+    old, new = sites
+    old.stop_agent(1)
+    old.etcd.snapshot(tmp_path / "etcd.db")
+    new.etcd.restore(tmp_path / "etcd.db")
+    with pytest.raises(Refused, match="accepts changes"):
+        start_agent(new, 1)
+
+
+def test_an_agent_ends_if_the_new_etcd_answers_only_after_its_start(sites):
+    old, new = sites
+    old.cli("backup", "early.backup")
+    restore_unchecked(new, "early.backup")
+    old.stop_agent(1)
+    new.etcd.kill(0)
+    agent = start_agent(new, 1)
+    new.etcd.restart(0)
+    wait_until(lambda: not agent.health.is_ready)
+    with pytest.raises(Refused, match="accepts changes"):
+        agent.stop()
+
+
+def test_an_etcd_that_is_gone_prevents_no_restore_and_the_node_names_the_lost_changes(sites, caplog):
+    old, new = sites
+    old.cli("backup", "early.backup")
+    old.cli("db", "create", "late")
+    generation = old.agents[1].store.read_consistent().generation
+    old.etcd.stop()
+
+    new.cli("restore", "early.backup", "--yes")
+    old.stop_agent(1)
+    agent = start_agent(new, 1)
+
+    assert agent.store.read_consistent().is_held
+    (warning,) = (record for record in caplog.records if "this node has moved" in record.message)
+    assert warning.levelno == logging.WARNING
+    assert f"lacks changes up to generation {generation}" in warning.message
+
+
+def test_another_address_of_the_same_etcd_is_no_move(sites, caplog):
+    old, _ = sites
+    caplog.set_level(logging.INFO, "etcdmeta.agent")
+    old.stop_agent(1)
+    agent = start_agent(old, 1, [endpoint.replace("127.0.0.1", "localhost") for endpoint in old.etcd.endpoints])
+    assert agent.fence() is not None
+    assert "has moved" not in caplog.text
+
+
+@pytest.mark.parametrize("delegate", [False, True])
+def test_an_agent_that_only_joins_moves_with_the_others(sites, delegate):
+    old, new = sites
+    config = AgentConfig(
+        data_dir=old.directory / "joining",
+        host="db-3:8088",
+        listen="127.0.0.1:0",
+        join=(old.agents[1].address,),
+        delegate=delegate,
+    )
+    with Agent(config, times=TIMES):
+        old.cli("cluster", "read-only", "on", "--yes")
+        old.cli("backup", "move.backup")
+        new.cli("restore", "move.backup", "--yes")
+    for number in (1, 2):
+        old.stop_agent(number)
+        start_agent(new, number)
+    new.cli("cluster", "read-only", "off")
+    with Agent(config, times=TIMES) as joining:
+        joining.store.create_database("moved")
+        assert new.open_store().snapshot().is_live(joining.node_id)
+
+
+def test_agents_on_both_sides_name_each_other_until_all_have_moved(sites, caplog):
+    old, new = sites
+    old.cli("cluster", "read-only", "on", "--yes")
+    old.cli("backup", "move.backup")
+    assert "the nodes still use the old etcd" in new.cli("restore", "move.backup", "--yes").messages
+    old.agents[1].store.internal.read_with_liveness()
+    old.stop_agent(1)
+    moved, left = start_agent(new, 1), old.agents[2]
+
+    wait_until(lambda: left.address in ask_problem(new, moved))
+    wait_until(lambda: moved.address in ask_problem(old, left))
+    assert 'another etcd runs this cluster, too: see "Move to a new etcd"' in caplog.text
+
+    old.stop_agent(2)
+    start_agent(new, 2)
+    wait_until(lambda: not ask_problem(new, moved))
