@@ -43,6 +43,7 @@ from etcdmeta.agent.incidents import IncidentFiles
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
 from etcdmeta.agent.metrics import AgentMetrics
+from etcdmeta.agent.other_etcd import OtherEtcdCheck
 from etcdmeta.agent.restores import report_restores
 from etcdmeta.agent.service.server import AgentServer
 from etcdmeta.agent.sources import (
@@ -85,8 +86,9 @@ class Agent:
     An object can be used once.
 
     All three methods raise the error that ends the agent: `NodeAlreadyRunning`, `NodeRemoved` and other kinds of
-    `NodeIdentityRefused`, `WrongCluster`, `ConfigurationInvalid`, `AccessRefused`, `SchemaTooNew`. An unreachable etcd
-    does not end it: the agent logs that, with the loggers below ``etcdmeta``, and waits.
+    `NodeIdentityRefused`, `WrongCluster`, `ConfigurationInvalid`, `AccessRefused`, `SchemaTooNew`, and `Refused` for
+    endpoints of another etcd while the cluster still uses the old one. An unreachable etcd does not end it: the agent
+    logs that, with the loggers below ``etcdmeta``, and waits.
 
     The start has these steps:
 
@@ -331,7 +333,7 @@ class Agent:
             self._membership = NodeMembership(config, self._directory, self._gate_file)
             self._info.node_id = self._membership.identity.node_id
         self._sources = await self._find_sources()
-        self._open_store()
+        await self._open_store_on_right_etcd()
         if self._http_server is not None:
             self._follow_targets()
         if self._directory is not None:
@@ -421,6 +423,17 @@ class Agent:
             saved = MetadataSources((), tuple(dict.fromkeys((*config.join, *saved.agents))))
         log.warning("no agent answers: starting with the endpoints that were used last, %s", saved)
         return saved
+
+    async def _open_store_on_right_etcd(self) -> None:
+        """Raises `Refused` if the node would split its cluster between two etcds."""
+        if self._directory is None or self._membership is None:
+            self._open_store()
+            return
+        cluster_id = self._membership.identity.cluster_id
+        check = OtherEtcdCheck(self.config, self._directory, self._sources, cluster_id, self._times)
+        await run_in_daemon_thread(check.check_move)
+        self._open_store()
+        self._create_task(check.watch(self.store, self._info))
 
     def _open_store(self) -> None:
         config = self.config

@@ -54,6 +54,8 @@ class AgentInfo:
     disk_monitor: DiskMonitor | None = None
     join_problem: EtcdMetaError | None = None
     """Why the start does not get as far as the heartbeat. None while its steps succeed."""
+    other_etcd: str = ""
+    """Says which agents run the cluster on another etcd. Empty if none is known to."""
 
     @property
     def name(self) -> str:
@@ -122,7 +124,7 @@ class AgentInfo:
         status.cluster_id = data.cluster_id or 0
         status.revision, status.generation = data.revision, data.generation
         status.state = str(data.state)
-        status.problem = "" if data.problem is None else data.problem.message
+        status.problem = self.other_etcd if data.problem is None else data.problem.message
         status.participates = not isinstance(store.strategy, DelegatingStrategy)
         if status.participates:
             status.etcd_endpoints.extend(name for name in store.strategy.endpoints if name != PEERS_ENDPOINT)

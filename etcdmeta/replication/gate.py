@@ -354,7 +354,7 @@ class Gate:
             if self._floor is before and before.epoch != epoch:
                 self._save_floor(snapshot)
         if ticket.epoch != epoch:
-            raise _stale(ticket, "the request is from another epoch: etcd was restored")
+            raise _stale(ticket, "the request is from another epoch: etcd was restored, or the nodes use two etcds")
 
     def _raise_floor(self, snapshot: Snapshot, _timeout: float) -> None:
         with self._floor_lock:
