@@ -43,6 +43,7 @@ from etcdmeta.agent.incidents import IncidentFiles
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.membership import NodeMembership, is_retryable
 from etcdmeta.agent.metrics import AgentMetrics
+from etcdmeta.agent.open_files import GRPC_PORT_PART, GRPC_PORT_PART_IN_NODE
 from etcdmeta.agent.other_etcd import OtherEtcdCheck
 from etcdmeta.agent.restores import report_restores
 from etcdmeta.agent.service.server import AgentServer
@@ -470,6 +471,7 @@ class Agent:
         async with self._server_lock:
             if self._server is not None:
                 return
+            has_shards = self._gate_file is not None
             server = AgentServer(
                 self.store,
                 self._info,
@@ -477,6 +479,7 @@ class Agent:
                 limits=config.limits,
                 authorizer=CertificateAuthorizer(config.rules, config.tls),
                 certificates=self._certificates,
+                part_of_files=GRPC_PORT_PART_IN_NODE if has_shards else GRPC_PORT_PART,
             )
             self._info.address = config.address(await server.start())
             self._server = server

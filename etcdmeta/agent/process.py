@@ -15,7 +15,8 @@ from aiohttp import web
 from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.http.auth import Authenticator
-from etcdmeta.agent.service.server import raise_open_files
+from etcdmeta.agent.open_files import GRPC_PORT_PART_IN_NODE
+from etcdmeta.agent.service.server import MAX_CONNECTIONS, raise_open_files
 from etcdmeta.agent.systemd import SystemdNotifier
 
 log = logging.getLogger("etcdmeta.agent")
@@ -37,7 +38,7 @@ def run(agent: Agent, on_ready: Callable[[], None] = lambda: None) -> None:
 
     Must be called in the main thread. Raises the errors of `etcdmeta.agent.Agent.run`.
     """
-    raise_open_files()
+    raise_open_files(useful=round(MAX_CONNECTIONS / GRPC_PORT_PART_IN_NODE))
     asyncio.run(_run(agent, on_ready))
 
 

@@ -2,8 +2,8 @@
 
 Anybody may be able to connect to the port, so the server protects itself:
 
-- A connection that sends no complete request is closed after `IDLE_TIMEOUT_SECONDS`. If there are `MAX_CONNECTIONS`, a
-  new one replaces the one that has waited longest, so that silent connections cannot keep others out.
+- A connection that sends no complete request is closed after `IDLE_TIMEOUT_SECONDS`. There are at most
+  `MAX_CONNECTIONS`, and `Listener` sees to it that silent ones cannot keep others out.
 - The ``Host`` header must be an IP address or a configured name. Otherwise a web page could read the agent's data
   through a visitor's browser, with a name that it resolves to the agent's address (DNS rebinding).
 
@@ -16,6 +16,7 @@ import asyncio
 import ipaddress
 import json
 import logging
+import ssl
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from http import HTTPStatus
 from typing import Any
@@ -27,7 +28,9 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
 from etcdmeta.agent.health import HealthMonitor
-from etcdmeta.agent.http.tls import TlsDetector
+from etcdmeta.agent.http.connection import follow_request
+from etcdmeta.agent.http.listener import Listener
+from etcdmeta.agent.open_files import HTTP_PORT_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import (
     ConfigurationInvalid,
@@ -90,8 +93,8 @@ class HttpServer:
         self.port = 0
         """The port on which the server listens. 0 before the start."""
         self._host_names = host_names
-        self._working: set[asyncio.BaseProtocol] = set()  # connections with a request in progress
-        app = web.Application(middlewares=[self._check_request])
+        self._certificates = certificates
+        app = web.Application(middlewares=[follow_request, self._check_request])
         app.add_routes(routes)
         self._runner = web.AppRunner(
             app,
@@ -102,44 +105,29 @@ class HttpServer:
             keepalive_timeout=IDLE_TIMEOUT_SECONDS,
             shutdown_timeout=_SHUTDOWN_TIMEOUT_SECONDS,
         )
-        self._listener: asyncio.Server | None = None
-        self._detector: TlsDetector | None = None
-        if certificates is not None:
-            self._detector = TlsDetector(self._accept, certificates, MAX_CONNECTIONS, IDLE_TIMEOUT_SECONDS)
+        limit = min(MAX_CONNECTIONS, count_files(HTTP_PORT_PART))
+        self._listener = Listener(self._runner, limit, self._choose_tls, IDLE_TIMEOUT_SECONDS)
 
     async def start(self, host: str, port: int) -> None:
         """Starts to listen. An empty host means all addresses, port 0 any free port. Raises `ConfigurationInvalid`."""
-        await self._runner.setup()
         try:
-            self._listener = await asyncio.get_running_loop().create_server(
-                lambda: self._detector or self._accept(), host or None, port
-            )
+            self.port = await self._listener.start(host, port)
         except OSError as error:
-            await self._runner.cleanup()
             raise ConfigurationInvalid(
                 f"cannot serve metrics at {host}:{port}: {error.strerror or error}",
                 value=f"{host}:{port}",
                 remedy="choose another address with --metrics",
             ) from error
-        self.port = self._listener.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
         """Stops listening and closes all connections. Requests in progress have half a second to finish."""
-        if self._listener is not None:
-            self._listener.close()
-        if self._detector is not None:
-            self._detector.close()
-        await self._runner.cleanup()
+        await self._listener.stop()
 
-    def _accept(self) -> asyncio.BaseProtocol:
-        """Creates the protocol of a new connection. Called by the event loop."""
-        server = self._runner.server
-        assert server is not None  # since `start`
-        connections = [connection for connection in server.connections if connection.transport is not None]
-        if len(connections) >= MAX_CONNECTIONS:
-            waiting = (connection for connection in connections if connection not in self._working)
-            next(waiting, connections[0]).force_close()
-        return server()
+    def _choose_tls(self, begins_with_handshake: bool) -> ssl.SSLContext | None:
+        """Passwords need TLS, while Prometheus and health probes usually come without it."""
+        if self._certificates is None or not begins_with_handshake:
+            return None
+        return self._certificates.https_context()
 
     @web.middleware
     async def _check_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -150,13 +138,10 @@ class HttpServer:
                 text=f"unknown host {host!r}: use the agent's IP address, or a name that is configured with --metrics, "
                 "--advertise or --host\n"
             )
-        self._working.add(request.protocol)
         try:
             return await handler(request)
         except EtcdMetaError as error:
             return error_response(error)
-        finally:
-            self._working.discard(request.protocol)
 
     def _is_known(self, host: str) -> bool:
         try:

@@ -13,6 +13,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.limits import Limits
+from etcdmeta.agent.open_files import GRPC_PORT_PART, count_files
 from etcdmeta.agent.service.calls import UnaryMethods
 from etcdmeta.agent.service.dispatcher import SERVICE_NAMES, Dispatcher, Method, StandardMethod, decode_request, receive
 from etcdmeta.agent.service.node_keys import NodeKeys
@@ -43,13 +44,16 @@ class AgentServer:
         authorizer: CertificateAuthorizer | None = None,
         certificates: ServerCertificates | None = None,
         limits: Limits | None = None,
+        part_of_files: float = GRPC_PORT_PART,
     ) -> None:
         """Arguments:
 
         - ``listen``: ``host:port``; port 0 selects a free port.
         - ``authorizer``: without one, every client may do everything.
         - ``certificates``: without them, the port uses plaintext.
+        - ``part_of_files``: how much of the process's limit of open files the connections may use.
         """
+        self._max_connections = min(MAX_CONNECTIONS, count_files(part_of_files))
         self._listen = listen
         self._certificates = certificates
         limits = self._limits = limits or Limits()
@@ -96,6 +100,7 @@ class AgentServer:
         server = self._server = grpc.aio.server(
             options=(
                 *SERVER_OPTIONS.items(),
+                ("grpc.max_allowed_incoming_connections", self._max_connections),
                 ("grpc.max_receive_message_length", 2 * self._limits.max_request_bytes),
                 ("grpc.max_send_message_length", -1),
             ),
@@ -198,7 +203,8 @@ class StandardServices:
 # tests/agent/test_garbage.py fails without those whose effect it can observe.
 
 MAX_CONNECTIONS = 4096
-"""Further connections are closed at once. Twice `Limits.max_streams`, in case each stream has its own connection."""
+"""Further connections are closed at once. Twice `Limits.max_streams`, in case each stream has its own connection. A
+process with few files takes fewer."""
 
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 """Time for TLS and HTTP/2's first SETTINGS frame. A client on a busy machine needs about a second. gRPC's default is
@@ -210,14 +216,13 @@ IDLE_TIMEOUT_SECONDS = 300.0
 _SPARE_CALLS = 2000
 """Calls that gRPC admits beyond the limits, so that their clients get our error instead of gRPC's."""
 
-_OTHER_OPEN_FILES = 256
-"""Files for other purposes than clients: etcd, the cache file, metrics, logs, libraries."""
+_ENOUGH_OPEN_FILES = 4096
+"""With fewer, the start warns that the ports take few connections."""
 
 
 SERVER_OPTIONS = {
     "grpc.server_handshake_timeout_ms": round(HANDSHAKE_TIMEOUT_SECONDS * 1000),
     "grpc.max_connection_idle_ms": round(IDLE_TIMEOUT_SECONDS * 1000),
-    "grpc.max_allowed_incoming_connections": MAX_CONNECTIONS,
     # Per connection. More than Limits.max_streams_per_client, so that a client gets our error instead of gRPC's.
     "grpc.max_concurrent_streams": 1024,
     # The streams of a client that has disappeared end after 30 + 10 s.
@@ -234,23 +239,24 @@ SERVER_OPTIONS = {
 }
 
 
-def raise_open_files(wanted: int = MAX_CONNECTIONS + _OTHER_OPEN_FILES) -> int:
-    """Raises this process's limit of open files to ``wanted``, or to the hard limit. Returns the new limit.
+def raise_open_files(needed: int = _ENOUGH_OPEN_FILES, *, useful: int = 0) -> int:
+    """Raises this process's limit of open files to the greater argument, or to the hard limit. Returns the new limit.
 
-    Never lowers it. With too few files, gRPC does not accept new connections until others end, and logs that every
-    second.
+    Never lowers it, and warns if it stays below ``needed``. Each port takes a part of the limit that it finds at its
+    start.
     """
+    wanted = max(needed, useful)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return wanted if soft == resource.RLIM_INFINITY else soft
     reachable = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     if reachable > soft:
         resource.setrlimit(resource.RLIMIT_NOFILE, (reachable, hard))
-    if reachable < wanted:
+    if reachable < needed:
         log.warning(
-            "this process may open %d files, but an agent needs up to %d: with many clients, new ones must wait; "
+            "this process may open %d files, but an agent should have %d: its ports take fewer connections; "
             "increase LimitNOFILE= in the unit file, or ulimit -n",
             reachable,
-            wanted,
+            needed,
         )
     return reachable

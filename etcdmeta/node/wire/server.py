@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import socket
 import ssl
-import struct
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from http import HTTPStatus
@@ -15,7 +13,10 @@ from http import HTTPStatus
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from etcdmeta.agent.http.connection import find_connection, follow_request
+from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.server import ServerLog
+from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeBusy, PermissionDenied, Unavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -61,28 +62,29 @@ class NodeServer:
         self._wait_for_shards = wait_for_shards
         self._certificates = certificates
         self._access = access
-        application = web.Application(middlewares=[self._check_request], client_max_size=_MAX_ROUTE_BODY_BYTES)
+        middlewares = [follow_request, self._check_request]
+        application = web.Application(middlewares=middlewares, client_max_size=_MAX_ROUTE_BODY_BYTES)
         application.router.add_post(encoding.WRITE_PATH, self._write)
         application.router.add_get(encoding.READ_PATH, self._read, allow_head=False)
         application.router.add_get(encoding.EXPORT_PATH, self._export, allow_head=False)
         application.router.add_post(encoding.READ_DIFFERENCES_PATH, self._read_differences)
         application.router.add_post(encoding.EXPORT_DIFFERENCES_PATH, self._export_differences)
         application.add_routes(routes)
-        self._runner = web.AppRunner(
+        runner = web.AppRunner(
             application,
             logger=ServerLog(log),
             access_log=None,
             auto_decompress=False,  # aiohttp would take a gzip stream that was cut off for the whole
             shutdown_timeout=_SHUTDOWN_TIMEOUT_SECONDS,
         )
+        tls_context = self._make_tls_context()
+        self._listener = Listener(runner, count_files(NODE_PORT_PART), choose_tls=lambda _: tls_context)
 
     async def start(self, host: str, port: int) -> None:
         """Starts to listen. An empty host means all addresses. Raises `ConfigurationInvalid`."""
-        await self._runner.setup()
         try:
-            await web.TCPSite(self._runner, host or None, port, ssl_context=self._make_tls_context()).start()
+            await self._listener.start(host, port)
         except (OSError, UnicodeError) as error:  # the second one for a name such as a..b
-            await self._runner.cleanup()
             why = _describe_listen_error(error)
             raise ConfigurationInvalid(
                 f"cannot listen at {host}:{port}: {why}",
@@ -93,7 +95,7 @@ class NodeServer:
 
     async def stop(self) -> None:
         """Closes the port and all connections."""
-        await self._runner.cleanup()
+        await self._listener.stop()
 
     def _make_tls_context(self) -> ssl.SSLContext | None:
         certificates = self._certificates
@@ -113,6 +115,10 @@ class NodeServer:
             self._check_access(request)
         except EtcdMetaError as error:
             return encoding.encode_error(error, HTTPStatus.FORBIDDEN if isinstance(error, PermissionDenied) else None)
+        if _is_for_nodes(request):
+            self._listener.note_peer(request)
+        elif not self._listener.admit_client(request):
+            return self._refuse_client()
         try:
             await self._wait_for_shards()
             return await handler(request)
@@ -127,6 +133,17 @@ class NodeServer:
             if _has_begun_answer(request):
                 _reset_connection(request)
             raise
+
+    def _refuse_client(self) -> web.Response:
+        refusal = NodeBusy(
+            "the node is busy: too many requests are in progress",
+            rule=f"its limit of open files allows {self._listener.max_client_requests:,} at a time",
+            remedy="send the request again in a second, or raise LimitNOFILE= or ulimit -n for the node",
+        )
+        self._busy_answers.count(refusal)
+        response = encoding.encode_error(refusal)
+        response.force_close()  # otherwise it might be dropped just as the client sends its request again
+        return response
 
     def _check_access(self, request: web.Request) -> None:
         if self._access is not None:
@@ -260,13 +277,8 @@ def _has_begun_answer(request: web.Request) -> bool:
 
 
 def _reset_connection(request: web.Request) -> None:
-    """In HTTP/1.0, which many proxies speak, a connection that closes normally marks the end of a complete answer."""
-    transport = request.transport
-    if transport is None or transport.is_closing():
-        return
-    close_with_reset = struct.pack("ii", 1, 0)
-    transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, close_with_reset)
-    transport.abort()
+    if (connection := find_connection(request)) is not None:
+        connection.drop()
 
 
 def _get_ticket(request: web.Request) -> Ticket:
