@@ -14,6 +14,7 @@ from etcdmeta.errors import EtcdMetaError, ShardUnavailable, StaleRoute
 from etcdmeta.node.owner import Pages
 from etcdmeta.node.rows import Row, RowKey, key_before
 from etcdmeta.node.slow_owners import SlowOwners
+from etcdmeta.node.wire.paused_reads import ReadInterrupted
 from etcdmeta.replication import Destination, ShardRead
 
 _closing_tasks: set[asyncio.Task[None]] = set()
@@ -175,7 +176,9 @@ class ShardReader:
 
     async def _close_failed_streams(self) -> None:
         for stream in list(self._streams):
-            if (error := self._find_failure(stream)) is not None:
+            if _is_interrupted(stream):
+                await self._set_aside(stream)
+            elif (error := self._find_failure(stream)) is not None:
                 self._failures[stream.owner] = error
                 self._has_stale_owners |= isinstance(error, StaleRoute)
                 await self._close(stream)
@@ -207,6 +210,10 @@ class ShardReader:
             value=self._shard_id,
             remedy=f"read again; `etcdmeta shard explain {self._shard_id}` shows the owners",
         )
+
+
+def _is_interrupted(stream: _Stream) -> bool:
+    return stream.page.done() and isinstance(stream.page.exception(), ReadInterrupted)
 
 
 def _has_page(stream: _Stream) -> bool:

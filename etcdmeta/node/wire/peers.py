@@ -20,6 +20,7 @@ from aiohttp import (
 )
 from aiohttp.http import HttpProcessingError
 
+from etcdmeta.agent.open_files import PAUSED_READS_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -28,6 +29,7 @@ from etcdmeta.node.digests import Comparison
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
 from etcdmeta.node.rows import Row, find_misplaced, key_before
 from etcdmeta.node.wire import encoding
+from etcdmeta.node.wire.paused_reads import PausedReads
 from etcdmeta.replication import Destination, remote_error
 
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
@@ -62,6 +64,7 @@ class Peers:
         self._node_id = node_id
         self._own = own
         self._certificates = certificates
+        self._paused_reads = PausedReads(count_files(PAUSED_READS_PART))
         self._session = ClientSession(connector=TCPConnector(limit=0), timeout=_SILENCE, cookie_jar=DummyCookieJar())
 
     async def close(self) -> None:
@@ -94,13 +97,16 @@ class Peers:
                     on_progress(progress)
 
     def read(self, owner: Destination, start: int, end: int) -> Pages:
+        """Also raises `ReadInterrupted`."""
         if owner.node_id == self._node_id:
             return self._read_own(owner, start, end)
         return self._read_remote(owner, start, end)
 
-    def export(self, source: Destination) -> Pages:
+    async def export(self, source: Destination) -> Pages:
         """All rows of a shard, for a copy. A copy needs no order, so that is not checked."""
-        return self._download(source, encoding.EXPORT_PATH, MIN_TIME, MAX_TIME)
+        async with self._download(source, encoding.EXPORT_PATH, MIN_TIME, MAX_TIME) as (_, pages):
+            async for page in pages:
+                yield page
 
     def read_differences(self, owner: Destination, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
         """Asks another node where it differs. Entering also raises `CannotCompare`."""
@@ -131,20 +137,23 @@ class Peers:
 
     async def _read_remote(self, owner: Destination, start: int, end: int) -> Pages:
         after = key_before(start)
-        async with aclosing(self._download(owner, encoding.READ_PATH, start, end)) as pages:
+        async with self._download(owner, encoding.READ_PATH, start, end) as (response, pages):
             async for page in pages:
                 if find_misplaced(page, after, end) is not None:
                     raise ShardUnavailable(f"{owner.host} sent rows that are out of order, or outside of the range")
                 after = page[-1].key
-                yield page
+                with self._paused_reads.pausing(response):
+                    yield page
 
-    async def _download(self, owner: Destination, path: str, start: int, end: int) -> Pages:
+    @asynccontextmanager
+    async def _download(
+        self, owner: Destination, path: str, start: int, end: int
+    ) -> AsyncIterator[tuple[ClientResponse, Pages]]:
         async with (
             self._request("GET", owner, path, query=f"&start={start}&end={end}") as response,
             aclosing(_receive_rows(owner, response, row_json.decode_rows)) as pages,
         ):
-            async for page in pages:
-                yield page
+            yield response, pages
 
     @asynccontextmanager
     async def _request(
