@@ -5,15 +5,17 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import NamedTuple
 
+from etcdmeta.admin.file_checks import FileChecks
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
 from etcdmeta.errors import InvalidInput, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import Node
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.etcd_alarms import read_alarms
-from etcdmeta.report.stop_check import StopCheck, check_stop, describe_absence
+from etcdmeta.report.stop_check import FileFindings, StopCheck, check_stop, describe_absence
 from etcdmeta.store import MetaStore
 from etcdmeta.store.arguments import AnyDuration, to_duration
 from etcdmeta.store.reading import require_cluster, watch_snapshots
@@ -35,32 +37,80 @@ def ok_to_stop(
 ) -> StopCheck:
     """Whether each shard of these nodes keeps ``min_copies`` complete serving copies if they all stop now.
 
-    It asks etcd, so an old cache never says yes, and neither does a full etcd. It reserves nothing. With ``wait`` it
-    returns only a yes, and waits for that without a limit unless there is a ``timeout``.
+    It asks etcd, so an old cache never says yes, and neither does a full etcd. Before a yes, the other owners check
+    their files; one that does not answer within a minute, or within ``timeout``, does not count. Those that cannot be
+    asked do count, and the answer names them in ``unchecked_nodes``. It reserves nothing.
+
+    With ``wait`` it returns only a yes, and waits for that without a limit unless there is a ``timeout``.
     Raises `NodeNotFound`, `InvalidInput`, `Unavailable`, `WaitTimedOut`.
     """
     if min_copies < 1:
         raise InvalidInput(f"invalid number of copies: {min_copies}", value=min_copies, rule="it is at least 1")
 
-    def check(snapshot: Snapshot, seconds: float) -> StopCheck:
-        node_ids = find_node_ids(snapshot, nodes)
-        alarms = read_alarms(store, seconds)
-        return check_stop(snapshot, node_ids, time.time_ns(), min_copies=min_copies, alarms=alarms)
+    inquiry = _StopInquiry(store, nodes, min_copies, timeout)
+    return inquiry.wait_for_yes(on_wait) if wait else inquiry.answer_once()
 
-    if not wait:
-        deadline = store.internal.deadline(timeout)
-        return check(_read(store, timeout), _left(deadline))
 
-    deadline = math.inf if timeout is None else time.monotonic() + timeout
-    answers: deque[StopCheck] = deque(maxlen=1)
+class _StopInquiry:
+    """One call of `ok_to_stop`."""
 
-    def find_missing(snapshot: Snapshot) -> str:
-        answer = check(snapshot, min(_READ_SECONDS, _left(deadline)))
-        answers.append(answer)
-        return "" if answer else str(answer)
+    def __init__(self, store: MetaStore, nodes: Sequence[int | str], min_copies: int, timeout: float | None) -> None:
+        self._store = store
+        self._nodes = nodes
+        self._min_copies = min_copies
+        self._timeout = timeout
+        self._deadline = math.inf if timeout is None else time.monotonic() + timeout
+        self._checks = FileChecks(store, lambda: None if timeout is None else _left(self._deadline))
 
-    wait_until_nothing_is_missing(store, find_missing, timeout, on_wait)
-    return answers.pop()
+    def answer_once(self) -> StopCheck:
+        read_deadline = self._store.internal.deadline(self._timeout)
+        snapshot = _read(self._store, self._timeout)
+        alarms = read_alarms(self._store, _left(read_deadline))
+        verdict = self._judge(snapshot, alarms)
+        # These snapshots are newer than the consistent one, and the nodes' answers arrive with them.
+        newer = watch_snapshots(self._store, lambda: _left(self._deadline))
+        while verdict.awaited_ids and (newest := next(newer, None)) is not None:
+            verdict = self._judge(newest, alarms)
+        return verdict.answer
+
+    def wait_for_yes(self, on_wait: OnWait | None) -> StopCheck:
+        answers: deque[StopCheck] = deque(maxlen=1)
+
+        def find_missing(snapshot: Snapshot) -> str:
+            alarms = read_alarms(self._store, min(_READ_SECONDS, _left(self._deadline)))
+            verdict = self._judge(snapshot, alarms)
+            answers.append(verdict.answer)
+            if verdict.awaited_ids:
+                return f"n{verdict.awaited_ids[0]} has not checked its files yet"
+            return "" if verdict.answer else str(verdict.answer)
+
+        wait_until_nothing_is_missing(self._store, find_missing, self._timeout, on_wait)
+        return answers.pop()
+
+    def _judge(self, snapshot: Snapshot, alarms: Collection[str]) -> _Verdict:
+        files: FileFindings | None = None
+
+        def check_files(partner_ids: set[int]) -> FileFindings:
+            nonlocal files
+            files = self._checks.collect(snapshot, partner_ids)
+            return files
+
+        node_ids, now = find_node_ids(snapshot, self._nodes), time.time_ns()
+        answer = check_stop(
+            snapshot, node_ids, now, min_copies=self._min_copies, alarms=alarms, check_files=check_files
+        )
+        if files is None:
+            self._checks.forget()  # the metadata says no, and much can happen to the files until that changes
+            return _Verdict(answer, awaited_ids=[])
+        is_proven = answer.ok and not answer.unchecked_nodes
+        return _Verdict(answer, awaited_ids=[] if is_proven else self._checks.find_awaited(files.silent))
+
+
+class _Verdict(NamedTuple):
+    """``awaited_ids``: the nodes that are still checking their files, and may improve the answer."""
+
+    answer: StopCheck
+    awaited_ids: list[int]
 
 
 def start_maintenance(

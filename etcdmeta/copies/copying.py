@@ -27,6 +27,7 @@ from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copier import Copier
 from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.copies.copy_requests import RequestedCopies
+from etcdmeta.copies.file_checking import FileChecking
 from etcdmeta.copies.file_deletion import FileDeletion
 from etcdmeta.copies.file_inventory import FileInventory
 from etcdmeta.copies.healing import Healing
@@ -170,6 +171,8 @@ def _make_jobs(
         if context.sharing is not None:
             jobs.append(StartCount(context, context.damage_gate))
             jobs.append(Verifying(context, context.sharing, verify_every))
+            if context.can_check_files:
+                jobs.append(FileChecking(context, context.damage_gate))
     return jobs
 
 

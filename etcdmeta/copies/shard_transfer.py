@@ -106,6 +106,20 @@ class ShardTransfer(ABC):
         """
         raise NotImplementedError
 
+    async def check_files(self, shard_ids: Collection[int]) -> None:
+        """Look whether the files of these shards are still there, and call `Gate.report_damage` for those that are not.
+
+        This method is optional, and needs `share`. It runs before ``node ok-to-stop`` relies on this node, so be quick:
+        open each shard, and read one row. A shard that has never had rows needs no files. Raise an exception if you
+        cannot look. Its text is shown to operators, so it must not contain secrets.
+        """
+        raise NotImplementedError
+
+    @property
+    def can_check_files(self) -> bool:
+        """Whether `check_files` is implemented."""
+        return type(self).check_files is not ShardTransfer.check_files
+
     @property
     def can_share(self) -> bool:
         """Whether `share` is implemented."""

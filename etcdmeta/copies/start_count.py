@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from etcdmeta.commands.base import Command
 from etcdmeta.commands.damage import CountStart, RaiseStartCount
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.healing import mark_own_copies
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate import OLD_DISK
 from etcdmeta.store.listeners import Publication
@@ -60,14 +60,21 @@ class StartCount(NodeJob):
             changes = self._count_changes()  # rows that are stored from now on need another raise
             self._uncommitted = await asyncio.to_thread(self._count_on_disk)
             self._counted_changes = changes
-        command: Command
         if self._is_start_counted:
             command = RaiseStartCount(node_id=node_id, count=self._uncommitted)
+            await asyncio.to_thread(self._context.commits.execute, command)
         else:
-            command = CountStart(node_id=node_id, starts=self._uncommitted)
-        await asyncio.to_thread(self._context.commits.execute, command)
+            await asyncio.to_thread(self._commit_start, self._uncommitted)
         self._is_start_counted = True
         self._uncommitted = None
+
+    def _commit_start(self, starts: int) -> None:
+        context = self._context
+        start = CountStart(node_id=context.node_id, starts=starts)
+        try:
+            context.commits.execute(start.model_copy(update={"checks_files": context.can_check_files}))
+        except InvalidInput:  # an older agent knows neither this field nor the answers to file checks
+            context.commits.execute(start)
 
     def _count_on_disk(self) -> int:
         context = self._context

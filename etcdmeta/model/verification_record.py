@@ -52,6 +52,20 @@ class VerificationAnswer(FrozenModel):
     findings: tuple[Finding, ...] = ()
 
 
+class FileCheck(FrozenModel):
+    """Requests to a node to look whether it still has the files of its shards, and its latest answer.
+
+    - ``starts``: the start at which the node last offered that.
+    - ``request``: the number of the latest request. ``answered``: the node has checked its files after this one.
+    - ``problem``: why it could not look at all shards then. Damage is no problem: the shard's owner shows it.
+    """
+
+    starts: int = 0
+    request: int = 0
+    answered: int = 0
+    problem: str = ""
+
+
 class Verification(Record):
     """Only a node that can share its rows has this record.
 
@@ -75,3 +89,10 @@ class Verification(Record):
     requested_shards: tuple[int, ...] = ()
     answer: VerificationAnswer | None = None
     running_count: int = 0
+    file_check: FileCheck | None = None
+
+    @property
+    def current_file_check(self) -> FileCheck | None:
+        """None unless the node can check its files. An older release keeps the field, but raises ``starts``."""
+        is_current = self.file_check is not None and self.file_check.starts == self.starts
+        return self.file_check if is_current else None

@@ -46,7 +46,7 @@ from etcdmeta.model.shard_index import GroupPatterns
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
-from etcdmeta.model.verification_record import Finding, Verification, VerificationAnswer, VerifiedSpan
+from etcdmeta.model.verification_record import FileCheck, Finding, Verification, VerificationAnswer, VerifiedSpan
 from etcdmeta.records import keys
 from etcdmeta.records.group_patterns import count_owners, read_group_patterns
 from etcdmeta.records.keys import RecordKind, format_key
@@ -213,6 +213,7 @@ _PARTS: dict[type[Message], type[FrozenModel]] = {
     pb.LeftoverBatch: LeftoverBatch,
     pb.VerifiedSpan: VerifiedSpan,
     pb.Finding: Finding,
+    pb.FileCheck: FileCheck,
     pb.StorageProblem: StorageProblem,
     pb.VerificationAnswer: VerificationAnswer,
 }

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from etcdmeta.model.health import OwnerDetails, ShardStatus, ShardStatusBuilder
 from etcdmeta.model.moves import describe_down
@@ -25,12 +25,29 @@ _MAX_SHARDS_NAMED = 100
 _MAX_CAUSES = 8
 
 
+class FileFindings(NamedTuple):
+    """The nodes whose files nobody has just seen, by id.
+
+    - ``silent``: they have not answered. ``problems``: why they could not look. The copies of both do not count.
+    - ``unasked``: why they cannot be asked. Their copies count, as they did before nodes could check their files.
+    """
+
+    silent: set[int]
+    problems: dict[int, str]
+    unasked: dict[int, str]
+
+    @property
+    def doubtful(self) -> set[int]:
+        return {*self.silent, *self.problems}
+
+
 class StopCheck(Item, kind="StopCheckList", plural="checks"):
     """Whether ``nodes`` can be stopped together. In Python, it is true only if ``ok`` is.
 
     - ``shards``: how many they own. ``shardsAtRisk``: how many of them would keep fewer than ``minCopies`` complete
       serving copies. ``examples``: the ids of up to 100 of these.
     - ``reasons``: why it is not ok. ``warnings``: what the answer does not cover.
+    - ``uncheckedNodes``: the answer relies on the copies of these nodes, which could not be asked to check their files.
     """
 
     ok: bool
@@ -41,6 +58,7 @@ class StopCheck(Item, kind="StopCheckList", plural="checks"):
     examples: list[Id]
     reasons: list[str]
     warnings: list[str]
+    unchecked_nodes: tuple[Id, ...] = ()
 
     def __bool__(self) -> bool:
         return self.ok
@@ -65,22 +83,45 @@ class StopCheck(Item, kind="StopCheckList", plural="checks"):
             return answer
         if not self.shards:
             return f"{answer}: no shards are stored there"
+        if self.unchecked_nodes:
+            return f"{answer} by the metadata alone: the files on {_names(self.unchecked_nodes)} were not checked"
         return f"{answer}: {pluralize(self.shards, 'shard')} will keep {copies} elsewhere"
 
 
 def check_stop(
-    snapshot: Snapshot, node_ids: Collection[int], now: int, *, min_copies: int = 1, alarms: Collection[str] = ()
+    snapshot: Snapshot,
+    node_ids: Collection[int],
+    now: int,
+    *,
+    min_copies: int = 1,
+    alarms: Collection[str] = (),
+    check_files: Callable[[set[int]], FileFindings] | None = None,
 ) -> StopCheck:
-    """Judge the shards that these nodes own, in any status. ``now`` is in nanoseconds. ``alarms`` are those of etcd."""
+    """Judge the shards that these nodes own, in any status. ``now`` is in nanoseconds. ``alarms`` are those of etcd.
+
+    ``check_files`` gets the other nodes on whose copies the shards rely. It is called only if the metadata allows a yes.
+    """
     statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now))
     owned = statuses.where(lambda status: len(_others(status, node_ids)) < len(status.owners))
-    at_risk = owned.where(lambda status: _count_lasting_copies(_others(status, node_ids)) < min_copies)
+
+    def find_short(lost_ids: Collection[int]) -> ShardStatuses:
+        return owned.where(lambda status: _count_lasting_copies(_others(status, lost_ids)) < min_copies)
+
+    at_risk = find_short(node_ids)
     reasons = [*_find_doubts(snapshot, alarms), *_describe_risks(at_risk, node_ids)]
     warnings = list(_find_warnings(snapshot, owned, node_ids, now)) if owned else []
+    unchecked: set[int] = set()
+    if check_files is not None and not reasons:
+        files = check_files(_find_partners(owned, node_ids))
+        at_risk = find_short({*node_ids, *files.doubtful})
+        reasons += _describe_doubtful_files(files, _find_partners(at_risk, node_ids))
+        unproven = find_short({*node_ids, *files.doubtful, *files.unasked})
+        unchecked = _find_partners(unproven, node_ids).intersection(files.unasked)
+        warnings += _describe_unchecked_files(files, unchecked)
     if elsewhere := statuses.where(lambda s: not s.ready and len(_others(s, node_ids)) == len(s.owners)):
         warnings.append(f"already unavailable: {pluralize(len(elsewhere), 'other shard')}; see `etcdmeta shard status`")
     return StopCheck(
-        ok=not reasons,
+        ok=not (reasons or at_risk),
         nodes=sorted(node_ids),
         min_copies=min_copies,
         shards=len(owned),
@@ -88,6 +129,7 @@ def check_stop(
         examples=[status.shard_id for status in at_risk[:_MAX_SHARDS_NAMED]],
         reasons=reasons,
         warnings=warnings,
+        unchecked_nodes=tuple(sorted(unchecked)),
     )
 
 
@@ -105,6 +147,12 @@ def describe_absence(snapshot: Snapshot, node_id: int, now: int) -> str:
 
 def _others(status: ShardStatus, node_ids: Collection[int]) -> list[OwnerDetails]:
     return [owner for owner in status.owners if owner.node_id not in node_ids]
+
+
+def _find_partners(statuses: ShardStatuses, node_ids: Collection[int]) -> set[int]:
+    """The other nodes that serve these shards, or copy one to succeed a leaving owner."""
+    others = (owner for status, _ in statuses.counted() for owner in _others(status, node_ids))
+    return {owner.node_id for owner in others if owner.serves or owner.condition == OwnerStatus.COPYING}
 
 
 def _count_lasting_copies(owners: Collection[OwnerDetails]) -> int:
@@ -159,6 +207,19 @@ def _describe_partner(owner: OwnerDetails) -> str:
     if owner.storage_problem:
         return f"{owner.storage_problem.summary} on n{owner.node_id}"
     return "" if owner.condition == OwnerStatus.ACTIVE else f"n{owner.node_id} is {owner.condition}"
+
+
+def _describe_doubtful_files(files: FileFindings, needed_ids: set[int]) -> Iterator[str]:
+    if silent := needed_ids & files.silent:
+        yield f"no answer from {_names(silent)} to the check of its files; see `etcdmeta node show {min(silent)}`"
+    for node_id in sorted(needed_ids.intersection(files.problems))[:_MAX_CAUSES]:
+        yield f"n{node_id} cannot check its files: {files.problems[node_id]}; see `etcdmeta node show {node_id}`"
+
+
+def _describe_unchecked_files(files: FileFindings, unchecked_ids: set[int]) -> Iterator[str]:
+    for reason in sorted({files.unasked[node_id] for node_id in unchecked_ids}):
+        names = _names(node_id for node_id in unchecked_ids if files.unasked[node_id] == reason)
+        yield f"the files on {names} were not checked, and may be lost: {reason}"
 
 
 def _find_warnings(snapshot: Snapshot, owned: ShardStatuses, node_ids: Collection[int], now: int) -> Iterator[str]:

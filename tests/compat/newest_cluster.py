@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from etcdmeta.backup.import_source import read_source
 from etcdmeta.commands.damage import AcceptDamage, CountStart, RaiseStartCount, ReportDamage, ReportHealingProblem
+from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.commands.node_maintenance import StartMaintenance
@@ -77,7 +78,9 @@ def _restore(store):
 
 def _verify_shards(store):
     sender = {"node_id": 1, "epoch": store.snapshot().position.epoch}
-    store.execute(CountStart(node_id=1, starts=3))
+    store.execute(CountStart(node_id=1, starts=3, checks_files=True))
+    store.execute(RequestFileCheck(node_id=1))
+    store.execute(AnswerFileCheck(node_id=1, request=1, problem="the disk is not mounted"))
     store.execute(RaiseStartCount(node_id=1, count=4))
     store.execute(RequestVerification(node_id=1, shard_ids=(1, 2)))
     difference, problem = (1, NOW, 2, 900, 0, ""), (2, NOW, 2, 0, 5, "rows without a checksum differ")

@@ -33,7 +33,7 @@ from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege, SubscriptionMode
-from etcdmeta.model.verification_record import Finding, Verification, VerificationAnswer, VerifiedSpan
+from etcdmeta.model.verification_record import FileCheck, Finding, Verification, VerificationAnswer, VerifiedSpan
 
 ids = st.integers(0, 2**64 - 1)
 times = st.integers(-(2**63), 2**63 - 1)
@@ -215,6 +215,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         requested_shards=st.lists(ids, max_size=3).map(tuple),
         answer=st.none()
         | st.builds(VerificationAnswer, request=ids, done=ids, is_finished=st.booleans(), findings=findings),
+        file_check=st.none() | st.builds(FileCheck, starts=ids, request=ids, answered=ids, problem=words),
     ),
     Leftovers: st.builds(
         Leftovers,

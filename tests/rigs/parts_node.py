@@ -31,6 +31,8 @@ class Node(ShardTransfer):
         """Copies from this node never end."""
         self.before_share = None
         """Awaited with each job."""
+        self.on_check = None
+        """Awaited with the shards of each file check. Without it, the node does not offer such checks."""
         self.after_share = {}
         """By shard id, a coroutine function that runs after the points are sent. It may return the result."""
 
@@ -130,6 +132,13 @@ class Node(ShardTransfer):
         result = await after_share() if after_share else None
         self.shared.append(job.shard_id)
         return result or ShareResult(sent, withheld)
+
+    @property
+    def can_check_files(self):
+        return self.on_check is not None
+
+    async def check_files(self, shard_ids):
+        await self.on_check(shard_ids)
 
     async def drop(self, shard_id):
         self.points.pop(shard_id, None)

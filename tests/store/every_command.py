@@ -18,6 +18,7 @@ from etcdmeta.commands.damage import (
     ReportHealingProblem,
 )
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
+from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import (
     ExpireShardGroups,
@@ -109,7 +110,8 @@ BASE: tuple[Command, ...] = (
     CreateDatabase(name="metrics", replicas=2, duration=Duration(30 * DAY), group_duration=Duration(HOUR)),
     CreateDatabase(name="empty"),
     ReportFiles(node_id=1, epoch=1, kept=(900,)),
-    CountStart(node_id=1, starts=1),
+    CountStart(node_id=1, starts=1, checks_files=True),
+    RequestFileCheck(node_id=1),
     RaiseStartCount(node_id=1, count=2),
     RequestVerification(node_id=1, shard_ids=(1,)),
     DiscardShardFiles(shard_id=910, node_id=1, epoch=1),
@@ -408,12 +410,14 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
     ),
     # The number of pairs grows with the square of the requests, so commands for the same record share one.
     (
-        CountStart(node_id=1, starts=2),
+        CountStart(node_id=1, starts=2, checks_files=True),
+        RequestFileCheck(node_id=1),
         RaiseStartCount(node_id=1, count=3),
         RequestVerification(node_id=1, shard_ids=(2,)),
     ),
     (
         AnswerVerification(node_id=1, epoch=1, request=1, done=1),
+        AnswerFileCheck(node_id=1, request=1),
         ReportFinding(node_id=1, epoch=1, shard_id=1, at=NOW, lacking=2, sent_rows=900),
         ReportVerified(node_id=1, epoch=1, revision=1, at=NOW, spans=((1, 3, NOW),)),
     ),
