@@ -164,12 +164,13 @@ class DocumentDataLoss:
 
 @dataclass(slots=True, config=Item.model_config)
 class DocumentShard:
-    """``lastAttempt``: number of the latest copy attempt; it never decreases."""
+    """``lastAttempt``: number of the latest copy attempt; it never decreases. ``dropAttempt``: that of its drop."""
 
     id: Id
     last_attempt: int = 0
     owners: _List[DocumentOwner] = field(default_factory=list)
     data_losses: Annotated[tuple[DocumentDataLoss, ...], FailFast()] = ()
+    drop_attempt: int = 0
 
 
 @dataclass(slots=True, config=Item.model_config)

@@ -14,6 +14,7 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.node import get_unremoved_node
+from etcdmeta.commands.shard import ShardEdit
 from etcdmeta.errors import InvalidInput, Refused
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.leftover_files_rules import DEFAULT_GRACE, Origin, find_leftovers, find_listed_leftovers
@@ -126,11 +127,44 @@ class DeleteLeftovers(Command):
         return _update(snapshot, record, due=due, discarded=discarded).build(summary, result)
 
 
+class MarkShardDropped(Command):
+    """Records a ``DROP SHARD`` in the shard, which has no owners. Each node then discards its files from before.
+
+    Compares: ``mod(group)``.
+    Writes: ``group``.
+    Result: ``shard_id``.
+    Errors: `ShardNotFound`, `TransitionRefused` (the group is deleted), `Refused` (the shard has an owner).
+    """
+
+    NAME: ClassVar[str] = "mark shard dropped"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    shard_id: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        edit = ShardEdit(context, self.shard_id)
+        shard, result = edit.shard, {"shard_id": self.shard_id}
+        if shard.owners:
+            raise Refused(
+                f"node {shard.owners[0].node_id} owns shard {shard.id}",
+                value=shard.id,
+                rule="a drop removes all owners of the shard",
+                remedy=f"run `DROP SHARD {shard.id}` again",
+            )
+        if shard.drop_attempt and shard.drop_attempt == shard.last_attempt:
+            return unchanged(f"shard {shard.id} is already dropped", result)
+        shard.last_attempt += 1
+        shard.drop_attempt = shard.last_attempt
+        edit.require_group_unchanged()
+        edit.write_group()
+        return edit.builder.build(f"the points of shard {shard.id} are dropped", result)
+
+
 class DiscardShardFiles(Command):
     """Says that nobody wants the points in a node's files of a shard. The node deletes them after its grace period.
 
-    ``DROP SHARD`` sends this together with the removal of the owners. A hand-over would bring the dropped points back
-    as soon as the shard has an owner again. The shard is added to the node's list, until the node makes a new one.
+    A node sends this for its files from before a drop, and ``DROP SHARD`` for the files that it knows of. A hand-over
+    would bring the dropped points back. The shard is added to the node's list, until the node makes a new one.
 
     Compares: ``mod(leftovers/N)``.
     Writes: ``leftovers/N``.

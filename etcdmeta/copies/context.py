@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
+from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from etcdmeta.cache.state import FollowerState
@@ -69,6 +70,7 @@ class JobContext:
         # The gate of a database in another process does not see its writes.
         self.count_writes: CountWrites = getattr(gate, "count_writes", dict)
         self.count_ended_writes: Callable[[], int] | None = getattr(gate, "count_ended_writes", None)
+        self.gate_path: Path | None = getattr(gate, "path", None)
         self.finished_copies = 0
         """How many copies and merges have brought rows to the node. Those do not pass its gate."""
         self.sharing: Sharing | None = None

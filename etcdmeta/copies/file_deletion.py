@@ -43,6 +43,7 @@ class _Decision(NamedTuple):
 
     - ``origins``: all leftovers. ``due``: those whose grace period is over.
     - ``to_share``: those that need a hand-over, now or later. ``to_share_now``: see `HandOver.choose`.
+    - ``to_discard``: those with dropped points that the node's record does not call discarded yet.
     """
 
     epoch: int = 0
@@ -50,6 +51,7 @@ class _Decision(NamedTuple):
     due: frozenset[int] = frozenset()
     to_share: frozenset[int] = frozenset()
     to_share_now: Mapping[int, Hashable] = {}
+    to_discard: frozenset[int] = frozenset()
 
 
 class FileDeletion(NodeJob):
@@ -104,6 +106,7 @@ class FileDeletion(NodeJob):
         self._decision = await asyncio.to_thread(self._decide, findings, record, news)
         next_retry = self._start_tasks()
         rest = self._throttle.end_work()
+        await asyncio.to_thread(self._list.discard, self._decision.epoch, self._decision.to_discard)
         if self._decision.epoch == seen.position.epoch:
             await asyncio.to_thread(self._list.store, self._decision.epoch, record, self._find_fates())
         interval = self._find_interval(is_reported=findings.is_reported)
@@ -135,11 +138,13 @@ class FileDeletion(NodeJob):
         origins = find_leftovers(snapshot, node_id, [*findings.unowned, *findings.deleted])
         requests = self._list.read_requests(record, origins, news.gained)
         due = requests.due.union(expired).intersection(origins)
-        if self._hand_over is None:
-            return _Decision(findings.epoch, origins, due)
         moved = frozenset(shard_id for shard_id, origin in origins.items() if origin is Origin.MOVED)
-        to_share = moved - requests.discarded - find_released(snapshot, node_id)
-        return _Decision(findings.epoch, origins, due, to_share, self._hand_over.choose(snapshot, to_share, due))
+        to_discard = moved.intersection(findings.dropped).difference(record.discarded if record else ())
+        if self._hand_over is None:
+            return _Decision(findings.epoch, origins, due, to_discard=to_discard)
+        to_share = moved.difference(requests.discarded, findings.dropped, find_released(snapshot, node_id))
+        to_share_now = self._hand_over.choose(snapshot, to_share, due)
+        return _Decision(findings.epoch, origins, due, to_share, to_share_now, to_discard)
 
     def _start_tasks(self) -> float:
         """Returns the seconds until something that has failed may be tried again."""

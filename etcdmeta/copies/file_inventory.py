@@ -12,6 +12,7 @@ from etcdmeta.commands.cluster import AcceptRestore
 from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.commands.replication import SetGateUse
 from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.dropped_files import DroppedFiles
 from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed
 from etcdmeta.model.epochs import MAX_ID_MARGIN
 from etcdmeta.model.files_after_restore_record import FileReport
@@ -30,7 +31,8 @@ class Findings(NamedTuple):
     """The shards with files, in one epoch: those that are ``kept``, and the other ones that the node does not own.
 
     ``is_reported``: False if the node's stored report is not up to date. ``deleted``: the shards that are not kept, and
-    of which the node is still an owner, but in a group that is marked as deleted.
+    of which the node is still an owner, but in a group that is marked as deleted. ``dropped``: the unowned ones
+    whose files are from before a ``DROP SHARD``.
     """
 
     epoch: int
@@ -38,6 +40,7 @@ class Findings(NamedTuple):
     kept: Collection[int] = ()
     is_reported: bool = True
     deleted: Collection[int] = ()
+    dropped: Collection[int] = ()
 
 
 class FileInventory:
@@ -53,6 +56,7 @@ class FileInventory:
         self._cluster_id: int | None = None
         self._unstored: FileReport | None = None
         self._restores_in_ledger: dict[int, bool] = {}
+        self._dropped_files = DroppedFiles(context.node_id, context.gate_path)
 
     async def take(self) -> Findings:
         """Look at the files. Raises the errors of `JobContext.read_as_member` and of the transfer."""
@@ -79,6 +83,7 @@ class FileInventory:
         snapshot = context.store.latest()
         if self._cluster_id is None and snapshot.cluster is not None:
             self._cluster_id = snapshot.cluster.cluster_id
+        self._dropped_files.update_notes(snapshot, shard_ids)
         origins = find_leftovers(snapshot, context.node_id, shard_ids)
         if not was_restored(snapshot) and (snapshot.unreadable or not origins):
             return Findings(snapshot.position.epoch)
@@ -89,14 +94,15 @@ class FileInventory:
         if unowned is None:
             raise Refused("some records cannot be decoded, and any of them could name this node as an owner")
         deleted = {shard_id for shard_id, origin in origins.items() if origin is Origin.DELETED} - unowned
+        dropped = self._dropped_files.find(snapshot, unowned)
         if not was_restored(snapshot) and not self._ledger_shows_restore(snapshot):
-            return Findings(epoch, unowned, deleted=deleted)
+            return Findings(epoch, unowned, deleted=deleted, dropped=dropped.proven | dropped.unless_restored)
         stored = snapshot.file_report(context.node_id)
         previous = stored or (self._unstored if self._unstored and self._unstored.epoch == epoch else None)
         store = context.store
         next_ids = read_next_ids(store.strategy, store.keyspace, {"shard": 1}, deadline=store.internal.deadline(None))
         counter = next_ids["shard"][0] - 1
-        report = next_report(snapshot, context.node_id, previous, shard_ids, counter)
+        report = next_report(snapshot, context.node_id, previous, shard_ids - dropped.proven, counter)
         # A number far above the counter is not a shard's id, and skipping it could use up all ids.
         unskipped = [i for i in report.kept if counter < i <= counter + MAX_ID_MARGIN]
         if unskipped and snapshot.cluster.epoch_start:
@@ -104,7 +110,12 @@ class FileInventory:
         is_reported = report == stored or self._store_report(report)
         self._unstored = None if is_reported else report
         return Findings(
-            epoch, unowned.difference(report.kept), report.kept, is_reported, deleted.difference(report.kept)
+            epoch,
+            unowned=unowned.difference(report.kept),
+            kept=report.kept,
+            is_reported=is_reported,
+            deleted=deleted.difference(report.kept),
+            dropped=(dropped.proven | dropped.unless_restored).difference(report.kept),
         )
 
     def _ledger_shows_restore(self, snapshot: Snapshot) -> bool:

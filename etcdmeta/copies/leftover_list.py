@@ -7,7 +7,7 @@ import time
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from etcdmeta.commands.leftovers import ReportLeftovers
+from etcdmeta.commands.leftovers import DiscardShardFiles, ReportLeftovers
 from etcdmeta.copies.context import JobContext
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.leftover_files_rules import Fate, make_batches
@@ -51,6 +51,12 @@ class LeftoverList:
         self._outdated &= requested
         self._requested = requested
         return Requests(frozenset(due) - self._outdated, frozenset(discarded) - self._outdated)
+
+    def discard(self, epoch: int, shard_ids: Collection[int]) -> None:
+        """Tells everybody that the node must not get these shards yet. Raises only `StoreClosed`, as `store` does."""
+        context = self._context
+        for shard_id in sorted(shard_ids):
+            context.commits.try_once(DiscardShardFiles(shard_id=shard_id, node_id=context.node_id, epoch=epoch))
 
     def store(self, epoch: int, record: Leftovers | None, fates: Mapping[int, Fate]) -> None:
         """Replace ``record`` if the list has changed. Raises only `StoreClosed`: the next look tries again."""

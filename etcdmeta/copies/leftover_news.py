@@ -7,6 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from etcdmeta.cache.changes import Change
+from etcdmeta.copies.dropped_files import read_drops
 from etcdmeta.copies.file_inventory import is_restore_news
 from etcdmeta.copies.job import Urgency
 from etcdmeta.model.leftover_files_record import Leftovers
@@ -93,6 +94,8 @@ class LeftoverNews:
         self._news.gained |= owned_after - owned_before
         is_deleted = bool(before) and not after
         self._news.is_by_operator |= is_deleted
+        if read_drops(new_value):
+            return Urgency.SOON  # the node may have dropped points that nobody knows of, or has to note its ownership
         has_lost_shard = bool(owned_before - owned_after)
         if not has_lost_shard and not any(shard_id in self.watched for shard_id in before):
             return Urgency.NONE

@@ -253,13 +253,15 @@ class Shard(FrozenModel):
     """A part of a shard group's data, stored on each of its owners.
 
     ``last_attempt`` is the number of the newest copy. It never decreases, so that a delayed result of an older copy can
-    be recognised and refused. ``data_losses``: the latest ones, oldest first.
+    be recognised and refused. ``data_losses``: the latest ones, oldest first. ``drop_attempt``: the number to which the
+    last ``DROP SHARD`` has raised ``last_attempt``, 0 if there was none.
     """
 
     id: Id
     owners: tuple[ShardOwner, ...] = ()
     last_attempt: int = 0
     data_losses: tuple[DataLoss, ...] = ()
+    drop_attempt: int = 0
 
     def owner(self, node_id: int) -> ShardOwner | None:
         return next((owner for owner in self.owners if owner.node_id == node_id), None)

@@ -260,6 +260,8 @@ def _read_shard(s: pb.Shard) -> dict[str, Any]:
     fields = {"id": s.id, "last_attempt": s.last_attempt, "owners": tuple([_read_owner(o) for o in s.owners[:]])}
     if s.data_losses:
         fields["data_losses"] = [{"time": d.time, "node_id": d.node_id, "cause": d.cause} for d in s.data_losses]
+    if s.drop_attempt:
+        fields["drop_attempt"] = s.drop_attempt
     return fields
 
 

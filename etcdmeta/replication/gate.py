@@ -83,6 +83,7 @@ class Gate:
         timeout: float | None = None,
     ) -> None:
         self.node_id = node_id
+        self.path = Path(path)
         self._store = store
         self._timeout = timeout
         self._file = GateFile(Path(path))

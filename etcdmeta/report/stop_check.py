@@ -99,7 +99,7 @@ def check_stop(
 ) -> StopCheck:
     """Judge the shards that these nodes own, in any status. ``now`` is in nanoseconds. ``alarms`` are those of etcd.
 
-    ``check_files`` gets the other nodes on whose copies the shards rely. It is called only if the metadata allows a yes.
+    ``check_files`` gets the other nodes on which the shards rely. It is called only if the metadata allows a yes.
     """
     statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now))
     owned = statuses.where(lambda status: len(_others(status, node_ids)) < len(status.owners))

@@ -15,10 +15,11 @@ from pydantic.alias_generators import to_camel
 from etcdmeta import __version__
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.database import DropDatabase
-from etcdmeta.commands.leftovers import DiscardShardFiles
+from etcdmeta.commands.group import DeleteShardGroup
+from etcdmeta.commands.hold import ReleaseFiles
+from etcdmeta.commands.leftovers import DiscardShardFiles, MarkShardDropped
 from etcdmeta.commands.policy import DropPolicy
 from etcdmeta.commands.query import DropContinuousQuery
-from etcdmeta.commands.shard import RemoveOwner
 from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.commands.user import CreateUser, SetPassword
 from etcdmeta.errors import InvalidInput, NotFound, SubscriptionExists, UnknownCommand
@@ -27,6 +28,7 @@ from etcdmeta.influxql.show import show_metadata
 from etcdmeta.influxql.statements import DataAccess, DropShard, NewContinuousQuery, NewPassword, Show, Statement
 from etcdmeta.model.entities import User
 from etcdmeta.model.leftover_files_rules import can_hand_over
+from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.store.command_methods import check_same_password
@@ -36,6 +38,8 @@ from etcdmeta.store.passwords import hash_password
 
 IDEMPOTENT_DROPS = (DropDatabase, DropPolicy, DropContinuousQuery)
 """In InfluxQL these succeed if the object does not exist."""
+_NEWER_PARTS_OF_DROP = (MarkShardDropped, DiscardShardFiles)
+"""The commands of ``DROP SHARD`` that an older agent may not know, the newest first."""
 
 
 class _Store(Protocol):
@@ -80,8 +84,8 @@ class StatementExecutor:
                 check_same_password(self.store.verify_password, action.user, action.password, timeout)
             case CreateSubscription() if not changed:  # the only CREATE that InfluxDB does not let one repeat
                 raise SubscriptionExists(outcomes[0].summary, value=action.name, remedy="drop it first")
-            case DropShard() if not outcomes:
-                return StatementResult(summary=f"shard {action.shard_id} does not exist or has no owners")
+            case DropShard() if not commands:
+                return StatementResult(summary=f"shard {action.shard_id} does not exist")
             case DropShard() if not self.store.snapshot().group_of_shard(action.shard_id).is_deleted:
                 warnings = (
                     f"shard {action.shard_id} stays in its group, without owners, and takes no points: "
@@ -89,7 +93,7 @@ class StatementExecutor:
                 )
                 if len(outcomes) < len(commands):
                     warnings += (
-                        "an older agent cannot discard its files, so its points would return with a new owner: "
+                        "an older agent cannot discard all its files, so its points could return with a new owner: "
                         f"`etcdmeta cluster delete-files --shard {action.shard_id} --discard` through a newer one",
                     )
         return StatementResult((), warnings, changed, "; ".join(outcome.summary for outcome in outcomes))
@@ -99,10 +103,11 @@ class StatementExecutor:
         try:
             return self.commit(commands) if self.commit else self.store.execute_all(commands, timeout=timeout)
         except UnknownCommand:
-            known = [command for command in commands if not isinstance(command, DiscardShardFiles)]
-            if len(known) == len(commands):
-                raise
-            return self._commit(known, timeout)
+            for newest in _NEWER_PARTS_OF_DROP:
+                known = [command for command in commands if not isinstance(command, newest)]
+                if len(known) < len(commands):
+                    return self._commit(known, timeout)
+            raise
 
     def commands(self, statement: Statement, timeout: float | None = None) -> list[Command]:
         """The commands that a statement would execute now. Raises `InvalidInput` for a statement about data."""
@@ -150,18 +155,29 @@ class StatementExecutor:
 
 
 def _drop_shard(action: DropShard, snapshot: Snapshot) -> list[Command]:
-    """If the shard stays in its group, its files are discarded, so that no node hands them over or serves them."""
-    commands, shard_id = action.commands(snapshot), action.shard_id
-    owners = {command.node_id for command in commands if isinstance(command, RemoveOwner)}
-    for node in snapshot.nodes() if owners else ():
+    """If the shard stays in its group, it gets a mark, by which each node finds its own files from before the drop.
+
+    The files that the metadata knows of are discarded at once. Otherwise a repair that follows directly could be
+    quicker than their nodes, and nodes of older releases do not know the mark.
+    """
+    commands, shard_id, epoch = action.commands(snapshot), action.shard_id, snapshot.position.epoch
+    if find_live_shard(snapshot, shard_id) is None or any(isinstance(each, DeleteShardGroup) for each in commands):
+        return commands
+    commands.append(MarkShardDropped(shard_id=shard_id))
+    for node in snapshot.nodes():
+        report = snapshot.file_report(node.id)
+        is_kept = report is not None and shard_id in report.kept
+        if is_kept:
+            commands.append(ReleaseFiles(node_id=node.id, epoch=epoch, shard_ids=(shard_id,)))
         record = snapshot.leftovers(node.id)
         is_listed = record is not None and shard_id in record.shard_ids
+        is_owner = snapshot.shard(shard_id).owner(node.id) is not None
         # A node that is down could not list the shards that it has lost meanwhile.
-        may_have_files = node.id in owners or is_listed or snapshot.is_live(node.id) is False
+        may_have_files = is_owner or is_listed or is_kept or snapshot.is_live(node.id) is False
         # Any other node might never report that the files are gone, and so could never get the shard again.
         lists_files = record is not None or can_hand_over(snapshot, node.id)
         if may_have_files and lists_files:
-            commands.append(DiscardShardFiles(shard_id=shard_id, node_id=node.id, epoch=snapshot.position.epoch))
+            commands.append(DiscardShardFiles(shard_id=shard_id, node_id=node.id, epoch=epoch))
     return commands
 
 

@@ -39,6 +39,7 @@ def fill_newest_cluster(store):
     source.select_databases({source.metadata.snapshot.databases()[0].name: "imported"})
     run_import(store, ImportRequest(source.name, source.digest, source.metadata, {}))
     _damage_shards(store)
+    store.query(f"DROP SHARD {store.create_shard_group('sharded', 'autogen', NOW).shards[0].id}")
     store.propose(plan_decommission(store.snapshot(), [3]))
     store.execute(SetGateUse(node_id=1, uses_gate=True))
     store.execute(StartMaintenance(node_id=1, duration="1h", reason="new kernel"))

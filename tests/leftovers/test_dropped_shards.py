@@ -5,11 +5,13 @@ import pytest
 from etcdmeta.admin.shards import prepare_first_owners
 from etcdmeta.commands.shard import AssignOwner, BeginCopy
 from etcdmeta.errors import NodeUnavailable
+from etcdmeta.model.leftover_files_rules import find_discarded
 from etcdmeta.model.moves import assess_move
 from etcdmeta.model.plans import Move, MovePlan, PlanState
 from etcdmeta.placement import plan_repair
+from tests.hold.restores import backup, restore, wait_kept
 from tests.leftovers.steps import add_shard, report, start, wait_listed
-from tests.store.worlds import TIMEOUT
+from tests.store.worlds import TIMEOUT, wait_until
 
 
 def drop(site, shard_id):
@@ -90,3 +92,122 @@ def test_further_copies_avoid_the_nodes_with_the_files(site):
     draft = plan_repair(site.store.snapshot(), shards=[shard_id])
     assert [move.to_node for move in draft.moves] == [1]
     assert f"`etcdmeta cluster delete-files 2 --shard {shard_id}`" in str(draft.left_out)
+
+
+# --- Files of which DROP SHARD does not know
+
+
+def wait_discarded(site, node_id, shard_id):
+    site.store.wait_for(lambda now: shard_id in find_discarded(now, node_id), TIMEOUT)
+
+
+def assert_stays_empty(site, shard_id, holder):
+    """The holder cannot get the shard, and deletes its files without giving them to the next owner."""
+    wait_discarded(site, holder, shard_id)
+    with pytest.raises(NodeUnavailable):
+        site.store.execute(AssignOwner(shard_id=shard_id, node_id=holder))
+    site.store.execute(AssignOwner(shard_id=shard_id, node_id=1))
+    site.run("cluster", "delete-files", str(holder), "--shard", str(shard_id), "--yes")
+    site.nodes[holder].wait_for()
+    assert shard_id not in site.nodes[1].points
+
+
+@pytest.mark.parametrize("has_gate", [True, False])
+def test_a_node_that_cannot_share_and_has_no_list(site, has_gate):
+    shard_id = add_shard(site, 2)
+    if has_gate:
+        site.nodes[2].open_gate()
+    site.nodes[2].start(can_share=False)
+    drop(site, shard_id)
+    assert_stays_empty(site, shard_id, holder=2)
+
+
+def test_a_former_owner_that_has_not_listed_the_shard_yet(site):
+    shard_id = add_shard(site, 2)
+    site.move(shard_id, 2, 3)
+    drop(site, shard_id)
+    start(site, 2)
+    assert_stays_empty(site, shard_id, holder=2)
+
+
+def test_a_shard_that_had_no_owners_before(site):
+    shard_id = add_shard(site, 2)
+    start(site, 2)
+    site.store.remove_owner(shard_id, 2, force=True, allow_last=True, reason="test")
+    wait_listed(site, shard_id, node_id=2)
+    drop(site, shard_id)
+    assert not site.store.query(f"DROP SHARD {shard_id}")[0].changed
+    assert_stays_empty(site, shard_id, holder=2)
+
+
+def test_the_files_of_a_removed_node_under_a_new_id(site):
+    shard_id = add_shard(site, 2)
+    drop(site, shard_id)
+    site.store.remove_node(2, force=True, allow_last=True, reason="dead")
+    site.store.execute(AssignOwner(shard_id=shard_id, node_id=3))
+    successor = site.add_node()
+    successor.points = site.nodes[2].points
+    start(site, successor.id, grace=0.0).wait_for()
+    assert shard_id not in site.nodes[3].points
+
+
+def test_points_from_after_the_drop_are_handed_over_even_after_a_restart(site):
+    shard_id = add_shard(site, 2)
+    drop(site, shard_id)
+    node = start(site, 3)
+    site.store.execute(AssignOwner(shard_id=shard_id, node_id=3))
+    node.points[shard_id] = {"later"}
+    wait_until((site.folder / "gate-3.drops" / str(shard_id)).exists, "the node has noted that it is an owner")
+    node.stop()
+    site.move(shard_id, 3, 1)
+    start(site, 3, grace=0.0).wait_for()
+    assert site.nodes[1].points[shard_id] == {"later"}
+
+
+def test_a_second_drop_also_drops_the_points_from_after_the_first(site):
+    shard_id = add_shard(site, 2)
+    drop(site, shard_id)
+    site.store.execute(AssignOwner(shard_id=shard_id, node_id=3))
+    site.nodes[3].points[shard_id] = {"later"}
+    start(site, 3, look_every=0.02).settled()
+    site.nodes[3].stop()
+    site.move(shard_id, 3, 1)
+    drop(site, shard_id)
+    start(site, 3)
+    assert_stays_empty(site, shard_id, holder=3)
+
+
+# --- Restores
+
+
+def restore_and_start(site, *node_ids):
+    restore(site)
+    for node_id in node_ids:
+        site.nodes[node_id].store = site.store
+        start(site, node_id)
+
+
+def test_a_merge_brings_the_points_from_after_the_drop_and_no_others(site):
+    shard_id = add_shard(site, 2)
+    drop(site, shard_id)
+    site.store.execute(AssignOwner(shard_id=shard_id, node_id=1))
+    backup(site)
+    site.move(shard_id, 1, 3)
+    site.nodes[3].points[shard_id] = {"later"}
+    start(site, 3, look_every=0.02).settled()
+    site.nodes[3].stop()
+    restore_and_start(site, 1, 2, 3)
+    site.run("cluster", "merge")
+    assert site.nodes[1].points[shard_id] == {"later"}
+    wait_discarded(site, 2, shard_id)
+
+
+def test_a_drop_after_a_restore_releases_the_kept_files(site):
+    shard_id = add_shard(site, 2)
+    backup(site)
+    site.nodes[3].points[shard_id] = {"first"}
+    restore_and_start(site, 3)
+    wait_kept(site, 3, shard_id)
+    drop(site, shard_id)
+    wait_kept(site, 3)
+    assert_stays_empty(site, shard_id, holder=3)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
+from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, MarkShardDropped, ReportLeftovers
 from etcdmeta.errors import InvalidInput, Refused, UnknownCommand
 from etcdmeta.influxql.parser import parse_query
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
@@ -87,9 +87,10 @@ def test_a_full_list_passes_through_an_agent(tmp_path):
         assert (record.batches, record.due) == ((LeftoverBatch(shards=dropped), last), dropped)
 
 
-def test_drop_shard_through_an_older_agent_says_how_to_discard_the_files(site):
+@pytest.mark.parametrize("unknown", [(MarkShardDropped,), (MarkShardDropped, DiscardShardFiles)])
+def test_drop_shard_through_an_older_agent_says_how_to_discard_the_files(site, unknown):
     def commit(commands):
-        if any(isinstance(command, DiscardShardFiles) for command in commands):
+        if any(isinstance(command, unknown) for command in commands):
             raise UnknownCommand("unknown command")
         return site.store.execute_all(commands)
 
@@ -99,3 +100,5 @@ def test_drop_shard_through_an_older_agent_says_how_to_discard_the_files(site):
     result = StatementExecutor(site.store, commit=commit).execute(statement)
     assert site.store.snapshot().shard(shard_id).owners == ()
     assert f"`etcdmeta cluster delete-files --shard {shard_id} --discard`" in result.warnings[-1]
+    assert bool(site.store.snapshot().leftovers(1).discarded) == (DiscardShardFiles not in unknown)
+    assert not StatementExecutor(site.store, commit=commit).execute(statement).changed

@@ -76,6 +76,7 @@ shards = st.builds(
     id=ids,
     owners=st.lists(owners, max_size=4, unique_by=lambda owner: owner.node_id).map(tuple),
     last_attempt=ids,
+    drop_attempt=ids,
 )
 groups = st.builds(
     ShardGroup,

@@ -30,7 +30,13 @@ from etcdmeta.commands.group_maintenance import (
 from etcdmeta.commands.hold import HoldCluster, ReleaseCluster, ReleaseFiles, ReportFiles, ReportMerge, RequestMerge
 from etcdmeta.commands.imports import AbortImport
 from etcdmeta.commands.join import JoinNode
-from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportHandOver, ReportLeftovers
+from etcdmeta.commands.leftovers import (
+    DeleteLeftovers,
+    DiscardShardFiles,
+    MarkShardDropped,
+    ReportHandOver,
+    ReportLeftovers,
+)
 from etcdmeta.commands.node import (
     AddNode,
     BeginNodeRemoval,
@@ -210,6 +216,7 @@ def create_base() -> Base:
         *((command,) for command in _commands(shard.id, other.id, source, target, another, leaving)),
         *((command,) for command in _commands_on_failed_copies(lost.id, degraded.id, degraded.owners[1].node_id)),
         *((AssignOwner(shard_id=ownerless.id, node_id=node_id),) for node_id in (IDLE_NODE, IMPORTED)),
+        (MarkShardDropped(shard_id=ownerless.id),),
         *((RetargetMoves(plan_id=8, targets=((0, node_id),)),) for node_id in (0, IMPORTED)),
         (
             MarkMissedWrites(node_id=target, marks=((shard.id, 1, source),), reason="silent"),

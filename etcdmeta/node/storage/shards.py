@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
@@ -299,6 +299,13 @@ class LocalShards:
             if self._last_stored_at < looked_at:
                 with suppress(ShardUnavailable):
                     await self._calls.run(Call("fsync", None, Purpose.READ), self._touch_folder)
+
+    async def check_files(self, shard_ids: Iterable[int]) -> None:
+        """Looks whether these shards are still there. Damage is reported, and raises no error."""
+        for shard_id in shard_ids:
+            with suppress(ShardDamaged):
+                call = Call("scan", shard_id, Purpose.READ, ends_at_hang=True)
+                await self._calls.run(call, partial(self._check, shard_id))
 
     def _touch_folder(self) -> None:
         """A listing comes from the memory of the kernel, so it works on a disk that takes no more writes."""
