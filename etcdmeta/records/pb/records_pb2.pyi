@@ -190,7 +190,7 @@ class PackedSteps(_message.Message):
     def __init__(self, source: _Optional[int] = ..., merged: _Optional[_Iterable[int]] = ..., failed: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Verification(_message.Message):
-    __slots__ = ("starts", "epoch", "revision", "reported_at", "verified", "findings", "repaired_rows", "request", "requested_shards", "answer", "running_count")
+    __slots__ = ("starts", "epoch", "revision", "reported_at", "verified", "findings", "repaired_rows", "request", "requested_shards", "answer", "running_count", "file_check")
     STARTS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -202,6 +202,7 @@ class Verification(_message.Message):
     REQUESTED_SHARDS_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     RUNNING_COUNT_FIELD_NUMBER: _ClassVar[int]
+    FILE_CHECK_FIELD_NUMBER: _ClassVar[int]
     starts: int
     epoch: int
     revision: int
@@ -213,7 +214,20 @@ class Verification(_message.Message):
     requested_shards: _containers.RepeatedScalarFieldContainer[int]
     answer: VerificationAnswer
     running_count: int
-    def __init__(self, starts: _Optional[int] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., reported_at: _Optional[int] = ..., verified: _Optional[_Iterable[_Union[VerifiedSpan, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., repaired_rows: _Optional[int] = ..., request: _Optional[int] = ..., requested_shards: _Optional[_Iterable[int]] = ..., answer: _Optional[_Union[VerificationAnswer, _Mapping]] = ..., running_count: _Optional[int] = ...) -> None: ...
+    file_check: FileCheck
+    def __init__(self, starts: _Optional[int] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., reported_at: _Optional[int] = ..., verified: _Optional[_Iterable[_Union[VerifiedSpan, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., repaired_rows: _Optional[int] = ..., request: _Optional[int] = ..., requested_shards: _Optional[_Iterable[int]] = ..., answer: _Optional[_Union[VerificationAnswer, _Mapping]] = ..., running_count: _Optional[int] = ..., file_check: _Optional[_Union[FileCheck, _Mapping]] = ...) -> None: ...
+
+class FileCheck(_message.Message):
+    __slots__ = ("starts", "request", "answered", "problem")
+    STARTS_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    ANSWERED_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    starts: int
+    request: int
+    answered: int
+    problem: str
+    def __init__(self, starts: _Optional[int] = ..., request: _Optional[int] = ..., answered: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class VerifiedSpan(_message.Message):
     __slots__ = ("first_shard", "last_shard", "time")
@@ -344,16 +358,18 @@ class ShardGroup(_message.Message):
     def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., deleted_at: _Optional[int] = ..., truncated_at: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("id", "owners", "last_attempt", "data_losses")
+    __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt")
     ID_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     DATA_LOSSES_FIELD_NUMBER: _ClassVar[int]
+    DROP_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     id: int
     owners: _containers.RepeatedCompositeFieldContainer[ShardOwner]
     last_attempt: int
     data_losses: _containers.RepeatedCompositeFieldContainer[DataLoss]
-    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ...) -> None: ...
+    drop_attempt: int
+    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ...) -> None: ...
 
 class DataLoss(_message.Message):
     __slots__ = ("time", "node_id", "cause")
