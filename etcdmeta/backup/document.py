@@ -164,7 +164,10 @@ class DocumentDataLoss:
 
 @dataclass(slots=True, config=Item.model_config)
 class DocumentShard:
-    """``lastAttempt``: number of the latest copy attempt; it never decreases. ``dropAttempt``: that of its drop."""
+    """``lastAttempt``: number of the latest copy attempt; it never decreases.
+
+    ``dropAttempt``: the number to which the last ``DROP SHARD`` has raised it; missing if there was none.
+    """
 
     id: Id
     last_attempt: int = 0
@@ -303,7 +306,8 @@ def _common_fields(*models: Any) -> Set[str]:
 # --- Writing
 
 _UNUSED_KEYS: Final = re.compile(
-    r',\n +"(?:damage": "",\n +"damageAccepted": false|weight": 1\.0\b|agentWeight": null|shardsPerGroup": 0)'
+    r',\n +"(?:damage": "",\n +"damageAccepted": false|weight": 1\.0\b|agentWeight": null|shardsPerGroup": 0'
+    r'|dropAttempt": 0)'
 )
 """These keys are left out, so that older releases find nothing unknown in the document of a cluster that does not use
 them. No value can match, because JSON escapes its line breaks. A serializer in Python would be called for each of

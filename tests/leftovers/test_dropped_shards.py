@@ -211,3 +211,10 @@ def test_a_drop_after_a_restore_releases_the_kept_files(site):
     drop(site, shard_id)
     wait_kept(site, 3)
     assert_stays_empty(site, shard_id, holder=3)
+
+
+def test_an_export_has_a_key_that_older_releases_lack_only_for_a_dropped_shard(site):
+    shard_id = add_shard(site, 2)
+    drop(site, shard_id)
+    site.run("export", str(site.folder / "cluster.json"))
+    assert (site.folder / "cluster.json").read_text().count("dropAttempt") == 1
