@@ -17,7 +17,7 @@ from etcdmeta.commands.replication import mark_owner
 from etcdmeta.commands.shard import ShardEdit, check_attempt
 from etcdmeta.errors import InvalidInput, TransitionRefused
 from etcdmeta.model.damage import must_step_back
-from etcdmeta.model.verification_record import Verification
+from etcdmeta.model.verification_record import FileCheck, Verification
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
@@ -159,6 +159,8 @@ class EndDamage(Command):
 class CountStart(Command):
     """Records that a node has started, and that it can share its rows. Its count of starts never decreases.
 
+    ``checks_files``: until its next start, the node answers `RequestFileCheck`.
+
     Compares: ``mod(verification/N)``.
     Writes: ``verification/N``.
     Result: ``node_id``.
@@ -169,10 +171,11 @@ class CountStart(Command):
 
     node_id: int
     starts: int
+    checks_files: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         summary = f"the database of node {self.node_id} has started"
-        return _store_count(context, self.node_id, "starts", self.starts, summary)
+        return _store_count(context, self.node_id, "starts", self.starts, summary, checks_files=self.checks_files)
 
 
 class RaiseStartCount(Command):
@@ -197,7 +200,13 @@ class RaiseStartCount(Command):
 
 
 def _store_count(
-    context: CommandContext, node_id: int, field: Literal["starts", "running_count"], count: int, summary: str
+    context: CommandContext,
+    node_id: int,
+    field: Literal["starts", "running_count"],
+    count: int,
+    summary: str,
+    *,
+    checks_files: bool = False,
 ) -> PreparedTransaction:
     snapshot = context.snapshot
     node = get_unremoved_node(snapshot, node_id)
@@ -205,7 +214,10 @@ def _store_count(
         raise InvalidInput(f"invalid number of starts: {count}", value=count, rule="they count from 1")
     snapshot.require_readable(f"the verification record of node {node.id}", "verification", node.id)
     key, record = keys.verification(node.id), snapshot.verification(node.id)
-    change: dict[str, int] = {field: count}
+    change: dict[str, int | FileCheck] = {field: count}
+    if checks_files:
+        earlier = (record.file_check if record else None) or FileCheck()  # an open request stays open
+        change["file_check"] = earlier.model_copy(update={"starts": count})
     result = {"node_id": node.id}
     if record is None:
         first = encode_record(Verification(node_id=node.id).model_copy(update=change))

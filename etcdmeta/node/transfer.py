@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Collection, Coroutine
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -51,6 +51,9 @@ class RowTransfer(ShardTransfer):
 
     async def shards(self) -> list[int]:
         return await _run_on(self._loop, self._shards.list_ids())
+
+    async def check_files(self, shard_ids: Collection[int]) -> None:
+        await _run_on(self._loop, self._shards.check_files(shard_ids))
 
     async def salvage(self, shard_id: int) -> None:
         await _run_on(self._loop, self._healing.remove_damage(shard_id))
