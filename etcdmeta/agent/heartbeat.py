@@ -28,6 +28,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.database_check import DatabaseState
 from etcdmeta.agent.datadir import InterruptionHistory
 from etcdmeta.commands.node import RecordDowntime
@@ -65,6 +66,8 @@ LEASE_EXPIRY_GRACE_SECONDS = 3.0
 """Time that etcd may need to delete the keys of an expired lease. It checks twice a second; the rest is a margin."""
 MAX_UPDATE_INTERVAL_SECONDS = 300.0
 """After this time a routine report is due even without changes, because the record contains the node's clock."""
+CLOCK_REPORT_PAUSE_SECONDS = 0.25
+"""In a large cluster, one answer about the clock serves all nodes that have asked within this time."""
 STOP_TIMEOUT_SECONDS = 3.0
 
 
@@ -94,6 +97,7 @@ class Heartbeat:
         disk: Callable[[], DiskUsage | None] = lambda: None,
         metrics_address: str = "",
         database_unchecked: bool = False,
+        cluster_clock: ClusterClock | None = None,
     ) -> None:
         """Arguments:
 
@@ -106,6 +110,7 @@ class Heartbeat:
         - ``storage_problems``: the same for the problems of the node's storage.
         - ``disk``: the same for the usage of its disk. Each new result costs a write.
         - ``metrics_address``, ``database_unchecked``: see `Liveness`.
+        - ``cluster_clock``: it compares the clocks of the nodes through this heartbeat's record.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -146,6 +151,7 @@ class Heartbeat:
         self._disk = disk
         self._metrics_address = metrics_address
         self._database_unchecked = database_unchecked
+        self._cluster_clock = cluster_clock
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._stored_record: Liveness | None = None  # value of the key; None: not known
@@ -164,6 +170,8 @@ class Heartbeat:
         self._refusal: NodeIdentityRefused | None = None
         self._unsubscribe: Callable[[], None] | None = None
         self._thread = threading.Thread(target=self._run, name="etcdmeta-liveness", daemon=True)
+        if cluster_clock is not None:
+            cluster_clock.attach(node_id, self.instance, self.wake)
 
     @property
     def is_live(self) -> bool:
@@ -216,6 +224,8 @@ class Heartbeat:
 
         Runs in the store's thread.
         """
+        if self._cluster_clock is not None:
+            self._cluster_clock.observe(publication)
         was_present = self._key_was_present
         self._key_was_present = self._node_id in publication.snapshot.tables.liveness
         if was_present and not self._key_was_present:
@@ -283,7 +293,7 @@ class Heartbeat:
 
     def _acquire(self) -> float:
         asked_at = self._monotonic()
-        since = self._clock.now()
+        since = (self._cluster_clock or self._clock).now()
         record = self._build_record(since, self._interruptions.interruptions(becoming_live_at=since))
         self._key_disappeared = False
         found = self.key.acquire(encode_record(record))
@@ -335,7 +345,8 @@ class Heartbeat:
                 return self._mark_lost("its key was deleted from etcd, or another process holds it")
             self._note_stored(record, self._monotonic())
             update_due = math.inf
-        return min(self.key.next_renewal, update_due) - self._monotonic()
+        delay = min(self.key.next_renewal, update_due) - self._monotonic()
+        return delay if self._cluster_clock is None else min(delay, self._cluster_clock.seconds_until_question())
 
     def _note_stored(self, record: Liveness, stored_at: float) -> None:
         self._stored_record, self._stored_at, self._turn_at = record, stored_at, None
@@ -349,10 +360,11 @@ class Heartbeat:
         if is_unchanged and self._monotonic() < self._stored_at + MAX_UPDATE_INTERVAL_SECONDS:
             return math.inf
         urgency = urgency_of_change(stored, record)
-        if urgency is Urgency.AT_ONCE:
-            return self._stored_at
-        earliest = self._stored_at + self._ttl / 2
         live_node_ids = self._store.latest().tables.liveness
+        if urgency is Urgency.AT_ONCE:
+            may_pause = record.clock_report != stored.clock_report and agents_take_turns(live_node_ids)
+            return self._stored_at + (CLOCK_REPORT_PAUSE_SECONDS if may_pause else 0.0)
+        earliest = self._stored_at + self._ttl / 2
         if urgency is Urgency.SOON or not agents_take_turns(live_node_ids):
             return earliest
         # The turn is chosen once. Otherwise a late step would miss it, and nodes that come and go would move it.
@@ -406,6 +418,8 @@ class Heartbeat:
             # Ages below the TTL are reported as 0: they are normal, and each change of the record costs a write.
             cache_age = 0 if freshness.age < self._ttl else int(freshness.age) * SECOND
         database = self._database()
+        # The report comes before the clock, because an answer must have a time from after its question.
+        clock_report = None if self._cluster_clock is None else self._cluster_clock.make_report()
         return Liveness(
             node_id=self._node_id,
             instance=self.instance,
@@ -426,6 +440,7 @@ class Heartbeat:
             disk=self._disk(),
             metrics_address=self._metrics_address,
             database_unchecked=self._database_unchecked,
+            clock_report=clock_report,
         )
 
 

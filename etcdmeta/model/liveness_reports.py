@@ -37,6 +37,8 @@ def urgency_of_change(stored: Liveness, new: Liveness) -> Urgency:
     """How soon ``new`` must replace the record in etcd."""
     if not stored.has_same_problems(new) or _is_urgent_disk_change(stored.disk, new.disk):
         return Urgency.AT_ONCE
+    if new.clock_report != stored.clock_report:
+        return Urgency.AT_ONCE  # only a prompt answer tells another node the time
     if new.generation < stored.generation:
         return Urgency.SOON  # etcd was restored
     if _is_notable_age_change(stored.cache_age, new.cache_age):

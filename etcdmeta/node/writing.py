@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from operator import attrgetter
 from typing import NamedTuple
@@ -13,6 +12,7 @@ from etcdmeta.errors import EtcdMetaError, InvalidInput, NotAcknowledged, NotFou
 from etcdmeta.model.routing import is_series_key, series_key, to_series_hash
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.rows import AnyPoint, KeyedPoint, Row
+from etcdmeta.node.versions import Versions
 from etcdmeta.replication import AsyncRouter
 
 BATCH_BYTES = 1_000_000
@@ -43,9 +43,9 @@ def make_rows(parts: Sequence[PointPart]) -> list[Row]:
 class PointWriter:
     """Belongs to one event loop."""
 
-    def __init__(self, router: AsyncRouter[PointPart]) -> None:
+    def __init__(self, router: AsyncRouter[PointPart], now: Callable[[], int]) -> None:
         self._router = router
-        self._next_version = 0
+        self._versions = Versions(now)
         # The loop's default threads may all be inside `DatabaseNode.write`, and waiting for this work.
         self._threads = ThreadPoolExecutor(_BATCH_THREADS, thread_name_prefix="etcdmeta-batches")
 
@@ -56,7 +56,7 @@ class PointWriter:
         self, database: str, policy: str, points: Sequence[AnyPoint], min_copies: int, timeout: float
     ) -> None:
         """See `DatabaseNode.write`."""
-        first_version = self._reserve_versions(len(points))
+        first_version = self._versions.reserve(len(points))
         # In a thread, because the event loop must keep answering other nodes, or they mark this one.
         batches = await asyncio.wrap_future(self._threads.submit(make_batches, points, first_version))
         causes: dict[int, EtcdMetaError] = {}
@@ -73,12 +73,6 @@ class PointWriter:
                     break
         if causes:
             raise _not_acknowledged(points, causes) from causes[min(causes)]
-
-    def _reserve_versions(self, count: int) -> int:
-        """Returns the first. They increase from point to point, also if the clock is set back while the node runs."""
-        first = max(self._next_version, time.time_ns())
-        self._next_version = first + count
-        return first
 
 
 def make_batches(points: Sequence[AnyPoint], first_version: int) -> list[list[PointPart]]:

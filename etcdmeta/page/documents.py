@@ -180,7 +180,7 @@ def _find_health_troubles(store: MetaStore, view: StatusView) -> list[Trouble]:
         {},
         store.freshness(),
         count_nodes(view.snapshot, view.now),
-        warnings=list(find_snapshot_warnings(view.snapshot)),
+        warnings=list(find_snapshot_warnings(view.snapshot, view.now)),
         shard_troubles=count_shard_troubles(view.snapshot, view.statuses, view.now),
     )
     troubles = find_health_troubles(found, view.snapshot, view.now)

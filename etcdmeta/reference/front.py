@@ -8,7 +8,6 @@ A handler may raise any `EtcdMetaError`. The node answers it with a fitting stat
 
 import copy
 import logging
-import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 from functools import partial
@@ -68,7 +67,7 @@ class Front:
         precision = request.query.get("precision") or "ns"
         min_copies = _get_min_copies(request)
         body = await self._bodies.receive(request)
-        parse_body = partial(parse, body, precision, now=time.time_ns())
+        parse_body = partial(parse, body, precision, now=self._node.now())
         with self._node.admit_write(len(body)):
             await self._writer.write(
                 database, policy, parse_body, min_copies, body_bytes=len(body), has_left=partial(_has_left, request)

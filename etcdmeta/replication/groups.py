@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 
 from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.errors import CommandTooLarge, PointsRefused
+from etcdmeta.model.clocks import limit_by_peer_clocks, peer_clocks
 from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.snapshot import Snapshot
@@ -21,7 +21,7 @@ def create_group(store: MetaStore, snapshot: Snapshot, missing: MissingGroup, ti
 
     Raises the errors of `check_group_is_allowed` and of the store.
     """
-    check_group_is_allowed(snapshot, missing)
+    check_group_is_allowed(snapshot, missing, store.internal.clock.now())
     create_groups(store, [missing], timeout)
 
 
@@ -40,10 +40,10 @@ def create_groups(store: MetaStore, missing: Sequence[MissingGroup], timeout: Ca
             start += size
 
 
-def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup) -> None:
+def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup, now: int) -> None:
     """Raises `InvalidTime` and `PointsRefused`."""
     to_time(missing.at)  # it refuses seconds that were taken for nanoseconds
-    if is_beyond_retention(snapshot, missing):
+    if is_beyond_retention(snapshot, missing, now):
         policy = snapshot.policy(missing.database, missing.policy).name
         raise PointsRefused(
             f"points beyond retention policy {policy!r}, such as that of {format_time(missing.at)}",
@@ -53,7 +53,11 @@ def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup) -> None:
         )
 
 
-def is_beyond_retention(snapshot: Snapshot, missing: MissingGroup) -> bool:
+def is_beyond_retention(snapshot: Snapshot, missing: MissingGroup, now: int) -> bool:
+    """Like the service that deletes groups, this does not trust ``now`` if the clocks of the nodes are earlier."""
     policy = snapshot.policy(missing.database, missing.policy)
     _, end = group_window(missing.at, policy.group_duration)
-    return is_expired(end, policy.duration, time.time_ns())
+    if not is_expired(end, policy.duration, now):
+        return False
+    clocks = peer_clocks(snapshot, 0)
+    return not clocks or is_expired(end, policy.duration, limit_by_peer_clocks(now, clocks))

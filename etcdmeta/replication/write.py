@@ -279,7 +279,8 @@ class Write(Generic[P]):
     def _may_be_misrouted(self, part: Part[P]) -> bool:
         """Whether a consistent read can tell the write something about this part that it does not know."""
         if isinstance(part.route, MissingGroup):
-            is_refused = is_beyond_retention(self._snapshot, part.route) or self._needs_more_than_replicas()
+            now = self._store.internal.clock.now()
+            is_refused = is_beyond_retention(self._snapshot, part.route, now) or self._needs_more_than_replicas()
             return is_refused and not self._has_read_consistent
         if any(to not in part.checked for to in part.find_stale_routes()):
             return True
@@ -305,7 +306,7 @@ class Write(Generic[P]):
     def _check_group(self, missing: MissingGroup) -> None:
         """Raises `InvalidInput`. It decides by the cache that has been checked, if the write has checked it."""
         snapshot = self._store.latest() if self._has_read_consistent else self._snapshot
-        check_group_is_allowed(snapshot, missing)
+        check_group_is_allowed(snapshot, missing, self._store.internal.clock.now())
         replicas = snapshot.policy(self._database, self._policy).replicas
         if self._min_copies > replicas:
             raise _too_many_copies(self._min_copies, replicas)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.clocks import ClockOffset, find_clock_offsets
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.disks import find_filling_disks
@@ -35,6 +36,7 @@ class NodeCounts:
     ``storage_problems``: the result of `Snapshot.all_storage_problems`. These nodes count as live.
     ``filling_disks``: the disks of the other nodes that are above the high watermark, by node id.
     ``unchecked_databases``: the live nodes whose agents do not check whether a database runs there.
+    ``clock_offsets``: the clocks that differ from those of the other nodes.
     """
 
     total: int = 0
@@ -46,6 +48,7 @@ class NodeCounts:
     storage_problems: Mapping[int, Sequence[StorageProblem]] = field(default_factory=dict)
     filling_disks: Mapping[int, DiskUsage] = field(default_factory=dict)
     unchecked_databases: Sequence[int] = ()
+    clock_offsets: Sequence[ClockOffset] = ()
 
     def unplanned(self, node_ids: Sequence[int]) -> list[int]:
         """Those that are not in maintenance."""
@@ -157,8 +160,10 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
     planned = tuple(node.id for node in snapshot.nodes() if node.is_in_maintenance(now))
     databases_down = tuple(filter(snapshot.database_problem, down))
     storage_problems, filling_disks = snapshot.all_storage_problems(), find_filling_disks(snapshot)
-    unchecked = find_unchecked_databases(snapshot)
-    return NodeCounts(total, live, down, flapping, databases_down, planned, storage_problems, filling_disks, unchecked)
+    unchecked, clocks = find_unchecked_databases(snapshot), find_clock_offsets(snapshot)
+    return NodeCounts(
+        total, live, down, flapping, databases_down, planned, storage_problems, filling_disks, unchecked, clocks
+    )
 
 
 def name_node_ids(ids: Sequence[int]) -> str:

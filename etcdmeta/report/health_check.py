@@ -53,7 +53,7 @@ def collect_health(
     if cache.cluster_id is None and cache.problem is None and math.isfinite(cache.age):
         warnings.append(f"there is no cluster named {store.cluster_name!r}; {IF_CLUSTER_WAS_LOST}")
         cache = replace(cache, problem=find_emptied_cluster(store.latest()))
-    found, now = ClusterHealth(members, cache, are_agents=are_agents, warnings=warnings), time.time_ns()
+    found, now = ClusterHealth(members, cache, are_agents=are_agents, warnings=warnings), store.internal.clock.now()
     try:
         snapshot = store.snapshot()
     except EtcdMetaError:  # `cache.problem` has the reason
@@ -74,7 +74,7 @@ def _add_counts(found: ClusterHealth, snapshot: Snapshot, now: int) -> ClusterHe
         found,
         nodes=count_nodes(snapshot, now),
         quarantined=len(snapshot.unreadable),
-        warnings=[*found.warnings, *find_snapshot_warnings(snapshot), *find_file_warnings(snapshot)],
+        warnings=[*found.warnings, *find_snapshot_warnings(snapshot, now), *find_file_warnings(snapshot)],
         unavailable_shards=shards.unavailable,
         catching_up=shards.catching_up,
         hold=summarise_hold(snapshot),
@@ -95,7 +95,7 @@ def _wait_for_cache(store: MetaStore, seconds: float) -> None:
             raise
 
 
-def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
+def find_snapshot_warnings(snapshot: Snapshot, now: int) -> Iterator[str]:
     """Yield a warning if the cluster is read-only, and one if retention leaves expired shard groups."""
     from etcdmeta.model.expiry import classify_expired
     from etcdmeta.services.retention import cap_reached_message, max_groups_per_pass
@@ -105,6 +105,6 @@ def find_snapshot_warnings(snapshot: Snapshot) -> Iterator[str]:
             "the cluster is read-only: nothing can be changed, and copies cannot finish; "
             "`etcdmeta cluster read-only off` allows changes again"
         )
-    left = len(classify_expired(snapshot, time.time_ns()).unusual)
+    left = len(classify_expired(snapshot, now).unusual)
     if left and left > (most := max_groups_per_pass(snapshot)) and not snapshot.is_held:
         yield cap_reached_message(left, most)

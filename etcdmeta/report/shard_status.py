@@ -137,7 +137,8 @@ def evaluate_current_shards(
     elif freshness.state is not FollowerState.LIVE:
         problem = outage or f"cache {freshness.state}"
     info = SnapshotInfo.of(snapshot, freshness.age)
-    return evaluate_shards(snapshot, info, shard_filter, now=time.time_ns(), max_age=max_age, problem=problem)
+    now = store.internal.clock.now()
+    return evaluate_shards(snapshot, info, shard_filter, now=now, max_age=max_age, problem=problem)
 
 
 class AlarmCheck:

@@ -18,6 +18,7 @@ from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import find_underused_nodes
 from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice
+from etcdmeta.report.clocks import describe_clock
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, name_node_ids
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.disks import find_filling_disks, name_filling_disks
@@ -178,6 +179,12 @@ def _flapping_nodes(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.FLAPPING, Health.DEGRADED, f"flapping: {name_node_ids(flapping)}", steps)
 
 
+def _clocks(facts: Facts) -> Iterator[Trouble]:
+    """Only a warning: the nodes keep working, and scripts rely on the exit code of such a cluster."""
+    for clock in facts.health.nodes.clock_offsets if facts.health else ():
+        yield Trouble(TroubleKind.CLOCK, Health.OK, describe_clock(clock))
+
+
 def _underused_nodes(facts: Facts) -> Iterator[Trouble]:
     """Only if nothing else counts. Shards that are not ok need the copies first, and the lines of the screen."""
 
@@ -280,6 +287,7 @@ _FINDERS = (
     _down_nodes,
     _disks,
     _flapping_nodes,
+    _clocks,
     _unavailable_shards,
     _hold,
     _copies,

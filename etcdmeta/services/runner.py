@@ -21,7 +21,7 @@ from etcdmeta.model.returning import RETURN_TIME, find_returning_nodes
 from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 from etcdmeta.services.election import LeaderLock
 from etcdmeta.services.failures import is_etcd_well, points_to_etcd, refuses_all_changes
-from etcdmeta.store import MetaStore, SystemClock
+from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Clock
 
 log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class ServiceRunner:
 
     - ``holder``: the name of this process. Others show it as the name of the leader.
     - ``ttl``: if this process dies, another one takes over after this number of seconds.
-    - ``clock``: this machine's clock. ``node_id``: the node of this process, 0 for none. See `etcdmeta.services.clock`.
+    - ``clock``: for tests. ``node_id``: the node of this process, 0 for none. See `etcdmeta.services.clock`.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class ServiceRunner:
     ) -> None:
         self._store = store
         self._node_id = node_id
-        self._clock = clock or SystemClock()
+        self._clock = clock or store.internal.clock
         self._ttl = ttl
         self._stopping = threading.Event()
         self._workers = []

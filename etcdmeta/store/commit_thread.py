@@ -461,7 +461,7 @@ class CommitThread:
                 return True
             request.begin_next_attempt(attempt)
         for operation in request.operations:
-            check_operation_id(operation.id)
+            check_operation_id(operation.id, self._clock.now())
             check_within_ledger(operation, self._clock.now())
             if not operation.command.HARMLESS_IF_REPEATED:
                 check_ledger_not_lost(operation.id, snapshot)

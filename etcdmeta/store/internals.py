@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from etcdmeta.commands.base import Command
@@ -21,7 +21,7 @@ from etcdmeta.store.committer import Committer
 from etcdmeta.store.ids import read_counters
 from etcdmeta.store.listeners import Publication, deadline_after
 from etcdmeta.store.local_cache import LocalCache
-from etcdmeta.store.operations import Operation, Outcome, check_operation_id, operation_time
+from etcdmeta.store.operations import Clock, Operation, Outcome, SystemClock, check_operation_id, operation_time
 
 
 @dataclass
@@ -35,6 +35,8 @@ class StoreInternals:
     _timeout: float
     around_commit: Callable[[Sequence[Operation]], AbstractContextManager[object]] = nullcontext
     """Entered for each submission. Agents measure their commands with it."""
+    clock: Clock = field(default_factory=SystemClock)
+    """The real time, for all that works with this store. An agent sets one that other nodes can correct."""
 
     def deadline(self, timeout: float | None) -> float:
         """The time in ``timeout`` seconds, or in the store's default timeout, on the clock ``time.monotonic()``."""
@@ -88,7 +90,7 @@ class StoreInternals:
             if operation.repeatable:
                 operation_time(operation.id)  # only the form: its time matters if the ledger has no entry
             elif operation.external:
-                check_operation_id(operation.id)
+                check_operation_id(operation.id, self.clock.now())
         deadline = self.deadline(timeout)
         try:
             with self.around_commit(operations):

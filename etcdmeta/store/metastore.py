@@ -64,6 +64,7 @@ from etcdmeta.store.operations import (
     Operation,
     Outcome,
     SystemClock,
+    make_operation_id,
     new_operation_id,
     operation_time,
 )
@@ -360,9 +361,9 @@ class MetaStore(CommandMethods):
     def _submit_own(
         self, commands: Sequence[Command], timeout: float | None, operation_id: str | None, fence: Fence | None = None
     ) -> tuple[Outcome, ...]:
-        now = self._clock.now()
+        now, real_time = self._clock.now(), self.internal.clock.now()
         # The history sorts operations of one revision by id. Sorted ids keep the order of the commands.
-        ids = sorted(new_operation_id() for _ in commands) if operation_id is None else [operation_id]
+        ids = sorted(make_operation_id(real_time) for _ in commands) if operation_id is None else [operation_id]
         operations = [
             Operation(own_id, command, ACTING_FOR.get() or self._actor, now, operation_id is not None, fence=fence)
             for own_id, command in zip(ids, commands, strict=True)

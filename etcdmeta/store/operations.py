@@ -64,7 +64,12 @@ class Outcome:
 
 def new_operation_id() -> str:
     """A new UUIDv7 (RFC 9562). It begins with the time in milliseconds, so ids sort by age."""
-    milliseconds = time.time_ns() // 1_000_000
+    return make_operation_id(time.time_ns())
+
+
+def make_operation_id(now: int) -> str:
+    """`new_operation_id` for the time ``now``, in nanoseconds since 1970."""
+    milliseconds = now // 1_000_000
     value = (milliseconds & (2**48 - 1)) << 80 | secrets.randbits(80)
     value = value & ~(0xF << 76) | 7 << 76  # version
     value = value & ~(0b11 << 62) | 0b10 << 62  # variant
@@ -91,13 +96,13 @@ def operation_time(operation_id: str) -> int:
     return (parsed.int >> 80) * 1_000_000
 
 
-def check_operation_id(operation_id: str) -> None:
-    """Refuse an operation id that is not valid, or more than an hour ahead of this machine's clock.
+def check_operation_id(operation_id: str, now: int = 0) -> None:
+    """Refuse an operation id that is not valid, or more than an hour ahead of both this machine's clock and ``now``.
 
     The ledger recognises a repeated id for 30 days, counted from the time in the id. With a time far ahead, the command
     could be executed a second time after its ledger entry was pruned. Raises `InvalidInput`, `OperationIdInvalid`.
     """
-    ahead = operation_time(operation_id) - time.time_ns()
+    ahead = operation_time(operation_id) - max(time.time_ns(), now)
     if ahead > MAX_CLOCK_DIFFERENCE_NS:
         raise OperationIdInvalid(
             f"operation id {operation_id} was created {ahead / 3.6e12:,.0f} hours in the future",

@@ -169,6 +169,9 @@ CAUSES = {
     ),
     "a service fails at an older agent": Cause("service_failures_total: +6", ("ServiceFails",), ends_within=2),
     "a record is unreadable": Cause(f"quarantined_records {ALL}: 0→1", ("Quarantine",)),
+    "a clock is behind": Cause(
+        f"clock_offset_seconds node=2 {ALL}: stale→-86400", ("ClockWrong",), LONG, ends_within=2, is_alone=True
+    ),
     "a node flaps": Cause("lease_losses_total: +1", ("Flapping",), ends_within=5),
     "an agent keeps reconnecting": Cause("reconnects_total: +9", ("Reconnecting",), 15, ends_within=3),
     "an agent keeps relisting": Cause("relists_total: +1", ("Relisting",), ends_within=5),

@@ -124,6 +124,7 @@ CASES = {
     "DatabaseDown": lasting("nodes_down cause=database", 1, "nodes_down cause=maintenance: 1"),
     "StorageHangs": (4, *returning("storage_hangs node=2")),
     "NodeBusy": (12, ["busy_answers_total: 0+5x12"], ["busy_answers_total: 0 50 99x10"]),
+    "ClockWrong": (4, *returning("clock_offset_seconds node=2")),
     "DiskFull": (4, *returning("disk_full node=2")),
     "DiskNearlyFull": (
         10,

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from etcdmeta.errors import TooStale
+from etcdmeta.model.clocks import MAX_AHEAD_OF_PEERS, limit_by_peer_clocks
 from etcdmeta.model.durations import DAY
-from etcdmeta.services.clock import MAX_AHEAD_OF_PEERS, check_clock_by_ledger, limit_by_peer_clocks
+from etcdmeta.services.clock import check_clock_by_ledger
 from etcdmeta.services.ledger import LedgerService
 from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.repair import RepairService

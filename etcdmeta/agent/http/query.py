@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -47,7 +46,7 @@ from etcdmeta.model.entities import User
 from etcdmeta.model.states import Privilege
 from etcdmeta.reading import decode_text
 from etcdmeta.store import MetaStore
-from etcdmeta.store.operations import Operation, Outcome, new_operation_id
+from etcdmeta.store.operations import Operation, Outcome, make_operation_id
 from etcdmeta.store.query import StatementExecutor
 
 T = TypeVar("T")
@@ -189,7 +188,8 @@ class InfluxApi:
         actor = f"{user.name if user else 'anonymous'}@{request.remote} via {self._info.name}"
 
         def commit(commands: Sequence[Command]) -> tuple[Outcome, ...]:
-            ids, now = sorted(new_operation_id() for _ in commands), time.time_ns()
+            now = store.internal.clock.now()
+            ids = sorted(make_operation_id(now) for _ in commands)
             return store.internal.submit([Operation(*pair, actor, now) for pair in zip(ids, commands, strict=True)])
 
         executor = StatementExecutor(store, user, commit)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -69,7 +68,7 @@ class UnaryMethods:
                 rule=f"an actor has at most {_MAX_ACTOR_LENGTH} characters, all of them printable",
                 remedy="use a shorter name without control characters",
             )
-        actor, now = (claimed or "unknown") + call.actor_suffix, time.time_ns()
+        actor, now = (claimed or "unknown") + call.actor_suffix, self._store.internal.clock.now()
         _check_operations(request.operations)
         operations = [
             Operation(

@@ -1,0 +1,62 @@
+"""What the liveness records say about the nodes' clocks. See "Wrong clocks" in schemas/README.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import median_low
+from typing import Final, NamedTuple
+
+from etcdmeta.model.durations import MINUTE
+from etcdmeta.model.entities import Liveness
+from etcdmeta.model.snapshot import Snapshot
+
+MAX_AHEAD_OF_PEERS: Final = MINUTE
+
+
+class ClockOffset(NamedTuple):
+    """A clock that is ``offset`` nanoseconds ahead of the others.
+
+    ``is_corrected``: the node uses their time. If it does not, ``ahead_of`` has the nodes that find their own clocks
+    behind, and which may be the wrong ones.
+    """
+
+    node_id: int
+    offset: int
+    is_corrected: bool
+    ahead_of: tuple[int, ...] = ()
+
+
+def find_clock_offsets(snapshot: Snapshot) -> list[ClockOffset]:
+    """The clocks that an operator should look at. One cause gives one entry."""
+    offsets = [
+        ClockOffset(record.node_id, report.offset, report.is_corrected)
+        for record in _liveness_records(snapshot)
+        if (report := record.clock_report) is not None and report.offset
+    ]
+    if corrected := [each for each in offsets if each.is_corrected]:
+        return corrected
+    # Two nodes that disagree both report the difference.
+    behind = tuple(each.node_id for each in offsets if each.offset < 0)
+    return [each._replace(ahead_of=behind) for each in offsets if each.offset > 0] or offsets
+
+
+def peer_clocks(snapshot: Snapshot, node_id: int) -> list[int]:
+    """The last reported time of each live node, except the node ``node_id``. It can be some minutes old."""
+    records = [record for record in _liveness_records(snapshot) if record.node_id != node_id and record.clock]
+    if len(records) == 1:  # its correction may only repeat the caller's own clock
+        return [records[0].clock]
+    return [_corrected_clock(record) for record in records]
+
+
+def limit_by_peer_clocks(own: int, peers: Sequence[int]) -> int:
+    """The smaller of the own clock and the median of the others plus one minute."""
+    return min(own, median_low(peers) + MAX_AHEAD_OF_PEERS)
+
+
+def _corrected_clock(record: Liveness) -> int:
+    report = record.clock_report
+    return record.clock - report.offset if report is not None and report.is_corrected else record.clock
+
+
+def _liveness_records(snapshot: Snapshot) -> list[Liveness]:
+    return [record for node in snapshot.nodes() if (record := snapshot.liveness(node.id)) is not None]
