@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from etcdmeta.model.durations import SECOND
 
-MAX_LEAD = 5 * SECOND
+MAX_LEAD = 10 * SECOND
 """More than the time can go back among clocks that agree. A larger step is the correction of a wrong clock."""
 
 

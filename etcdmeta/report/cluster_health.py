@@ -160,7 +160,7 @@ def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
     planned = tuple(node.id for node in snapshot.nodes() if node.is_in_maintenance(now))
     databases_down = tuple(filter(snapshot.database_problem, down))
     storage_problems, filling_disks = snapshot.all_storage_problems(), find_filling_disks(snapshot)
-    unchecked, clocks = find_unchecked_databases(snapshot), find_clock_offsets(snapshot)
+    unchecked, clocks = find_unchecked_databases(snapshot), tuple(find_clock_offsets(snapshot))
     return NodeCounts(
         total, live, down, flapping, databases_down, planned, storage_problems, filling_disks, unchecked, clocks
     )

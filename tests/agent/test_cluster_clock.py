@@ -193,6 +193,6 @@ def test_a_clock_that_is_behind_does_not_hold_up_retention(cluster):
 
 
 def test_versions_increase_while_the_time_goes_back_a_little():
-    times = iter([NOW, NOW, NOW - 4 * SECOND, NOW + SECOND])
+    times = iter([NOW, NOW, NOW - 7 * SECOND, NOW + SECOND])
     versions = Versions(lambda: next(times))
     assert [versions.reserve(10) - NOW for _ in range(4)] == [0, 10, 20, SECOND]

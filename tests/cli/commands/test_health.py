@@ -260,6 +260,7 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
         "storageProblems": [],
         "inMaintenance": [],
         "aboveHighWatermark": [],
+        "clockOffsets": [],
     }
     table = etcd_cli("health")
     assert table.lines[0].startswith("OK         cluster ")
