@@ -142,6 +142,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lost its lease about {{ $value }} times in ten minutes"
           description: "The machine may be paused or overloaded, or its connection to etcd unreliable."
+      - alert: EtcdmetaClockWrong
+        expr: max by (job, node) (last_over_time(etcdmeta_clock_offset_seconds[90s]))
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the clock of node {{ $labels.node }} differs from the other nodes by {{ $value | humanizeDuration }}"
+          description: "Synchronise the clocks. `etcdmeta health` says whether the node uses the time of the others meanwhile."
       # Short pauses of etcd that recur raise this alert. The offset keeps the start of a long one from doing so.
       - alert: EtcdmetaReconnecting
         expr: >-

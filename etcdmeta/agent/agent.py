@@ -28,6 +28,7 @@ from aiohttp import web
 from etcdmeta import __version__
 from etcdmeta.agent.authorization import CertificateAuthorizer
 from etcdmeta.agent.certificate_expiry import find_expiries, read_file
+from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port
 from etcdmeta.agent.database_check import DatabaseMonitor, DatabaseState
 from etcdmeta.agent.datadir import DataDirectory
@@ -116,6 +117,7 @@ class Agent:
         self.config = config
         self._times = times
         self._routes = routes
+        self._clock = ClusterClock()
         self._service_names = config.services
         self._info = AgentInfo(version=__version__, host=config.host)
         self._metrics = AgentMetrics(self._info, self._certificate_expiries)
@@ -174,6 +176,10 @@ class Agent:
     def node_id(self) -> int:
         """Id of the node. 0 until it has joined."""
         return self._info.node_id
+
+    def now(self) -> int:
+        """Nanoseconds since 1970: the machine's clock, or the time of the other nodes if they contradict it."""
+        return self._clock.now()
 
     def fence(self) -> Fence | None:
         """The fence for what the node commits, for example ``Copying(…, fence=agent.fence)``.
@@ -453,6 +459,7 @@ class Agent:
                 timeout=config.timeout,
                 actor=config.host or None,
                 max_age=config.max_age,
+                clock=self._clock,
                 cache_file=None if self._directory is None else self._directory.cache_file,
                 follower=FollowerConfig(
                     fallback_endpoints=int(PEERS_ENDPOINT in strategy.endpoints), reconnect_delay=config.reconnect_delay
@@ -462,6 +469,7 @@ class Agent:
             strategy.close()
             raise
         log.info("following %s", self._sources, extra=log_fields(cluster=config.cluster))
+        store.internal.clock = self._clock
         self._metrics.observe(store)
         self._info.store = store
 
@@ -515,11 +523,14 @@ class Agent:
                 disk=self._info.disk_usage,
                 metrics_address=self._metrics_address(),
                 database_unchecked=self._is_database_unchecked,
+                cluster_clock=self._clock,
             )
             heartbeat.start()
             self._create_task(self._stay_member(membership))
             if not await run_in_daemon_thread(heartbeat.wait_live, self._times.attempt):
                 log.warning("node %d is not live yet; the agent keeps trying", node_id)
+            elif not await run_in_daemon_thread(self._clock.wait_until_checked, self._times.attempt):
+                log.warning("node %d uses its own clock until other nodes have answered with theirs", node_id)
         if self._service_names and self._sources.etcd:
             services = [SERVICE_CLASSES[name]() for name in self._service_names]
             self._info.services = ServiceRunner(store, services, holder=f"agent {self.address}", node_id=self.node_id)

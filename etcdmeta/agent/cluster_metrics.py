@@ -9,6 +9,7 @@ from prometheus_client.core import Metric
 
 from etcdmeta.agent.etcd_usage import EtcdUsage
 from etcdmeta.agent.metric_families import counter, gauge
+from etcdmeta.model.clocks import find_clock_offsets
 from etcdmeta.model.disks import level_of
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.expiry import count_overdue_groups
@@ -45,6 +46,8 @@ def trouble_metrics(view: StatusView) -> Iterator[Metric]:
     yield gauge("disk_full", "1: the node's disk is full.", _nodes_with(snapshot, StorageProblemKind.FULL), "node")
     text = "1: the node's disk is above the low watermark. 2: it is above the high one."
     yield gauge("disk_watermarks", text, _count_watermarks(snapshot), "node")
+    offsets = {str(clock.node_id): clock.offset / 1e9 for clock in find_clock_offsets(snapshot)}
+    yield gauge("clock_offset_seconds", "How far the node's clock is ahead of the others.", offsets, "node")
     ends = {str(node.id): node.maintenance_until / 1e9 for node in snapshot.nodes() if node.is_in_maintenance(now)}
     yield gauge("maintenance_end_timestamp_seconds", "End of each running maintenance period.", ends, "node")
     blocked = find_blocked_plans(snapshot, now)

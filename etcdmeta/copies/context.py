@@ -18,7 +18,7 @@ from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
 from etcdmeta.errors import Fenced, Refused, TooStale
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
-from etcdmeta.store import Fence, MetaStore, SystemClock
+from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
 
 
@@ -61,7 +61,7 @@ class JobContext:
         self.node_id = node_id
         self.transfer = transfer
         self.gate = gate
-        self.clock = clock or SystemClock()
+        self.clock = clock or store.internal.clock
         self.monotonic = monotonic
         self.times = times
         self.commits = Commits(store, node_id, fence, times)

@@ -546,6 +546,21 @@ class DiskUsage(FrozenModel):
         return self.used_bytes / self.total_bytes if self.total_bytes else 1.0
 
 
+class ClockReport(FrozenModel):
+    """A node's part in the comparison of clocks. See "Wrong clocks" in schemas/README.md.
+
+    - ``question``: a new number asks the witnesses for their clocks.
+    - ``answered_revision``: of the newest question that this witness had seen before it read its clock.
+    - ``offset``: how far the node's clock is ahead of the others, in nanoseconds. 0 if no difference is known.
+    - ``is_corrected``: the node uses its clock minus ``offset``.
+    """
+
+    question: int = 0
+    answered_revision: int = 0
+    offset: int = 0
+    is_corrected: bool = False
+
+
 class Liveness(Record):
     """A node's liveness record. It exists under an etcd lease while the node's agent runs.
 
@@ -563,6 +578,7 @@ class Liveness(Record):
     - ``metrics_address``: ``host:port`` of the agent's HTTP port. Empty if it has none, None for an older release.
     - ``database_unchecked``: the agent is a process of its own and has no check of its database, so the node is live
       even if no database runs. False for an older release.
+    - ``clock_report``: None for an older release.
     """
 
     node_id: Id
@@ -584,6 +600,7 @@ class Liveness(Record):
     disk: DiskUsage | None = None
     metrics_address: str | None = None
     database_unchecked: bool = False
+    clock_report: ClockReport | None = None
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

@@ -312,7 +312,7 @@ class DatabaseNode(Agent):
         router: AsyncRouter[PointPart] = AsyncRouter(
             AsyncMetaStore(store), send, local_node=node_id, send_timeout=self._times.send_timeout
         )
-        writer = PointWriter(router)
+        writer = PointWriter(router, self._clock.version_time)
         parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)

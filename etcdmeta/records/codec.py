@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError, Message
 
 from etcdmeta.errors import RecordTooLarge
 from etcdmeta.model.entities import (
+    ClockReport,
     ClusterRecord,
     ContinuousQuery,
     CopyProgress,
@@ -207,6 +208,7 @@ def decode_record(model: type[R], row: Row | PolicyChildRow, ids: Iterable[int |
 
 
 _PARTS: dict[type[Message], type[FrozenModel]] = {
+    pb.ClockReport: ClockReport,
     pb.DiskUsage: DiskUsage,
     pb.EpochStart: EpochStart,
     pb.RestoreNotice: RestoreNotice,

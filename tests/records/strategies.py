@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import (
+    ClockReport,
     ClusterRecord,
     ContinuousQuery,
     CopyProgress,
@@ -247,6 +248,9 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         agent_address=words,
         metrics_address=_optional(words),
         database_unchecked=st.booleans(),
+        clock_report=_optional(
+            st.builds(ClockReport, question=ids, answered_revision=times, offset=times, is_corrected=st.booleans())
+        ),
         interruptions=st.lists(times, max_size=4).map(tuple),
         lease_seconds=u32,
         clock=times,

@@ -440,7 +440,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -459,6 +459,7 @@ class Liveness(_message.Message):
     DISK_FIELD_NUMBER: _ClassVar[int]
     METRICS_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     DATABASE_UNCHECKED_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_REPORT_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -477,7 +478,20 @@ class Liveness(_message.Message):
     disk: DiskUsage
     metrics_address: str
     database_unchecked: bool
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ...) -> None: ...
+    clock_report: ClockReport
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ...) -> None: ...
+
+class ClockReport(_message.Message):
+    __slots__ = ("question", "answered_revision", "offset", "is_corrected")
+    QUESTION_FIELD_NUMBER: _ClassVar[int]
+    ANSWERED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    IS_CORRECTED_FIELD_NUMBER: _ClassVar[int]
+    question: int
+    answered_revision: int
+    offset: int
+    is_corrected: bool
+    def __init__(self, question: _Optional[int] = ..., answered_revision: _Optional[int] = ..., offset: _Optional[int] = ..., is_corrected: bool = ...) -> None: ...
 
 class DiskUsage(_message.Message):
     __slots__ = ("used_bytes", "free_bytes", "database_bytes", "revision")
