@@ -418,6 +418,8 @@ def _new_owner_not_ready(removal: _Removal, node_id: int) -> str:
         return f"the new owner, node {node_id}, is leaving the shard itself"
     if removal.snapshot.is_live(node_id) is False:
         return describe_down(removal.snapshot, node_id, "the new owner")
+    if removal.snapshot.is_storage_unusable(node_id):
+        return f"the new owner, node {node_id}, cannot use its storage"
     return ""
 
 
@@ -474,8 +476,11 @@ def _old_owner_is_a_source(removal: _Removal) -> str:
 
 def _others_are_down(removal: _Removal) -> str:
     snapshot = removal.snapshot
-    if any(snapshot.is_live(node_id) is not False for node_id in removal.active_nodes):
+    up = [node_id for node_id in removal.active_nodes if snapshot.is_live(node_id) is not False]
+    if not all(map(snapshot.is_storage_unusable, up)):
         return ""
+    if up:
+        return f"no other owner of shard {removal.shard.id} can use its storage"
     where = "has a database" if any(map(snapshot.database_problem, removal.active_nodes)) else "is on a node"
     return f"no other owner of shard {removal.shard.id} {where} that is up"
 

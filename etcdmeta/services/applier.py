@@ -96,6 +96,7 @@ class PlanApplier:
         """For each plan whose end could not be committed: the time of the next try, and the number of tries."""
         self._notes: dict[int, str] = {}
         self._down: frozenset[int] = frozenset()
+        self._unusable: frozenset[int] = frozenset()
         self._lost: frozenset[int] = frozenset()
         self._target_checks = Throttle(clock=self._monotonic)  # each one reads the whole plan
         self._next_target_check = 0.0
@@ -171,8 +172,9 @@ class PlanApplier:
         if self._schedulers:
             down = frozenset(node.id for node in snapshot.nodes() if snapshot.is_live(node.id) is False)
             lost = find_lost_nodes(snapshot, self._clock.now()) if down else down
-            changes.nodes |= (down, lost) != (self._down, self._lost)
-            self._down, self._lost = down, lost
+            unusable = frozenset(node.id for node in snapshot.nodes() if snapshot.is_storage_unusable(node.id))
+            changes.nodes |= (down, lost, unusable) != (self._down, self._lost, self._unusable)
+            self._down, self._lost, self._unusable = down, lost, unusable
         for scheduler in self._schedulers.values():
             scheduler.groups_changed(snapshot, changes.groups, now)
             if changes.nodes:

@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 
 from etcdmeta import errors
+from etcdmeta.agent import StorageProblemKind
 from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication.gate_damage import KnownDamage
@@ -14,6 +15,7 @@ from tests.damage.checked_shards import CheckedShard
 from tests.damage.reference_node import ReferenceNode
 from tests.rigs.nodes import NodeRig
 from tests.rigs.times import patient_times
+from tests.rigs.waiting import TIMEOUT, wait_until
 
 FLOOR = Floor(cluster_id=7, node_id=1, epoch=1, generation=5)
 
@@ -187,3 +189,22 @@ def test_a_call_during_which_the_disk_goes_has_no_result_and_finds_no_damage(clu
     shard.write(node, [30])
     shard.check_reads()
     cluster.do(f"shard verify {shard.id}")
+
+
+@pytest.mark.long
+def test_a_move_keeps_the_old_owner_while_the_new_one_lacks_its_disk(cluster):
+    old = ReferenceNode(cluster)
+    shard = CheckedShard(cluster, "metrics")
+    shard.write(old, range(10))
+    new = ReferenceNode(cluster)
+    # Only the report: the copy must finish, as if the disk had gone directly afterwards.
+    new.database.report_storage_problem(StorageProblemKind.MISSING, "unmounted")
+    cluster.wait_for(lambda now: now.is_storage_unusable(new.id))
+
+    drain = cluster.background.submit(cluster.run, f"node drain {old.id} --yes")
+    wait_until(lambda: drain.done() or "cannot use its storage" in shard.explain(), shard.explain)
+    assert shard.owners()[old.id].status == "active"
+
+    new.database.clear_storage_problem(StorageProblemKind.MISSING)
+    assert drain.result(TIMEOUT).code == 0
+    shard.wait_until_complete_on(new)
