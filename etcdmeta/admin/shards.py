@@ -131,16 +131,22 @@ def _review_chosen_owners(snapshot: Snapshot, owners: Mapping[int, int]) -> tupl
     parts, warnings = [], []
     if empty:
         parts.append(f"{pluralize(len(empty), 'shard')} a new, empty owner ({name_owners(empty)})")
-        others = [f"n{node_id}" for node_id, shard_ids in files.items() if not shard_ids.isdisjoint(empty)]
+    if lost := [shard_id for shard_id in empty if not _is_just_dropped(snapshot.shard(shard_id))]:
+        others = [f"n{node_id}" for node_id, shard_ids in files.items() if not shard_ids.isdisjoint(lost)]
         hint = f" (files are left on {list_some(others)})" if others else ""
         warnings.append(
-            f"no node owns {describe_shard_data(snapshot, empty)}: this data is lost, "
+            f"no node owns {describe_shard_data(snapshot, lost)}: this data is lost, "
             f"unless you name a node with the files as the owner{hint}"
         )
     if with_files:
         parts.append(f"{pluralize(len(with_files), 'shard')} an owner that still has files ({name_owners(with_files)})")
         warnings.append(f"no node owns {describe_shard_data(snapshot, with_files)}: what these files lack is lost")
     return f"this gives {', and '.join(parts)}", warnings
+
+
+def _is_just_dropped(shard: Shard) -> bool:
+    """Whether it has had no owner since a ``DROP SHARD``, so that it has no points to lose."""
+    return 0 < shard.drop_attempt == shard.last_attempt
 
 
 def prepare_damage_acceptance(store: MetaStore, shards: Collection[int] | None = None) -> PreparedChange:

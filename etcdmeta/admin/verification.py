@@ -8,9 +8,11 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 
 from etcdmeta.admin.operator import Operator
+from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.verification import RequestVerification
 from etcdmeta.copies.shard_copies import ShardCopies, find_obstacle, read_shards
 from etcdmeta.errors import InvalidInput, Refused, WaitTimedOut
+from etcdmeta.model.damaged_copies import find_damaged_copies
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
@@ -24,6 +26,7 @@ from etcdmeta.store.reading import require_cluster
 PATIENCE_SECONDS = 60.0
 _MAX_ROUNDS = 3
 """How often a shard is asked for if its owners keep changing."""
+_MAX_DAMAGE_REPORTS = 1000
 
 
 def verify_shards(
@@ -52,6 +55,7 @@ def verify_shards(
     selected = set(shards if shard_ids is None else shard_ids)
     deleted = selected.difference(shards)
     problems: dict[int, str] = {}
+    repeated: set[int] = set()
     for _ in range(_MAX_ROUNDS):
         failures = run.ask_all(snapshot, shards)
         snapshot = run.read_current()
@@ -62,6 +66,7 @@ def verify_shards(
             if problem := failures.get(shard_id) or _describe_running_copy(current[shard_id]):
                 problems[shard_id] = problem
         shards = changed
+        repeated.update(changed)
         if not shards:
             break
     problems.update(dict.fromkeys(shards, "the owners kept changing during the comparison"))
@@ -71,7 +76,17 @@ def verify_shards(
     differences = run.list_differences(snapshot)
     warnings = run.list_warnings(differences)
     differences = [each for each in differences if each.shard_id in selected]
-    return VerificationResult(verified, dict(sorted(problems.items())), differences, warnings)
+    damage = run.find_damage(repeated.intersection(verified))
+    warnings += [_describe_damage(node_id, damaged) for node_id, damaged in damage.items()]
+    healed = sorted(set().union(*damage.values()))
+    return VerificationResult(verified, dict(sorted(problems.items())), differences, warnings, healed)
+
+
+def _describe_damage(node_id: int, shard_ids: Collection[int]) -> str:
+    return (
+        f"n{node_id} had a damaged copy of shard {list_some(sorted(shard_ids))}: check its disk, "
+        f"and see `etcdmeta shard explain {min(shard_ids)}`"
+    )
 
 
 def _check_arguments(shard_ids: object, patience: object) -> None:
@@ -159,6 +174,21 @@ class _Run:
         snapshot = self._operator.store.read_consistent()
         self._require_same_epoch(snapshot)
         return snapshot
+
+    def find_damage(self, shard_ids: set[int]) -> dict[int, set[int]]:
+        """By node id, those of these shards whose copies were damaged during the run.
+
+        Such a copy can heal before its shard is compared again. Then only the history shows that its disk has failed.
+        """
+        if not shard_ids:
+            return {}
+        damaged: defaultdict[int, set[int]] = defaultdict(set)
+        for found in find_damaged_copies(self._start):
+            damaged[found.owner.node_id].update(found.shard_ids)
+        for entry in self._operator.store.history(commands=[ReportDamage.NAME], limit=_MAX_DAMAGE_REPORTS):
+            if entry.revision > self._start.revision:
+                damaged[entry.result["node_id"]].add(entry.result["shard_id"])
+        return {node_id: ids & shard_ids for node_id, ids in sorted(damaged.items()) if ids & shard_ids}
 
     def _require_same_epoch(self, snapshot: Snapshot) -> None:
         if snapshot.position.epoch != self._start.position.epoch:

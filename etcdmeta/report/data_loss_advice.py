@@ -51,6 +51,8 @@ def advise_on_last_damaged_copy(status: ShardStatus) -> list[Advice]:
         node = f"n{serving[0].node_id}"
         forced = force_best_copy(status, f"only if the data of {node} is gone for good")
         return [Advice(repair, f"when {node} is back; gives up what no copy has intact"), *forced]
+    if any(owner.healing_problem for owner in serving):
+        return [Advice(repair, "once that cause is removed; merges all copies")]
     if any(owner.record.damage_accepted for owner in serving):
         return [Advice(repair, "the loss is accepted; waits, then merges all copies")]
     return [Advice(repair, "merges all copies; gives up what none has intact")]

@@ -44,12 +44,14 @@ class VerificationResult:
     - ``verified``: the shards whose serving owners all have the rows that any owner had.
     - ``problems``: for each other shard, why it is not verified.
     - ``warnings``: former owners that could not share their files, and differences that are too many to be listed.
+    - ``healed``: the verified shards of which a copy was found damaged meanwhile. The ``warnings`` name the nodes.
     """
 
     verified: Sequence[int]
     problems: Mapping[int, str]
     differences: Sequence[Difference]
     warnings: Sequence[str] = ()
+    healed: Sequence[int] = ()
 
     @property
     def is_complete(self) -> bool:
@@ -63,8 +65,12 @@ class VerificationResult:
     def describe(self) -> str:
         """``verified 11 of 12 shards; 900 missing rows were sent``."""
         text = f"verified {len(self.verified):,} of {pluralize(len(self.verified) + len(self.problems), 'shard')}"
+        if self.healed:
+            text += f"; {len(self.healed):,} had a damaged copy"
         if self.sent_rows:
             return f"{text}; sent {pluralize(self.sent_rows, 'missing row')}"
+        if self.healed:
+            return text
         return f"{text}; the owners had the same rows" if self.verified and self.is_complete else text
 
 

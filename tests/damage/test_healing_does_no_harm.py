@@ -5,7 +5,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from etcdmeta import errors
+from etcdmeta import admin, errors
 from etcdmeta.node import DataPoint
 from tests.damage import faults
 from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
@@ -100,6 +100,19 @@ def test_the_repair_of_the_only_copy_leaves_out_a_block_of_another_shard(cluster
     cluster.do(f"shard repair {shard.id} --yes")
     shard.check_reads(may_be_incomplete=True)
     assert shard.count_lacking(shard.read(node)) <= faults.BLOCK_BYTES // VALUE_BYTES
+
+
+def test_a_verification_names_a_copy_that_has_healed_meanwhile(cluster, rng):
+    shard, victim, intact = make_shard(cluster, 2)
+    shard.change_value(victim, 50, rng)
+
+    def wait_until_healed(_progress):
+        """The first call comes after the requests, so the command sees nothing until the copy serves again."""
+        shard.wait_until_complete_on(victim, intact)
+
+    result = admin.verify_shards(cluster.store, report=wait_until_healed)
+    assert result.describe() == "verified 1 of 1 shard; 1 had a damaged copy"
+    assert f"n{victim.id} had a damaged copy of shard {shard.id}" in " ".join(result.warnings)
 
 
 # --- An owner that only looks intact

@@ -22,6 +22,7 @@ def test_repair_chooses_a_node_without_the_dropped_points(site):
     shard_id = add_shard(site, 2)
     start(site, 2)
     drop(site, shard_id)
+    assert "lost" not in " ".join(prepare_first_owners(site.store).warnings)
     site.run("shard", "repair", str(shard_id), "--yes")
     (owner,) = site.store.read_consistent().shard(shard_id).owners
     assert shard_id not in site.nodes[owner.node_id].points

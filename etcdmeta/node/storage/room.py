@@ -23,7 +23,8 @@ def require_room(folder: Path, more_bytes: int = 0) -> None:
         return
     reserve = min(_RESERVE_BYTES, (1 - HIGH_WATERMARK) * (disk.used_bytes + disk.free_bytes))
     if disk.free_bytes < reserve + more_bytes:
-        raise NoRoom("its disk has too little free space to heal", remedy="free some space, or enlarge the disk")
+        # The screens show only the message.
+        raise NoRoom("its disk has too little free space to heal: free some, or enlarge the disk")
 
 
 def has_ample_room(folder: Path) -> bool:
