@@ -27,7 +27,8 @@ from tests.points_campaign.checker import Checker, find_unsettled
 from tests.points_campaign.clients import DATABASE, ROUTER_ACTOR, NodeClient, RouterClient
 from tests.points_campaign.faults import LANES, Faults
 from tests.points_campaign.stage import Stage
-from tests.points_campaign.writers import Overload, make_steady_writers
+from tests.points_campaign.stalled_reader import write_wide_points
+from tests.points_campaign.writers import Overload, PointLog, make_steady_writers
 
 ROUND_SECONDS = 300
 """Each round has a new cluster, because a check reads all points."""
@@ -91,7 +92,9 @@ class Round:
         # A stopped node misses no write of these shards, so no ordinary catch-up heals their damage by the way.
         for writer in 5 * self.writers:
             writer.write(COLD_AGE)
-        logs = [writer.log for writer in self.writers + self.overload.writers]
+        wide_log = PointLog(self.folder / "wide.points")
+        write_wide_points(wide_log, self.clients[0])
+        logs = [wide_log.path, *(writer.log for writer in self.writers + self.overload.writers)]
         self.checker = Checker(self.store, logs, {node.id: node.shards for node in nodes}, self.availability)
         self.stage = Stage(self.store, nodes, self.checker, self.note, self.options.patience)
         self.faults = Faults(
@@ -102,6 +105,7 @@ class Round:
             router_proxies=router_proxies,
             clients=self.clients,
             overload=self.overload,
+            wide_log=wide_log,
         )
 
     def _keep_checking(self, seconds):

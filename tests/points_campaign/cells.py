@@ -4,8 +4,10 @@ import random
 from typing import NamedTuple
 
 from tests.damage.faults import FAULTS
+from tests.points_campaign.foreign_block import FOREIGN_BLOCK
 
 FILES_BY_LANE = {"shard-file": ("shard",), "gate-file": ("gate",), "agent-file": ("identity", "cache")}
+_UNDER_A_READER = ("deleted", "emptied", "cut in half", "block of zeros")
 
 
 class Cell(NamedTuple):
@@ -17,15 +19,11 @@ class Cell(NamedTuple):
 
 
 class Deck:
-    """Deals all cells of some files in a random order before it begins again. It lasts for all rounds of a run."""
+    """Deals all its cells in a random order before it begins again. It lasts for all rounds of a run."""
 
-    def __init__(self, files, seed):
-        self._all = [
-            Cell(file, fault, is_running) for file in files for fault in FAULTS for is_running in (False, True)
-        ]
-        if "shard" in files:  # what a changed byte does depends most on its place
-            self._all += 2 * [cell for cell in self._all if cell.fault == "changed byte"]
-        self._dice = random.Random(f"{seed} {files}")
+    def __init__(self, cells, seed):
+        self._all = cells
+        self._dice = random.Random(seed)
         self._left = []
 
     def top(self):
@@ -40,14 +38,22 @@ class Deck:
 
 def make_decks(seed):
     """By the name of the lane."""
-    return {lane: Deck(files, seed) for lane, files in FILES_BY_LANE.items()}
+    cells = {lane: _combine(files, FAULTS) for lane, files in FILES_BY_LANE.items()}
+    cells["shard-file"] += 2 * _combine(["shard"], ["changed byte"])  # what it does depends most on its place
+    cells["foreign-block"] = _combine(["shard"], [FOREIGN_BLOCK])
+    cells["stalled-reader"] = [Cell("shard", fault, is_running=True) for fault in _UNDER_A_READER]
+    return {lane: Deck(cells[lane], f"{seed} {lane}") for lane in cells}
+
+
+def _combine(files, faults):
+    return [Cell(file, fault, is_running) for file in files for fault in faults for is_running in (False, True)]
 
 
 def format_cells(counts):
     """The lines of a table, with a column for each file."""
     files = [file for files in FILES_BY_LANE.values() for file in files]
     lines = [f"{'stopped+running':16}" + "".join(f"{file:>10}" for file in files)]
-    for fault in FAULTS:
+    for fault in (*FAULTS, FOREIGN_BLOCK):
         sums = (f"{counts[Cell(file, fault, False)]}+{counts[Cell(file, fault, True)]}" for file in files)
         lines.append(f"{fault:16}" + "".join(f"{text:>10}" for text in sums))
     return lines

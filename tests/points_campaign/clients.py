@@ -4,6 +4,7 @@ Both clients take and return points as lines with one field, whose names need no
 """
 
 import json
+import socket
 import time
 from contextlib import closing, contextmanager
 from enum import StrEnum
@@ -20,6 +21,8 @@ ROUTER_ACTOR = "threaded-router"
 """Of the store of `RouterClient`, so that the ledger tells its marks from those of the nodes."""
 ANSWER_SECONDS = 15.0
 """How long a write waits for a silent node. That is longer than the deadline of a router."""
+STALLED_BUFFER_BYTES = 2**17
+"""For both ends of a read that stalls. Linux would otherwise let the buffers grow to many megabytes."""
 _LENGTH_BYTES = 8
 _NO_COMPLETE_ANSWER = (OSError, HTTPException)
 
@@ -59,6 +62,28 @@ class NodeClient:
         query = "" if span is None else f"&start={span[0]}&end={span[1]}"
         answer = self._ask(f"/read?db={DATABASE}{query}", timeout)
         return answer._replace(outcome=Outcome.ERROR) if answer.outcome is Outcome.BUSY else answer
+
+    def begin_read(self, resources):
+        """Fetches only the head of a read of all times. Returns a function for the `Answer`, or None after a refusal.
+
+        ``resources``: an `ExitStack`, which gets the connection.
+        """
+        connection = resources.enter_context(closing(HTTPConnection(self._host, timeout=ANSWER_SECONDS)))
+        try:
+            connection.connect()
+            connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, STALLED_BUFFER_BYTES)
+            connection.request("GET", f"/read?db={DATABASE}")
+            response = resources.enter_context(connection.getresponse())
+        except _NO_COMPLETE_ANSWER:
+            return None
+
+        def resume():
+            try:
+                return Answer(Outcome.OK, response.read().decode(errors="replace"))
+            except _NO_COMPLETE_ANSWER as error:
+                return Answer(Outcome.NO_ANSWER, repr(error))
+
+        return resume if _is_success(response) else None
 
     def _ask(self, path, timeout, body=None):
         try:

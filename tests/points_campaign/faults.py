@@ -14,9 +14,11 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.placement.planners import plan_decommission
 from etcdmeta.placement.rebalance import plan_rebalance
 from tests.points_campaign.disks import Disk, DiskFault
+from tests.points_campaign.lost_disk import LostDisk
 from tests.points_campaign.node_damage import NodeDamage
 from tests.points_campaign.shard_damage import ShardDamage
 from tests.points_campaign.stage import Aborted, Finding
+from tests.points_campaign.stalled_reader import StalledReader
 
 LANES = {
     "move": 3,
@@ -32,6 +34,9 @@ LANES = {
     "shard-file": 3,
     "gate-file": 50,
     "agent-file": 30,
+    "lost-disk": 80,
+    "foreign-block": 50,
+    "stalled-reader": 50,
 }
 """The longest rest between two events, in seconds."""
 TARGETED_REST = 4
@@ -43,14 +48,17 @@ class Faults:
     """``proxies``: by node, those through which it reaches etcd. A node without any lags when its agent does.
 
     ``router_proxies``: the same for the threaded router. ``clients``: each gets a reader.
+    ``wide_log``: has the points in which a reader stalls.
     """
 
-    def __init__(self, etcd, stage, decks, *, proxies, router_proxies, clients, overload):
+    def __init__(self, etcd, stage, decks, *, proxies, router_proxies, clients, overload, wide_log):
         self.etcd, self.stage, self.proxies, self.router_proxies = etcd, stage, proxies, router_proxies
         self.store, self.nodes = stage.store, stage.nodes
         self._overload = overload
         self._members = threading.Lock()
         """Whoever kills or freezes members of etcd holds it."""
+        damage_shards = partial(ShardDamage, stage, keepers=list(proxies))
+        endings = (LostDisk.restart_and_replace, LostDisk.mount_again, LostDisk.restart_and_mount)
         self._events = {
             "move": self._move,
             "kill": self._kill,
@@ -62,9 +70,12 @@ class Faults:
             "slow-disk": _in_turns(self._slow_all_disks, self._slow_one_disk),
             "hanging-disk": _in_turns(self._hang_disk, self._hang_shard),
             "truncate": self._truncate,
-            "shard-file": ShardDamage(stage, decks["shard-file"], keepers=list(proxies)).cause,
+            "shard-file": damage_shards(decks["shard-file"]).cause,
             "gate-file": NodeDamage(stage, decks["gate-file"]).cause,
             "agent-file": NodeDamage(stage, decks["agent-file"]).cause,
+            "lost-disk": _in_turns(*(partial(LostDisk.cause, stage, ending) for ending in endings)),
+            "foreign-block": damage_shards(decks["foreign-block"]).cause,
+            "stalled-reader": StalledReader(stage, damage_shards(decks["stalled-reader"]), wide_log).cause,
             **{f"read through {client.name}": partial(self._read, client) for client in clients},
         }
 

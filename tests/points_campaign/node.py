@@ -1,6 +1,6 @@
 """The reference node as the campaign runs it: ``python PROGRAM [--without RULE] OPTIONS``.
 
-Its copies and salvages pause, as if shards were large, so that writes and faults fall into them. Its disk can be slow
+Its copies and healings pause, as if shards were large, so that writes and faults fall into them. Its disk can be slow
 or hang. ``--without`` breaks the protocol, to see that the campaign notices. `patch` fails if what it replaces was
 renamed.
 """
@@ -8,6 +8,7 @@ renamed.
 import asyncio
 import os
 import random
+import socket
 import sys
 import time
 from functools import partial
@@ -18,15 +19,20 @@ from etcdmeta import errors
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.model.routing import Route
 from etcdmeta.node import row_json
+from etcdmeta.node.healing import RowHealing
+from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.storage import base as storage
 from etcdmeta.node.storage import checked as checked_storage
 from etcdmeta.node.storage import salvage, shards
 from etcdmeta.node.transfer import RowTransfer
-from etcdmeta.reference import damage, main
+from etcdmeta.reference import damage, main, schema
+from etcdmeta.reference.front import Front
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Destination, gate
+from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.write import Write
+from tests.points_campaign.clients import STALLED_BUFFER_BYTES
 from tests.points_campaign.disks import Disk, StorageOnDisk
 
 _ROOT = str(Path(__file__).parents[2])
@@ -44,6 +50,19 @@ async def copy_slowly(copy, transfer, job):
     await asyncio.sleep(random.uniform(0, 0.3))
     await copy(transfer, job)
     await asyncio.sleep(random.choice((0, 1, 2)))
+
+
+async def judge_slowly(is_replaceable, healing, shard_id):
+    """The campaign damages only copies that can be discarded. A salvage is always allowed, and must get faults, too."""
+    may_discard = await is_replaceable(healing, shard_id)
+    await asyncio.sleep(random.uniform(0, 0.3))
+    return may_discard and random.random() < 0.5
+
+
+async def read_with_small_buffer(read, front, request):
+    if request.transport is not None:
+        request.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, STALLED_BUFFER_BYTES)
+    return await read(front, request)
 
 
 def salvage_slowly(original, *arguments, **options):
@@ -65,9 +84,11 @@ def slow_down(disk):
         original(file)
 
     wrap(RowTransfer, "copy", copy_slowly)
+    wrap(RowHealing, "_is_replaceable", judge_slowly)
     wrap(shards, "salvage", salvage_slowly)
     wrap(Storage, "set_aside", set_aside_slowly)
     wrap(os, "fsync", fsync)
+    wrap(Front, "read", read_with_small_buffer)
 
 
 def skip_copying_owners():
@@ -128,11 +149,28 @@ def create_lost_files():
 
 
 def never_salvage():
-    wrap(shards, "salvage", lambda *_, **__: iter(()))
+    wrap(RowHealing, "remove_damage", lambda *_: asyncio.sleep(0))
 
 
 def share_nothing():
     wrap(RowSharing, "_repair", lambda *_: asyncio.sleep(0))
+
+
+def trust_every_disk():
+    wrap(GateFile, "find_disk_problem", lambda *_: "")
+
+
+def trust_every_block():
+    wrap(schema, "read_name", lambda *_: 0)
+
+
+def stay_inside_the_gate():
+    async def scan(original, guarded, ask_gate, ticket, *arguments):
+        async with ask_gate(ticket):
+            async for page in original(guarded, ask_gate, ticket, *arguments):
+                yield page
+
+    wrap(GuardedShards, "_scan", scan)
 
 
 REMOVALS = {
@@ -146,6 +184,9 @@ REMOVALS = {
     "notice-loss": create_lost_files,
     "salvage": never_salvage,
     "share": share_nothing,
+    "notice-disk": trust_every_disk,
+    "shard-names": trust_every_block,
+    "leave-gate": stay_inside_the_gate,
 }
 
 

@@ -5,15 +5,13 @@ from collections import defaultdict
 from contextlib import nullcontext, suppress
 
 from etcdmeta.agent.datadir import CACHE_FILE, IDENTITY_FILE, load_identity
-from etcdmeta.cli.runtime.exit_codes import ERROR_EXIT_CODES
-from etcdmeta.errors import ConfigurationInvalid, Defect
+from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.store.cache_file import parse_cache_file
 from tests.damage import faults
-from tests.points_campaign.stage import ETCD_IS_AWAY, Finding, end_process
+from tests.points_campaign.stage import Finding, end_process
+from tests.points_campaign.starts import WAY_OUT, can_others_serve, require_etcd_was_away, try_to_start
 
 _PATHS = {"gate": "shards/gate", "identity": f"agent/{IDENTITY_FILE}", "cache": f"agent/{CACHE_FILE}"}
-_WAY_OUT = "--shard-files"
-_EXIT_CODES_WITHOUT_ETCD = {code for kind, code in ERROR_EXIT_CODES if kind in ETCD_IS_AWAY}
 
 
 class NodeDamage:
@@ -88,7 +86,7 @@ class NodeDamage:
         node_id = node.id
         if file == "gate":
             self._stage.wait_until(lambda: self._start_with_advice(node), f"node {node_id} cannot reach etcd to start")
-        elif not _try_to_start(node):
+        elif not try_to_start(node):
             raise Finding(f"node {node_id} does not start: {node.last_output()}")
         if node.id != node_id:
             raise Finding(f"node {node_id} has started as node {node.id}")
@@ -98,40 +96,21 @@ class NodeDamage:
 
         False if etcd was away, which a node needs to make a new file for its gate.
         """
-        if _try_to_start(node):
+        if try_to_start(node):
             return True
-        if _WAY_OUT in node.output():
+        if WAY_OUT in node.output():
             # The advice offers both answers, and both are true. But "lost" would give up a last serving copy.
-            answer = "lost" if _can_others_serve(self._stage.store.read_consistent(), node) else "intact"
-            if _try_to_start(node, _WAY_OUT, answer):
-                self._stage.count(f"start with {_WAY_OUT} {answer}", f"node {node.id}")
+            answer = "lost" if can_others_serve(self._stage.store.read_consistent(), node) else "intact"
+            if try_to_start(node, WAY_OUT, answer):
+                self._stage.count(f"start with {WAY_OUT} {answer}", f"node {node.id}")
                 return True
-        if node.exit_code not in _EXIT_CODES_WITHOUT_ETCD:
-            raise Finding(f"node {node.id} does not start, and no advice helps: {node.last_output()}")
+        require_etcd_was_away(node)
         return False
-
-
-def _try_to_start(node, *options):
-    """The ``options`` apply only to this start."""
-    usual = node.arguments
-    node.arguments = [*usual, *options]
-    try:
-        node.start()
-    except Defect:
-        return False
-    finally:
-        node.arguments = usual
-    return True
 
 
 def _may_damage_gate(snapshot, node):
     """A node without shards would simply make a new file."""
-    return any(owner.serves for *_, owner in snapshot.shards_of(node.id)) and _can_others_serve(snapshot, node)
-
-
-def _can_others_serve(snapshot, node):
-    shards = (shard for _, shard, _ in snapshot.shards_of(node.id))
-    return all(any(owner.node_id != node.id for owner in shard.intact_owners()) for shard in shards)
+    return any(snapshot.shards_of(node.id)) and can_others_serve(snapshot, node)
 
 
 def _count_starts(snapshot, node):

@@ -1,4 +1,4 @@
-"""The lane ``shard-file``: damages a copy of a shard while another one is intact, and waits until it has healed."""
+"""Damages a copy of a shard while another one is intact, and waits until it has healed."""
 
 import sqlite3
 import time
@@ -10,6 +10,7 @@ from etcdmeta.errors import Refused
 from etcdmeta.model.states import OwnerStatus
 from tests.damage import faults
 from tests.points_campaign.clients import NodeClient
+from tests.points_campaign.foreign_block import FOREIGN_BLOCK, insert_foreign_block
 from tests.points_campaign.injuries import Injury
 from tests.points_campaign.stage import ETCD_IS_AWAY, Finding, end_process
 
@@ -20,6 +21,8 @@ _LOCK_SECONDS = 0.5
 _VERIFY_PATIENCE_SECONDS = 10.0
 _MIN_TEXT_BYTES = 4
 """A shorter text can occur by chance outside the rows."""
+_MAX_TEXT_BYTES = 100
+"""The rest of a wide value is in another block."""
 
 
 class ShardDamage:
@@ -31,16 +34,18 @@ class ShardDamage:
         """An earlier content for each path."""
         self._remembered_at = {}
 
-    def cause(self, dice):
-        """Does nothing if no copy may be damaged now."""
-        stage, cell, keeper = self._stage, self._deck.top(), dice.choice(self._keepers)
+    def cause(self, dice, among=None):
+        """Does nothing if no copy may be damaged now. ``among``: only these pairs of a shard's and a node's id."""
+        stage, cell = self._stage, self._deck.top()
         with stage.storage, ExitStack() as sparing:
+            keepers = [keeper for keeper in self._keepers if self._list_victims(cell, keeper, among)]
+            keeper = dice.choice(keepers or self._keepers)
             self._remember_files(dice)
             sparing.enter_context(stage.sparing(keeper))
             if stage.stopping.wait(_CALM_SECONDS):
                 return
             began = time.time()
-            recovery = self._damage_a_copy(cell, keeper, dice)
+            recovery = self._damage_a_copy(cell, keeper, among, dice)
             if recovery is not None:
                 self._deck.discard()
                 with stage.availability.fault("damaged shard", since=began):
@@ -60,9 +65,9 @@ class ShardDamage:
             return path in self._older and path.stat().st_mtime > self._remembered_at[path]
         return False
 
-    def _damage_a_copy(self, cell, keeper, dice):
+    def _damage_a_copy(self, cell, keeper, among, dice):
         stage = self._stage
-        choices = self._list_victims(cell, keeper)
+        choices = self._list_victims(cell, keeper, among)
         if not choices:
             return None
         moving = [(shard, node) for shard, node in choices if _is_moving(shard)]
@@ -77,7 +82,7 @@ class ShardDamage:
                     victim.start()
         return None if injury is None else Recovery(stage, injury, victim, keeper, dice)
 
-    def _list_victims(self, cell, keeper):
+    def _list_victims(self, cell, keeper, among):
         """Pairs of a shard and a node. An owner of any status will do, also the target of a copy."""
         snapshot = self._stage.store.latest()
         return [
@@ -85,6 +90,7 @@ class ShardDamage:
             for _, shard, kept in snapshot.shards_of(keeper.id)
             for node in self._stage.nodes
             if kept.has_intact_copy and node is not keeper and shard.owner(node.id) is not None
+            if among is None or (shard.id, node.id) in among
             if _file(node, shard.id).exists()
             if cell.fault != faults.OLDER_VERSION or self._has_older_version(_file(node, shard.id))
         ]
@@ -112,6 +118,8 @@ class ShardDamage:
             elif cell.fault == "changed byte":
                 used = [offset for offset, byte in enumerate(path.read_bytes()) if byte]  # most zeros are free space
                 done = faults.change_byte_at(path, dice.choice(used), dice)
+            elif cell.fault == FOREIGN_BLOCK:
+                done = insert_foreign_block(path, points, dice)
             else:
                 done = faults.inflict(cell.fault, path, dice, self._older.get(path))
             stage.count_cell(cell, victim, f"{done}; {_describe_owners(shard)}; node {keeper.id} is spared")
@@ -168,8 +176,13 @@ class Recovery:
             self._stage.accept_damage_of_last_copies(before=self._expect_missing_rows)
         elif owner.damage:
             self._has_stepped_back = True
-        if self._wants_kill and self._has_marker("gate.salvage"):
-            self._kill_in_salvage()
+        if self._wants_kill and self._is_removing_damage():
+            self._kill_in_healing()
+
+    def _is_removing_damage(self):
+        """The marker of files that were set aside may be that of an earlier healing. Then the kill comes earlier."""
+        is_discarding = self._has_stepped_back and self._has_marker("gate.damaged") and self._has_marker("gate.aside")
+        return is_discarding or self._has_marker("gate.salvage")
 
     def _expect_missing_rows(self):
         self._injury.may_lack_rows, self._is_verified = True, False
@@ -177,14 +190,19 @@ class Recovery:
     def _has_marker(self, folder):
         return (self._victim.shards / folder / str(self._shard_id)).exists()
 
-    def _kill_in_salvage(self):
+    def _kill_in_healing(self):
         victim = self._victim
         time.sleep(self._dice.uniform(0, 0.5))
         with self._stage.holding(victim):
             victim.kill()
             self._wants_kill = False
-            self._stage.count("kill -9 in a salvage" if self._has_marker("gate.salvage") else "kill -9", self._name)
+            self._stage.count(self._name_kill(), self._name)
             victim.start()
+
+    def _name_kill(self):
+        if self._has_marker("gate.salvage"):
+            return "kill -9 in a salvage"
+        return "kill -9 in a discard" if self._is_removing_damage() else "kill -9"
 
     def _discard_damaged_leftovers(self):
         """A former owner keeps files that it cannot hand over completely, and the screens offer to discard them."""
@@ -209,14 +227,14 @@ class Recovery:
 
     def _has_leftovers(self, node):
         is_owner = self._stage.store.read_consistent().shard(self._shard_id).owner(node.id) is not None
-        return not is_owner and _has_files(node, self._shard_id)
+        return not is_owner and has_files(node, self._shard_id)
 
     def _has_healed(self):
         self._act()
         if self._has_marker("gate.damaged") or self._has_marker("gate.salvage"):
             return False
         owner = self._stage.store.read_consistent().shard(self._shard_id).owner(self._victim.id)
-        return not _has_files(self._victim, self._shard_id) if owner is None else owner.has_intact_copy
+        return not has_files(self._victim, self._shard_id) if owner is None else owner.has_intact_copy
 
     def _rebuild_if_unsound(self):
         """False while the file is locked.
@@ -234,7 +252,7 @@ class Recovery:
         except sqlite3.Error as error:
             if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY:
                 return False
-            if _has_files(self._victim, self._shard_id):
+            if has_files(self._victim, self._shard_id):
                 raise Finding(f"{self._name} counts as intact, but SQLite cannot read {path}: {error}") from error
         return True
 
@@ -243,9 +261,9 @@ def _file(node, shard_id):
     return node.shards / f"{shard_id}.sqlite"
 
 
-def _has_files(node, shard_id):
+def has_files(node, shard_id):
     """Those that were set aside count, too."""
-    return any(path.name.startswith(f"{shard_id}.") for path in node.shards.iterdir())
+    return any(node.shards.glob(f"{shard_id}.*"))
 
 
 def _is_moving(shard):
@@ -260,4 +278,4 @@ def _choose_text(points, dice):
     """The series or the value of one of the points, as the file has it."""
     series, field, _ = dice.choice(sorted(points)).split(" ")
     _, _, value = field.partition("=")
-    return dice.choice([text for text in (series, value) if len(text) >= _MIN_TEXT_BYTES]).encode()
+    return dice.choice([text for text in (series, value) if len(text) >= _MIN_TEXT_BYTES]).encode()[:_MAX_TEXT_BYTES]

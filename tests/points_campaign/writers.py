@@ -36,6 +36,33 @@ class RecordingWriter(Writer):
         return "" if answer.outcome is Outcome.OK else f"{self._client.name}: {answer.text}"
 
 
+class PointLog:
+    """For a lane that makes its own points, and decides which of them the checker must find. Thread-safe."""
+
+    def __init__(self, path):
+        self.path = path
+        self._lock = threading.Lock()
+        path.touch()
+        log_of_sent(path).touch()
+
+    def send(self, client, points):
+        """Returns whether they were acknowledged. From now on they may be in files and reads."""
+        self._append(log_of_sent(self.path), points)
+        return client.write(_join(points)).outcome is Outcome.OK
+
+    def expect(self, points):
+        """From now on they must be in files and reads."""
+        self._append(self.path, points)
+
+    def _append(self, path, points):
+        with self._lock, path.open("a") as log:
+            log.write(_join(points))
+
+
+def _join(points):
+    return "".join(f"{point}\n" for point in points)
+
+
 def log_of_sent(log):
     return log.with_suffix(".sent")
 
