@@ -1,6 +1,7 @@
 """Write and read points on four reference nodes, through both routers, while shards move, files are damaged, the load
-surges, and disks, nodes, caches and etcd fail. Check all the time that every serving owner and every read has every
-acknowledged point and no wrong one, that each damage heals, and at the end that the cluster becomes OK by itself."""
+surges, and disks, nodes, caches, clocks and etcd fail. Check all the time that every serving owner and every read has
+every acknowledged point and no wrong one, that each damage heals, and at the end that the cluster becomes OK by
+itself."""
 
 import argparse
 import logging
@@ -94,7 +95,8 @@ class Round:
             writer.write(COLD_AGE)
         wide_log = PointLog(self.folder / "wide.points")
         write_wide_points(wide_log, self.clients[0])
-        logs = [wide_log.path, *(writer.log for writer in self.writers + self.overload.writers)]
+        overwrite_log = PointLog(self.folder / "overwritten.points")
+        logs = [wide_log.path, overwrite_log.path, *(writer.log for writer in self.writers + self.overload.writers)]
         self.checker = Checker(self.store, logs, {node.id: node.shards for node in nodes}, self.availability)
         self.stage = Stage(self.store, nodes, self.checker, self.note, self.options.patience)
         self.faults = Faults(
@@ -106,6 +108,7 @@ class Round:
             clients=self.clients,
             overload=self.overload,
             wide_log=wide_log,
+            overwrite_log=overwrite_log,
         )
 
     def _keep_checking(self, seconds):

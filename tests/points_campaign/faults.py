@@ -14,6 +14,7 @@ from etcdmeta.model.states import NodeState
 from etcdmeta.placement.planners import plan_decommission
 from etcdmeta.placement.rebalance import plan_rebalance
 from tests.points_campaign.disks import Disk, DiskFault
+from tests.points_campaign.jumping_clock import JumpingClock
 from tests.points_campaign.lost_disk import LostDisk
 from tests.points_campaign.node_damage import NodeDamage
 from tests.points_campaign.shard_damage import ShardDamage
@@ -37,6 +38,7 @@ LANES = {
     "lost-disk": 80,
     "foreign-block": 50,
     "stalled-reader": 50,
+    "clock": 80,
 }
 """The longest rest between two events, in seconds."""
 TARGETED_REST = 4
@@ -48,10 +50,10 @@ class Faults:
     """``proxies``: by node, those through which it reaches etcd. A node without any lags when its agent does.
 
     ``router_proxies``: the same for the threaded router. ``clients``: each gets a reader.
-    ``wide_log``: has the points in which a reader stalls.
+    ``wide_log``: has the points in which a reader stalls. ``overwrite_log``: for those that are written twice.
     """
 
-    def __init__(self, etcd, stage, decks, *, proxies, router_proxies, clients, overload, wide_log):
+    def __init__(self, etcd, stage, decks, *, proxies, router_proxies, clients, overload, wide_log, overwrite_log):
         self.etcd, self.stage, self.proxies, self.router_proxies = etcd, stage, proxies, router_proxies
         self.store, self.nodes = stage.store, stage.nodes
         self._overload = overload
@@ -76,6 +78,7 @@ class Faults:
             "lost-disk": _in_turns(*(partial(LostDisk.cause, stage, ending) for ending in endings)),
             "foreign-block": damage_shards(decks["foreign-block"]).cause,
             "stalled-reader": StalledReader(stage, damage_shards(decks["stalled-reader"]), wide_log).cause,
+            "clock": JumpingClock(stage, clients, overwrite_log).cause,
             **{f"read through {client.name}": partial(self._read, client) for client in clients},
         }
 

@@ -1,8 +1,8 @@
 """The reference node as the campaign runs it: ``python PROGRAM [--without RULE] OPTIONS``.
 
 Its copies and healings pause, as if shards were large, so that writes and faults fall into them. Its disk can be slow
-or hang. ``--without`` breaks the protocol, to see that the campaign notices. `patch` fails if what it replaces was
-renamed.
+or hang, and its clock can be wrong. ``--without`` breaks the protocol, to see that the campaign notices. `patch` fails
+if what it replaces was renamed.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from etcdmeta import errors
+from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.model.routing import Route
 from etcdmeta.node import row_json
@@ -34,6 +35,7 @@ from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.write import Write
 from tests.points_campaign.clients import STALLED_BUFFER_BYTES
 from tests.points_campaign.disks import Disk, StorageOnDisk
+from tests.rigs.wall_clock import obey_clock_error
 
 _ROOT = str(Path(__file__).parents[2])
 PROGRAM = ("-P", "-c", f"import sys; sys.path.insert(0, {_ROOT!r}); from {__name__} import run; run()")
@@ -173,6 +175,10 @@ def stay_inside_the_gate():
     wrap(GuardedShards, "_scan", scan)
 
 
+def trust_the_own_clock():
+    wrap(ClusterClock, "version_time", lambda *_: time.time_ns())
+
+
 REMOVALS = {
     "write-to-all": skip_copying_owners,
     "mark": acknowledge_without_mark,
@@ -187,12 +193,15 @@ REMOVALS = {
     "notice-disk": trust_every_disk,
     "shard-names": trust_every_block,
     "leave-gate": stay_inside_the_gate,
+    "cluster-time": trust_the_own_clock,
 }
 
 
 def run():
     sys.argv.append("--no-sync")  # an agent that follows etcd's member list might find a way around its proxies
-    disk = Disk(Path(sys.argv[sys.argv.index("--data-dir") + 1]).absolute())
+    folder = Path(sys.argv[sys.argv.index("--data-dir") + 1]).absolute()
+    obey_clock_error(folder)
+    disk = Disk(folder)
     slow_down(disk)
     if sys.argv[1] == "--without":
         REMOVALS[sys.argv[2]]()

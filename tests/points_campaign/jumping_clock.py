@@ -1,0 +1,119 @@
+"""The lane ``clock``: the wall clock of one node jumps and returns, while all clients overwrite each other's points."""
+
+import itertools
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import NamedTuple
+
+from etcdmeta.demo.writer import SERIES
+from etcdmeta.model.durations import DAY, HOUR, MINUTE
+from tests.points_campaign.stage import ETCD_IS_AWAY
+from tests.rigs.wall_clock import set_clock_error
+
+_APART_SECONDS = 4.1
+"""The guarantee: the later write wins if it begins more than 4 s after the earlier one was acknowledged."""
+_MIN_LIVE_NODES = 3
+_ERRORS = (DAY, -DAY, 3 * HOUR, -3 * HOUR)
+
+
+class Key(NamedTuple):
+    series: str
+    time: int
+
+    @property
+    def earlier(self):
+        """It has the greater value, which would win if the versions were equal."""
+        return f"{self.series} n=2i {self.time}"
+
+    @property
+    def later(self):
+        return f"{self.series} n=1i {self.time}"
+
+
+class Overwrites:
+    """Each wave overwrites the keys of the wave before, and writes a new key for each pair of clients."""
+
+    def __init__(self, clients, log, dice):
+        self._clients, self._log, self._dice = clients, log, dice
+        self._waiting = {client: [] for client in clients}
+        """The keys whose earlier value is acknowledged, by the client that will overwrite them."""
+
+    def send_wave(self, moment):
+        """Returns the later values that were acknowledged. ``moment`` becomes a tag, so that a finding shows it."""
+        due, self._waiting = self._waiting, {client: [] for client in self._clients}
+        new = {first: {second: self._make_key(first, second, moment) for second in due} for first in due}
+
+        def send(client):
+            points = [key.later for key in due[client]] + [key.earlier for key in new[client].values()]
+            return self._log.send(client, points)
+
+        with ThreadPoolExecutor(len(due)) as threads:
+            acknowledged = list(itertools.compress(due, threads.map(send, due)))
+        for first in acknowledged:
+            for second, key in new[first].items():
+                self._waiting[second].append(key)
+        return [key.later for client in acknowledged for key in due[client]]
+
+    def _make_key(self, first, second, moment):
+        first, second = (client.name.replace(" ", "-") for client in (first, second))
+        tags = f"first={first},host=h{self._dice.randrange(SERIES)},second={second},written={moment}"
+        return Key(f"overwritten,{tags}", time.time_ns())
+
+
+class JumpingClock:
+    """``log``: a `PointLog`. It gets only the later values, so the checker expects those in all copies and reads."""
+
+    def __init__(self, stage, clients, log):
+        self._stage, self._clients, self._log = stage, clients, log
+        self._errors = itertools.cycle(_ERRORS)
+
+    def cause(self, dice):
+        stage, node, error = self._stage, dice.choice(self._stage.nodes), next(self._errors)
+        overwrites = Overwrites(self._clients, self._log, dice)
+        # A node that starts with a wrong clock uses it until the others answer, which other faults could delay.
+        with stage.holding(node):
+            if stage.stopping.is_set():
+                return
+            live = self._list_live_processes()
+            overwrites.send_wave("before-the-jump")
+            time.sleep(_APART_SECONDS)
+            stage.count("jumping clock", f"node {node.id}, by {error // HOUR:+} h")
+            with stage.availability.fault("wrong clock"):
+                set_clock_error(node.folder, error)
+                try:
+                    self._overwrite_twice(overwrites, "during-the-jump", node, live)
+                    self._wait_for_report(node, error)
+                finally:
+                    set_clock_error(node.folder, 0)
+            self._overwrite_twice(overwrites, "after-the-jump", node, live)
+            self._wait_for_report(node, 0)
+
+    def _overwrite_twice(self, overwrites, moment, node, live_before):
+        stage = self._stage
+        for _ in range(2):
+            later = overwrites.send_wave(moment)
+            stayed = {node_id for node_id, *_ in live_before & self._list_live_processes()}
+            if node.id in stayed and len(stayed) >= _MIN_LIVE_NODES:
+                self._log.expect(later)
+                stage.counts["overwrites that must win"] += len(later)
+            else:
+                stage.counts["overwrites among too few live nodes"] += len(later)
+            time.sleep(_APART_SECONDS)
+
+    def _list_live_processes(self):
+        """An entry changes when its node restarts, or loses its lease. Empty if etcd is away."""
+        with suppress(*ETCD_IS_AWAY):
+            snapshot = self._stage.store.read_consistent()
+            records = filter(None, (snapshot.liveness(node.id) for node in self._stage.nodes))
+            return {(record.node_id, record.instance, record.since, record.interruptions) for record in records}
+        return set()
+
+    def _wait_for_report(self, node, error):
+        """The screens take the offset from there. A node that still reports one must not meet the next jump."""
+
+        def is_reported():
+            record = self._stage.store.read_consistent().liveness(node.id)
+            return record is not None and abs(record.clock_report.offset - error) < MINUTE
+
+        self._stage.wait_until(is_reported, f"node {node.id} does not report a clock offset of {error // HOUR} h")
