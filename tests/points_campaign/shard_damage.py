@@ -38,8 +38,7 @@ class ShardDamage:
         """Does nothing if no copy may be damaged now. ``among``: only these pairs of a shard's and a node's id."""
         stage, cell = self._stage, self._deck.top()
         with stage.storage, ExitStack() as sparing:
-            keepers = [keeper for keeper in self._keepers if self._list_victims(cell, keeper, among)]
-            keeper = dice.choice(keepers or self._keepers)
+            keeper = dice.choice(self.find_keepers(among) or self._keepers)
             self._remember_files(dice)
             sparing.enter_context(stage.sparing(keeper))
             if stage.stopping.wait(_CALM_SECONDS):
@@ -52,6 +51,10 @@ class ShardDamage:
                     recovery.wait_until_noticed_or_verified()
                     sparing.close()
                     recovery.wait_until_healed()
+
+    def find_keepers(self, among):
+        """Those that allow the next damage now."""
+        return [keeper for keeper in self._keepers if self._list_victims(self._deck.top(), keeper, among)]
 
     def _remember_files(self, dice):
         for path in (path for node in self._stage.nodes for path in sorted(node.shards.glob("*.sqlite"))):

@@ -36,8 +36,9 @@ class StalledReader:
     def cause(self, dice):
         stage, checker = self._stage, self._stage.checker
         shard_ids = self._find_wide_shards()
-        owners = {owner.node_id for i in shard_ids for owner in stage.store.latest().shard(i).owners}
-        node = dice.choice([node for node in stage.nodes if node.id in owners])
+        copies = {node: {(shard_id, node.id) for shard_id in shard_ids} for node in stage.nodes}
+        victims = [node for node in stage.nodes if self._damage.find_keepers(copies[node])]
+        node = dice.choice(victims or stage.nodes)
         began, expected = time.monotonic(), read_logs(checker.logs)
         with ExitStack() as connection:
             resume = NodeClient(node).begin_read(connection)
@@ -45,7 +46,7 @@ class StalledReader:
                 return
             stage.count("stalled reader", f"node {node.id}")
             with stage.availability.fault("stalled reader"):
-                self._damage.cause(dice, among={(shard_id, node.id) for shard_id in shard_ids})
+                self._damage.cause(dice, among=copies[node])
                 stage.stopping.wait(dice.uniform(0, 10))
                 for shard_id in shard_ids:
                     self._wait_until_no_leftovers(node, shard_id)
