@@ -118,6 +118,7 @@ class Agent:
         self._times = times
         self._routes = routes
         self._clock = ClusterClock()
+        self._other_etcd: OtherEtcdCheck | None = None
         self._service_names = config.services
         self._info = AgentInfo(version=__version__, host=config.host)
         self._metrics = AgentMetrics(self._info, self._certificate_expiries)
@@ -437,7 +438,7 @@ class Agent:
             self._open_store()
             return
         cluster_id = self._membership.identity.cluster_id
-        check = OtherEtcdCheck(self.config, self._directory, self._sources, cluster_id, self._times)
+        check = self._other_etcd = OtherEtcdCheck(self.config, self._directory, self._sources, cluster_id, self._times)
         await run_in_daemon_thread(check.check_move)
         self._open_store()
         self._create_task(check.watch(self.store, self._info))
@@ -497,6 +498,9 @@ class Agent:
         """Completes the start: waits for current data, joins, and starts what needs both."""
         config, store, membership = self.config, self.store, self._membership
         await self._retry(partial(store.wait_live, self._times.attempt), f"no current data yet from {self._sources}")
+        if self._other_etcd is not None:
+            # Once the new endpoints are saved, no later start checks them.
+            await self._other_etcd.finish_move_check()
         if membership is not None and not membership.is_up_to_date(store.snapshot()):
             await self._retry(partial(membership.join, store, self._times.attempt), "the node has not joined yet")
         await self._start_server()

@@ -18,6 +18,7 @@ from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.backup.other_etcd import (
     MOVE_STEPS,
+    EtcdComparison,
     compare_etcds,
     find_move_refusal,
     has_all_changes,
@@ -57,6 +58,7 @@ class OtherEtcdCheck:
         self._keyspace = Keyspace(config.cluster)
         self._before = load_sources(directory.sources_file) or sources
         self._is_move_unchecked = bool(cluster_id and sources.etcd) and set(sources.etcd) != set(self._before.etcd)
+        self._repeating = asyncio.Lock()
         self._agents = set(self._before.agents)
         """The addresses at which other nodes have been live. A node that is down has no address in etcd."""
         self._seen: ClusterState | None = None
@@ -86,9 +88,19 @@ class OtherEtcdCheck:
         except EtcdMetaError as error:
             log.debug("cannot compare %s with the etcd that was used before: %s", self._sources, error.message)
             return
+        # The join refuses another cluster, with a better explanation.
+        if found.own is None or found.own.cluster.cluster_id == self._cluster_id:
+            self._judge_move(found)
         self._is_move_unchecked = False
-        if found.own is not None and found.own.cluster.cluster_id != self._cluster_id:
-            return  # The join refuses another cluster, with a better explanation.
+
+    async def finish_move_check(self) -> None:
+        """Repeats `check_move` until the new etcd has answered. Raises what it raises."""
+        async with self._repeating:
+            while self._is_move_unchecked:
+                await asyncio.sleep(self._times.look)
+                await run_in_daemon_thread(self.check_move)
+
+    def _judge_move(self, found: EtcdComparison) -> None:
         other_ways = (
             f"until then, start this node as before, with {self._before}",
             "to give up the other etcd and its changes instead, stop it",
@@ -123,9 +135,7 @@ class OtherEtcdCheck:
 
     async def watch(self, store: MetaStore, info: AgentInfo) -> None:
         """Keeps ``info.other_etcd`` up to date until it is cancelled. Raises what `check_move` raises."""
-        while self._is_move_unchecked:
-            await asyncio.sleep(self._times.look)
-            await run_in_daemon_thread(self.check_move)
+        await self.finish_move_check()
         elsewhere: list[str] = []
         while True:
             with suppress(EtcdMetaError):  # Without its own etcd, the agent keeps what it has found last.

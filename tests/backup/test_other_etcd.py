@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -27,7 +28,7 @@ def restore_unchecked(site, file):
     restore_backup(store.strategy, store.keyspace, read_backup_file(Path(file)), source=file, actor="test", now=NOW)
 
 
-def start_agent(site, number, endpoints=None, **options):
+def start_agent(site, number, endpoints=None, times=TIMES, **options):
     config = AgentConfig(
         data_dir=site.directory / f"agent-{number}",
         host=f"db-{number}:8088",
@@ -37,7 +38,7 @@ def start_agent(site, number, endpoints=None, **options):
         reconnect_delay=0.1,
         **options,
     )
-    site.agents[number] = site.enter_context(Agent(config, times=TIMES))
+    site.agents[number] = site.enter_context(Agent(config, times=times))
     return site.agents[number]
 
 
@@ -128,11 +129,13 @@ def test_an_agent_ends_if_the_new_etcd_answers_only_after_its_start(sites):
     restore_unchecked(new, "early.backup")
     old.stop_agent(1)
     new.etcd.kill(0)
-    agent = start_agent(new, 1)
+    agent = start_agent(new, 1, times=replace(TIMES, look=8))  # the store reaches etcd before the next check
     new.etcd.restart(0)
     wait_until(lambda: not agent.health.is_ready)
     with pytest.raises(Refused, match="accepts changes"):
         agent.stop()
+    with pytest.raises(Refused, match="accepts changes"):
+        start_agent(new, 1)
 
 
 def test_an_etcd_that_is_gone_prevents_no_restore_and_the_node_names_the_lost_changes(sites, caplog):
