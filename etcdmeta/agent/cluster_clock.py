@@ -97,6 +97,8 @@ class ClusterClock:
         """Without this node."""
         self._readings: dict[int, Reading] = {}
         self._in_doubt: set[int] = set()
+        self._unheard_since_jump: set[int] = set()
+        """Their readings still count. But the jump may have been right, if the monotonic clock had stood still."""
         self._question = _Question(0, 0)
         self._pause = 0
         self._ask_at: int | None = None
@@ -140,6 +142,7 @@ class ClusterClock:
         sample = self._sample()
         if abs(sample.origin - self._own) > MIN_JUMP:
             self._own = sample.origin
+            self._unheard_since_jump = set(self._witnesses)
             self._forget_pause()
             if not self._witnesses:
                 self._origin = self._own
@@ -222,6 +225,7 @@ class ClusterClock:
     def _note_clock(self, record: Liveness, now: int) -> None:
         assert record.clock_report is not None
         question, known = self._question, self._readings.get(record.node_id)
+        self._unheard_since_jump.discard(record.node_id)
         earliest = record.clock - now
         is_answer = 0 < question.revision <= record.clock_report.answered_revision < record.mod_revision
         if known is not None and known.low - MAX_DRIFT <= earliest <= known.high + MAX_DRIFT:
@@ -273,7 +277,8 @@ class ClusterClock:
 
     def _schedule_question(self, readings: list[Reading], now: int) -> None:
         confirming = sum(reading.confirms(self._own) for reading in readings)
-        needs_readings = self._lacks_readings() and 2 * confirming < len(self._witnesses)
+        is_unsure = self._lacks_readings() or not self._unheard_since_jump.isdisjoint(self._witnesses)
+        needs_readings = is_unsure and 2 * confirming < len(self._witnesses)
         if not (needs_readings and self._is_live):
             self._forget_pause()
         elif self._ask_at is None:

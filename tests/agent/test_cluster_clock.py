@@ -172,6 +172,16 @@ def test_a_clock_that_runs_too_fast_is_outvoted(cluster):
     assert (cluster.errors_in_use(), cluster.named()) == ([-3] * 3, [(fast.id, 3, True)])
 
 
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_a_clock_that_is_set_right_after_its_machine_stood_still_is_not_outvoted(cluster, nodes):
+    """A virtual machine was paused, and its monotonic clock with it. NTP then steps the wall clock."""
+    paused, *_ = cluster.start(*[0] * nodes)
+    cluster.time += 8 * SECOND
+    paused.clock._monotonic = lambda: cluster.time - 8 * SECOND
+    cluster.settle()
+    assert (cluster.errors_in_use(), cluster.named()) == ([0] * nodes, [])
+
+
 @pytest.mark.parametrize("errors", [(0, 0, 0), (0, DAY, 0), (0, DAY)])
 def test_an_idle_cluster_writes_only_its_routine_reports(cluster, errors):
     cluster.start(*errors)
