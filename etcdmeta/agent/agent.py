@@ -64,6 +64,7 @@ from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.cache.config import FollowerConfig
 from etcdmeta.errors import Defect, EtcdMetaError, NodeAlreadyRunning, StoreClosed, Unavailable, WaitTimedOut
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.clocks import is_clock_suspect
 from etcdmeta.model.entities import StorageProblem, StorageProblemKind
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.services.runner import ServiceRunner
@@ -365,8 +366,23 @@ class Agent:
                 await asyncio.wait((joining,), timeout=1.0)
         else:
             await asyncio.wait((joining,))
+        await self._wait_for_check_of_suspect_clock()
         if self._failure is not None:
             raise self._failure
+
+    async def _wait_for_check_of_suspect_clock(self) -> None:
+        """After a crash, the node can ask for the time only when the lease of its previous process has expired.
+
+        A right clock does not wait for that, and no clock waits while etcd fails.
+        """
+        heartbeat = self._info.heartbeat
+        if heartbeat is None or not is_clock_suspect(self.store.latest(), self.node_id, self.now()):
+            return
+        while not heartbeat.is_live:
+            if self._failure is not None or heartbeat.problem is not None:
+                return
+            await asyncio.sleep(self._times.look)
+        await run_in_daemon_thread(self._clock.wait_until_checked, self._times.attempt)
 
     def _load_certificates(self) -> ServerCertificates:
         """Only for an agent with TLS. Raises `ConfigurationInvalid`."""

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import median_low
+from statistics import median_high, median_low
 from typing import Final, NamedTuple
 
+from etcdmeta.model.clock_vote import TOLERANCE
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.snapshot import Snapshot
 
 MAX_AHEAD_OF_PEERS: Final = MINUTE
+_MAX_REPORT_AGE: Final = 6 * MINUTE
+"""A live node reports its clock about every 5 minutes."""
 
 
 class ClockOffset(NamedTuple):
@@ -46,6 +49,20 @@ def peer_clocks(snapshot: Snapshot, node_id: int) -> list[int]:
     if len(records) == 1:  # its correction may only repeat the caller's own clock
         return [records[0].clock]
     return [_corrected_clock(record) for record in records]
+
+
+def is_clock_suspect(snapshot: Snapshot, node_id: int, now: int) -> bool:
+    """Whether the records alone speak against the time ``now`` of a node that others could outvote.
+
+    The node's own record can be that of its previous process, which has crashed.
+    """
+    peers = peer_clocks(snapshot, node_id)
+    if len(peers) < 2:
+        return False
+    record = snapshot.liveness(node_id)
+    if record is not None and record.clock_report is not None and record.clock_report.offset:
+        return True
+    return not median_low(peers) - TOLERANCE <= now <= median_high(peers) + _MAX_REPORT_AGE
 
 
 def limit_by_peer_clocks(own: int, peers: Sequence[int]) -> int:

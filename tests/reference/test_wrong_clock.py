@@ -9,6 +9,7 @@ import pytest
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.page.documents import read_state
+from etcdmeta.records import keys
 from tests.alerts import promtool
 from tests.reference.test_node import request
 from tests.rigs.nodes import NodeRig
@@ -107,6 +108,24 @@ def test_a_clock_that_is_wrong_at_the_start_decides_nothing(site):
         wait_until(lambda: time.monotonic() > written_by + 1, lambda: "time stands still")
         site.write(right, database, f"first v=1i {site.now}")
         assert request(f"{right.host}/read?db={database}") == (200, f"first v=1i {site.now}\n")
+    finally:
+        set_clock_error(wrong.folder, 0)
+
+
+@pytest.mark.xdist_group("wrong-clock")
+def test_a_wrong_clock_is_checked_before_the_node_serves_after_a_crash(site, etcd_cluster):
+    *_, wrong = site.nodes
+    wrong.stop()
+    wrong.start("--endpoints", ",".join(site.rig.endpoints), "--cluster", site.rig.name, "--ttl", "120")
+    wrong.kill()
+    set_clock_error(wrong.folder, DAY)
+    try:
+        wrong.start(wait=False)
+        wait_until(lambda: "is not live yet" in wrong.output(), wrong.output)
+        # The test does not wait until the lease of the killed process expires.
+        etcd_cluster.etcdctl("del", site.rig.store.keyspace.absolute(keys.liveness(wrong.id)).decode())
+        wrong.wait_until_ready()
+        assert "differs from other nodes" in wrong.output().partition("ready: serving")[0]
     finally:
         set_clock_error(wrong.folder, 0)
 
