@@ -153,7 +153,7 @@ def test_a_salvage_stores_small_pages(tmp_path):
     damaged = rows.pop(5)._replace(value="7")
     storage.put(1, [*rows[:40], damaged])
     storage.recover = lambda _: rows[40:]
-    run(storage, lambda shards: shards.salvage(1, keeps_unchecked_rows=True))
+    run(storage, lambda shards: shards.salvage(1))
     assert max(storage.merged) < ABOUT_A_PAGE
     assert sorted(storage.rows[1].values()) == rows
 
