@@ -13,7 +13,7 @@ from typing import NamedTuple
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
 from etcdmeta.node.digests import RANGE_ROWS, Comparison, RowDigest
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, has_zeroed_key
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import CannotCompare, Peers
@@ -98,7 +98,8 @@ class RowSharing:
         to_send: dict[RowKey, Row] = {}
         for node_id, each in lacking.items():
             for key, row in each.rows.items():
-                if row.checksum is not None or (self._job.is_requested and key not in conflicts):
+                is_doubtful = key in conflicts or has_zeroed_key(row)
+                if row.checksum is not None or (self._job.is_requested and not is_doubtful):
                     to_send[key] = row
                     self._sent[node_id] += 1
                 else:

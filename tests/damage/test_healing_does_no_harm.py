@@ -33,6 +33,13 @@ def change_file(path, statement):
         connection.execute(statement)
 
 
+def remove_checksums(path):
+    """This gives the file of release 0.2.0."""
+    for column in ("checksum", "time_check"):
+        change_file(path, f"ALTER TABLE points DROP COLUMN {column}")
+    change_file(path, "VACUUM")
+
+
 def find_block(content, number):
     """The offset of the leaf that has this point, or else one of the next."""
     for later in range(number, number + 3):
@@ -57,7 +64,7 @@ def try_to_read(shard, node, *time_range):
 
 
 def list_set_aside(node):
-    return list(node.folder.glob("shards/*.damaged/*"))
+    return list(node.folder.glob("shards/[0-9]*.damaged/*"))
 
 
 # --- A block of another shard
@@ -115,15 +122,33 @@ def test_a_verification_names_a_copy_that_has_healed_meanwhile(cluster, rng):
     assert f"n{victim.id} had a damaged copy of shard {shard.id}" in " ".join(result.warnings)
 
 
+# --- Rows without a checksum
+
+
+@pytest.mark.parametrize("other_lacks_a_row", [False, True], ids=["discarded", "salvaged"])
+def test_healing_keeps_no_row_whose_key_ends_in_a_sector_of_zeros(cluster, other_lacks_a_row):
+    shard, victim, other = make_shard(cluster, 2)
+    for node in victim, other:
+        remove_checksums(node.file(shard))
+    if other_lacks_a_row:
+        change_file(other.file(shard), f"DELETE FROM points WHERE time = {time_of(5)}")
+    with victim.file(shard).open("r+b") as file:
+        content = file.read()
+        file.seek(content.rindex(b"cpu,host=a", 0, content.index(b".point 100 of write")))
+        file.write(bytes(512))
+
+    try_to_read(shard, victim)
+    wait_until(lambda: list_set_aside(victim) and shard.owners()[victim.id].has_intact_copy, shard.explain)
+    assert victim.stored(shard) == shard.acknowledged
+
+
 # --- An owner that only looks intact
 
 
 def test_two_copies_without_checksums_that_are_damaged_in_other_places_lose_nothing(cluster):
     shard, first, second = make_shard(cluster, 2)
     for node, number in (first, 100), (second, 200):
-        for column in ("checksum", "time_check"):  # which gives the files of release 0.2.0
-            change_file(node.file(shard), f"ALTER TABLE points DROP COLUMN {column}")
-        change_file(node.file(shard), "VACUUM")
+        remove_checksums(node.file(shard))
         replace_block(node.file(shard), number, bytes(faults.BLOCK_BYTES))
 
     assert len(shard.read(first, time_of(90), time_of(110))) == 20  # only the first owner notices its damage

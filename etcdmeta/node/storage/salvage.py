@@ -14,7 +14,7 @@ from etcdmeta.errors import PointsRefused, ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import row_json
 from etcdmeta.node.pages import split_pages
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact, key_before
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, has_zeroed_key, is_intact, key_before
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.room import NoRoom, require_room
 from etcdmeta.replication.markers import MarkerFolder
@@ -115,7 +115,8 @@ def _fill(checked: CheckedStorage, shard_id: int, pages: Iterable[list[Row]]) ->
 
 
 def _find_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
-    return chain(_valid_pages(checked, shard_id, limit), _recovered_pages(checked, shard_id, limit))
+    for rows in chain(_valid_pages(checked, shard_id, limit), _recovered_pages(checked, shard_id, limit)):
+        yield [row for row in rows if not has_zeroed_key(row)]
 
 
 def _valid_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
