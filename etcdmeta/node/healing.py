@@ -48,10 +48,12 @@ class RowHealing:
             await shards.salvage(shard_id)
         elif await shards.is_sound(shard_id):
             log.info("the files of shard %d are sound, so it only needs to catch up", shard_id)
-        elif not await shards.has_valid_rows(shard_id) or await self._is_replaceable(shard_id):
+        elif shard_id not in await shards.list_ids() or await self._is_replaceable(shard_id):
             await shards.discard(shard_id)
-        else:
+        elif await shards.has_valid_rows(shard_id):
             await shards.salvage(shard_id)
+        else:  # points were given up before, so no comparison is asked for, and a salvage would save nothing
+            await shards.discard(shard_id)
 
     async def note_verified(self, shard_id: int) -> None:
         """Deletes the files that were set aside. After a loss they stay, because an expert may find more in them."""

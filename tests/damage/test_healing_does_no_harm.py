@@ -7,6 +7,11 @@ import pytest
 
 from etcdmeta import admin, errors
 from etcdmeta.node import DataPoint
+
+
+from etcdmeta import errors
+from etcdmeta.node import DataPoint, ShardStorage
+from etcdmeta.reference.storage import Storage
 from tests.damage import faults
 from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
 from tests.damage.reference_node import ReferenceNode
@@ -156,6 +161,22 @@ def test_two_copies_without_checksums_that_are_damaged_in_other_places_lose_noth
     cluster.do(f"shard repair {shard.id} --yes")
     shard.check_reads()
     shard.wait_until_complete_on(first, second)
+
+
+def test_a_file_of_which_no_row_can_be_read_stays_until_another_owner_has_checked_its_own(cluster, rng, monkeypatch):
+    for method in ("recover", "set_aside"):  # a storage without the optional methods deletes its damaged files
+        monkeypatch.setattr(Storage, method, getattr(ShardStorage, method))
+    shard, victim, other = make_shard(cluster, 2)
+    shard.change_value(other, 200, rng)
+    faults.change_byte_at(victim.file(shard), 0, rng)
+    content = victim.file(shard).read_bytes()
+
+    try_to_read(shard, victim, time_of(0), time_of(10))
+    wait_until(lambda: all(owner.damage for owner in shard.owners().values()), shard.explain)
+    assert victim.file(shard).read_bytes() == content
+
+    cluster.do(f"shard repair {shard.id} --yes")
+    shard.wait_until_served_by(victim, other)
 
 
 def test_a_damaged_copy_keeps_the_rows_that_the_other_owner_has_lost_without_a_trace(cluster, rng):
