@@ -259,6 +259,22 @@ def test_files_that_were_set_aside_go_when_the_copy_is_verified(cluster, rng, mo
     assert [path.name for path in victim.folder.glob(f"shards/{shard.id}.*")] == [f"{shard.id}.sqlite"]
 
 
+def test_files_that_were_set_aside_and_cannot_be_deleted_fail_no_write(cluster, rng, monkeypatch):
+    def refuse(_storage, _shard_id):
+        raise PermissionError("the files belong to another user now")
+
+    monkeypatch.setattr(Storage, "drop_set_aside", refuse)
+    shard, victim, intact = make_shard(cluster, 2)
+    disk = SimulatedDisk(monkeypatch, victim, used_part=0.1)
+    shard.change_value(victim, 50, rng)
+    try_to_read(shard, victim)
+    shard.wait_until_complete_on(victim, intact)
+
+    disk.size //= 4
+    shard.write(victim, [POINTS])
+    assert victim.stored(shard) == shard.acknowledged
+
+
 def test_files_that_were_set_aside_stay_if_points_were_given_up(cluster, rng, monkeypatch):
     shard, node = make_shard(cluster, 1)
     SimulatedDisk(monkeypatch, node, used_part=0.1)

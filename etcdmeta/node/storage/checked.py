@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -22,6 +23,8 @@ from etcdmeta.node.storage.room import has_ample_room
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
 from etcdmeta.throttle import Throttle
+
+log = logging.getLogger("etcdmeta.node")
 
 
 class CheckedStorage:
@@ -224,14 +227,22 @@ class CheckedStorage:
     def freeing_space(self, shard_id: int) -> Iterator[None]:
         """For a block that stores rows. The shard's files that were set aside must not take the space that it needs."""
         if shard_id in self._kept_aside and not has_ample_room(self.storage.folder):
-            self.drop_set_aside(shard_id)
+            self._try_to_drop_set_aside(shard_id)
         try:
             yield
         except Exception:
             # A quota does not show in the numbers of the file system.
             if shard_id in self._kept_aside and is_full(self.storage.folder):
-                self.drop_set_aside(shard_id)
+                self._try_to_drop_set_aside(shard_id)
             raise
+
+    def _try_to_drop_set_aside(self, shard_id: int) -> None:
+        """The rows may fit all the same. After a failure, the next verification tries again, and not each write."""
+        try:
+            self.drop_set_aside(shard_id)
+        except Exception as error:  # noqa: BLE001 - the storage may raise anything
+            self._kept_aside.discard(shard_id)
+            log.warning("cannot delete the files of shard %d that were set aside: %r", shard_id, error)
 
     @cached_property
     def _kept_aside(self) -> set[int]:
