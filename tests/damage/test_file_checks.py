@@ -1,6 +1,7 @@
 """`node ok-to-stop` says yes only after the remaining owners have looked at their files, or says that they have not."""
 
 import asyncio
+import shutil
 import threading
 from types import SimpleNamespace
 
@@ -24,8 +25,11 @@ POINTS = 100
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", [faults.empty, faults.delete, faults.cut_in_half])
-def test_no_yes_if_the_partner_has_lost_a_file_unnoticed(cluster, monkeypatch, fault):
+@pytest.mark.parametrize(
+    ("fault", "is_before_upgrade"),
+    [(faults.empty, False), (faults.delete, False), (faults.cut_in_half, False), (faults.empty, True)],
+)
+def test_no_yes_if_the_partner_has_lost_a_file_unnoticed(cluster, monkeypatch, fault, is_before_upgrade):
     victim, intact = ReferenceNode(cluster), ReferenceNode(cluster)
     shard = CheckedShard(cluster, "metrics")
     shard.write(victim, range(POINTS))
@@ -36,7 +40,12 @@ def test_no_yes_if_the_partner_has_lost_a_file_unnoticed(cluster, monkeypatch, f
         set_aside(storage, shard_id)
 
     monkeypatch.setattr(Storage, "set_aside", set_aside_later)
+    if is_before_upgrade:
+        victim.stop()
+        shutil.rmtree(victim.folder / "shards" / "gate.stored")  # release 0.2.0 does not record its shards
     fault(victim.file(shard))
+    if is_before_upgrade:
+        victim.start()
     try:
         refusal = cluster.run(f"node ok-to-stop {intact.id}")
     finally:

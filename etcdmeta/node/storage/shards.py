@@ -302,10 +302,17 @@ class LocalShards:
 
     async def check_files(self, shard_ids: Iterable[int]) -> None:
         """Looks whether these shards are still there. Damage is reported, and raises no error."""
+        unopened = await self._list(self._checked.find_unopened)
+
+        def check(shard_id: int) -> None:
+            self._check(shard_id)
+            # A shard that an older release has written is not recorded if its files were damaged before the upgrade.
+            if shard_id in unopened and shard_id not in self._salvages:
+                self._checked.scan(shard_id, FIRST_KEY, MAX_TIME, 1)
+
         for shard_id in shard_ids:
             with suppress(ShardDamaged):
-                call = Call("scan", shard_id, Purpose.READ, ends_at_hang=True)
-                await self._calls.run(call, partial(self._check, shard_id))
+                await self._calls.run(Call("scan", shard_id, Purpose.READ, ends_at_hang=True), partial(check, shard_id))
 
     def _touch_folder(self) -> None:
         """A listing comes from the memory of the kernel, so it works on a disk that takes no more writes."""
