@@ -216,6 +216,8 @@ def _describe_unhealed(shard_ids: Collection[int], snapshot: Snapshot) -> str:
     waiting = {shard.id: owner for shard in shards for owner in shard.owners if _is_awaited(snapshot, shard, owner)}
     if not waiting:
         return ""
+    if all(owner.status == OwnerStatus.COPYING for owner in waiting.values()):
+        return f"an owner that was damaged is still copying {describe_shard_data(snapshot, waiting)}"
     text = f"the damaged parts of {describe_shard_data(snapshot, waiting)} are not removed yet"
     problems = {f"n{owner.node_id}: {owner.healing_problem}" for owner in waiting.values() if owner.healing_problem}
     return f"{text} ({list_some(sorted(problems))})" if problems else text
@@ -225,12 +227,15 @@ def _is_awaited(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
     """Whether the copies cannot be merged before this owner has done something about its damage.
 
     A second damaged owner must step back, because nothing can be compared with it while it serves. Then it must remove
-    its damaged parts, because it can send no rows meanwhile.
+    its damaged parts, because it can send no rows meanwhile. Its copy begins directly after that, and a shard does not
+    count as verified until a copy has ended.
     """
     if not owner.damage or snapshot.is_live(owner.node_id) is False:
         return False
     if owner.serves:
         return owner.damage_accepted or must_step_back(snapshot, shard, owner)
+    if owner.status == OwnerStatus.COPYING:
+        return bool(shard.intact_owners(snapshot))
     return why_no_catch_up(snapshot, shard, owner) is NoCatchUp.DAMAGED_PARTS
 
 

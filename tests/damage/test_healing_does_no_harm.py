@@ -1,6 +1,8 @@
 """Healing spreads no foreign row, discards nothing that is still needed, and fills no disk."""
 
+import asyncio
 import sqlite3
+import threading
 from contextlib import closing, suppress
 
 import pytest
@@ -10,7 +12,10 @@ from etcdmeta.node import DataPoint
 
 
 from etcdmeta import errors
+from etcdmeta.admin.shards import merge_after_damage
+from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.node import DataPoint, ShardStorage
+from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults
 from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
@@ -161,6 +166,32 @@ def test_two_copies_without_checksums_that_are_damaged_in_other_places_lose_noth
     cluster.do(f"shard repair {shard.id} --yes")
     shard.check_reads()
     shard.wait_until_complete_on(first, second)
+
+
+def test_a_repair_of_two_damaged_copies_waits_until_the_second_has_caught_up(cluster, rng, monkeypatch):
+    async def copy_later(transfer, job):
+        await asyncio.to_thread(may_copy.wait, TIMEOUT)
+        await copy(transfer, job)
+
+    def on_wait(text):
+        if "copying" in text:
+            may_copy.set()
+
+    may_copy, copy = threading.Event(), RowTransfer.copy
+    monkeypatch.setattr(RowTransfer, "copy", copy_later)
+    shard, first, second = make_shard(cluster, 2)
+    shard.change_value(first, 100, rng)
+    shard.change_value(second, 200, rng)
+    try_to_read(shard, first, time_of(90), time_of(110))
+    cluster.wait_for(lambda now: all(owner.damage for owner in now.shard(shard.id).owners))
+
+    cluster.store.execute(AcceptDamage(shard_id=shard.id, node_id=second.id))
+    try:
+        result = merge_after_damage(cluster.store, [shard.id], timeout=TIMEOUT, on_wait=on_wait)
+    finally:
+        may_copy.set()
+    assert result.problems == {}
+    assert first.stored(shard) == second.stored(shard) == shard.acknowledged
 
 
 def test_a_file_of_which_no_row_can_be_read_stays_until_another_owner_has_checked_its_own(cluster, rng, monkeypatch):
