@@ -5,10 +5,11 @@ A page ends at its limit of rows, or with the row that brings it to `PAGE_BYTES`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import islice
 
-from etcdmeta.node.rows import Row, is_intact
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.rows import Row, find_misplaced, is_intact
 
 PAGE_BYTES = 1_000_000
 _FIRST_LIMIT = 64
@@ -59,10 +60,16 @@ class PageReader:
 def _take_page_and_close(rows: Iterable[Row]) -> tuple[list[Row], int]:
     """A generator may have a file open, which it must release before the next call for its shard."""
     try:
-        return _take_page(rows)
+        page, size = _take_page(rows)
     finally:
         if isinstance(rows, Generator):
             rows.close()
+    if isinstance(rows, Sequence) and len(page) < len(rows):
+        # If the page ends in a misplaced block, the next one would skip rows. The caller must see that disorder.
+        rest = [Row(*row) for row in rows[len(page) :]]
+        if find_misplaced([row for row in rest if is_intact(row)], page[-1].key, MAX_TIME) is not None:
+            page += rest
+    return page, size
 
 
 def _take_page(rows: Iterable[Row]) -> tuple[list[Row], int]:

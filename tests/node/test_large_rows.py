@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from etcdmeta import admin
+from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row, RowDigest, row_json
 from etcdmeta.node.digests import Comparison
@@ -146,6 +147,15 @@ def test_a_damaged_row_that_fills_a_page_hides_no_other_row(tmp_path, damaged_va
     damaged = rows.pop(1)._replace(value=damaged_value)
     storage.rows[1] = {row.key: row for row in [*rows, damaged]}
     assert join(read_pages(storage, "valid_pages")) == rows
+
+
+def test_a_page_that_is_full_within_a_misplaced_block_hides_no_rows(tmp_path):
+    storage, rows = MeasuringStorage(tmp_path), make_rows([*["1"] * 10, HUGE])
+    storage.put(1, rows)
+    in_file = [*rows[:5], rows[-1], *rows[5:-1]]
+    storage.scan = lambda _shard_id, after, _end, limit: [row for row in in_file if row.key > after][:limit]
+    with pytest.raises(ShardUnavailable, match="out of order"):
+        read_pages(storage)
 
 
 def test_a_salvage_stores_small_pages(tmp_path):
