@@ -8,10 +8,6 @@ from contextlib import closing, suppress
 import pytest
 
 from etcdmeta import admin, errors
-from etcdmeta.node import DataPoint
-
-
-from etcdmeta import errors
 from etcdmeta.admin.shards import merge_after_damage
 from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.node import DataPoint, ShardStorage
@@ -136,8 +132,9 @@ def test_a_verification_names_a_copy_that_has_healed_meanwhile(cluster, rng):
 
 
 @pytest.mark.parametrize("other_lacks_a_row", [False, True], ids=["discarded", "salvaged"])
-def test_healing_keeps_no_row_whose_key_ends_in_a_sector_of_zeros(cluster, other_lacks_a_row):
+def test_healing_keeps_no_row_whose_key_ends_in_a_sector_of_zeros(cluster, monkeypatch, other_lacks_a_row):
     shard, victim, other = make_shard(cluster, 2)
+    SimulatedDisk(monkeypatch, victim, used_part=0.1)
     for node in victim, other:
         remove_checksums(node.file(shard))
     if other_lacks_a_row:
