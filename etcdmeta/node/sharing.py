@@ -45,6 +45,7 @@ class RowSharing:
         self._shards = shards
         self._peers = peers
         self._job = job
+        self._has_misplaced_rows = shards.watch_misplaced_rows(job.shard_id)
         self.last_key = FIRST_KEY
         """The owners have read and checked their own rows up to this key."""
         self._waiting: list[_Page] = []
@@ -91,7 +92,7 @@ class RowSharing:
             await asyncio.sleep(min(seconds_left, self._times.check))
 
     async def _repair(self, lacking: dict[int, _Lacking]) -> None:
-        if self._shards.has_misplaced_rows(self._job.shard_id):
+        if self._has_misplaced_rows():
             return  # what the owners lack may be a block of another shard, which has valid checksums
         # One changed byte in a row without a checksum can make it win, and nothing shows which of two values is right.
         conflicts = {key for each in lacking.values() for key in each.conflicts}

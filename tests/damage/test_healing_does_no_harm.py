@@ -10,7 +10,9 @@ import pytest
 from etcdmeta import admin, errors
 from etcdmeta.admin.shards import merge_after_damage
 from etcdmeta.commands.damage import AcceptDamage
+from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.node import DataPoint, ShardStorage
+from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults
@@ -100,6 +102,26 @@ def test_a_block_of_another_shard_is_neither_served_nor_sent(cluster, taken_at, 
     shard.wait_until_complete_on(victim, intact)
     cluster.do(f"shard verify {shard.id}")
     shard.check_disks()
+
+
+def test_a_verification_sends_no_foreign_row_that_it_has_read_before_the_copy_was_discarded(cluster, monkeypatch):
+    def is_discarded():
+        return list_set_aside(victim) and not any(victim.folder.glob("shards/gate.damaged/*"))
+
+    async def repair_after_healing(sharing):
+        if [owner.node_id for owner in sharing._job.send_to] == [intact.id]:
+            await asyncio.to_thread(wait_until, is_discarded, shard.explain)
+        await repair(sharing)
+
+    shard, victim, intact = make_shard(cluster, 2)
+    block = take_block_of_dropped_database(cluster, victim, 200, is_of_older_release=True)
+    replace_block(victim.file(shard), 100, block)
+    repair = RowSharing._repair_waiting_pages
+    monkeypatch.setattr(RowSharing, "_repair_waiting_pages", repair_after_healing)
+    monkeypatch.setattr(CatchingUp, "find_next", lambda _: None)  # a copy would cancel the verification
+
+    cluster.run(f"shard verify {shard.id}")
+    assert intact.stored(shard) == shard.acknowledged
 
 
 @pytest.mark.parametrize("taken_at", [100, 200])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
@@ -42,6 +42,8 @@ class CheckedStorage:
         """The valid rows of each shard that is being salvaged. Its files are incomplete until that has ended."""
         self.misplaced: set[int] = set()
         """Damaged shards with valid rows in a wrong place. Those may be another shard's, so no row can be trusted."""
+        self.misplacements: Counter[int] = Counter()
+        """How often such rows were found in each shard. Unlike `misplaced`, this outlasts its healing."""
         self.rescue_bytes: dict[int, int] = {}
         """For each shard whose valid rows did not fit on the disk, how much space they need at least."""
         self._on_damage = on_damage

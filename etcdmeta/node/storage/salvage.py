@@ -47,6 +47,7 @@ def _try_to_read(checked: CheckedStorage, shard_id: int, after: RowKey, limit: i
     intact = [row for row in rows if is_intact(row)]
     if find_misplaced(intact, after, MAX_TIME) is not None:
         checked.misplaced.add(shard_id)
+        checked.misplacements[shard_id] += 1
     valid = {row.key: row for row in intact if row.key > after}
     return None if rows and not valid else [valid[key] for key in sorted(valid)]
 

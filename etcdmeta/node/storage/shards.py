@@ -222,9 +222,14 @@ class LocalShards:
     async def has_valid_rows(self, shard_id: int) -> bool:
         return await self._calls.run(_make_healing_call(shard_id), partial(has_valid_rows, self._checked, shard_id))
 
-    def has_misplaced_rows(self, shard_id: int) -> bool:
-        """Whether `valid_pages` has met rows that may be those of another shard."""
-        return shard_id in self._checked.misplaced
+    def watch_misplaced_rows(self, shard_id: int) -> Callable[[], bool]:
+        """The result says whether rows that `valid_pages` has returned since may be those of another shard.
+
+        It still says so after the shard has healed, because the caller may have kept these rows.
+        """
+        count_before = self._checked.misplacements[shard_id]
+        was_known = shard_id in self._checked.misplaced
+        return lambda: was_known or self._checked.misplacements[shard_id] > count_before
 
     # --- Removing. The gate must keep all requests away from the shard, except for `drop_set_aside`.
 
