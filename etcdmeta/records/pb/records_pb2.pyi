@@ -440,7 +440,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -460,6 +460,7 @@ class Liveness(_message.Message):
     METRICS_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     DATABASE_UNCHECKED_FIELD_NUMBER: _ClassVar[int]
     CLOCK_REPORT_FIELD_NUMBER: _ClassVar[int]
+    OTHER_ETCD_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -479,7 +480,16 @@ class Liveness(_message.Message):
     metrics_address: str
     database_unchecked: bool
     clock_report: ClockReport
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ...) -> None: ...
+    other_etcd: OtherEtcdReport
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ...) -> None: ...
+
+class OtherEtcdReport(_message.Message):
+    __slots__ = ("node_ids", "is_successor")
+    NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    IS_SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
+    node_ids: _containers.RepeatedScalarFieldContainer[int]
+    is_successor: bool
+    def __init__(self, node_ids: _Optional[_Iterable[int]] = ..., is_successor: bool = ...) -> None: ...
 
 class ClockReport(_message.Message):
     __slots__ = ("question", "answered_revision", "offset", "is_corrected")
