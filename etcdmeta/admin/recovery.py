@@ -13,13 +13,14 @@ from etcdmeta.admin.operator import ASK_SECONDS, AgentTls, Operator
 from etcdmeta.backup.create import READ_TIMEOUT, require_etcd_access, write_backup
 from etcdmeta.backup.expired import find_expired
 from etcdmeta.backup.file import Backup, read_backup_file
-from etcdmeta.backup.other_etcd import MOVE_STEPS, EtcdComparison, compare_etcds, find_move_refusal, select_cluster
+from etcdmeta.backup.other_etcd import EtcdComparison, compare_etcds, find_move_refusal, select_cluster
 from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery, recover_cluster
 from etcdmeta.backup.restore import RestoreResult, check_restorable, restore_backup
 from etcdmeta.backup.sources import FOLLOW_TIMEOUT, RecoverySource, ask_agents, read_source, wait_for_agents
 from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.model.epochs import ID_MARGIN, ClusterState
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
 from etcdmeta.store import MetaStore

@@ -544,6 +544,7 @@ class Agent:
                 metrics_address=self._metrics_address(),
                 database_unchecked=self._is_database_unchecked,
                 cluster_clock=self._clock,
+                other_etcd=lambda: self._info.other_etcd_report,
             )
             heartbeat.start()
             self._create_task(self._stay_member(membership))

@@ -44,7 +44,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, StorageProblem
+from etcdmeta.model.entities import NEVER_CURRENT, DiskUsage, Liveness, OtherEtcdReport, StorageProblem
 from etcdmeta.model.liveness_reports import Urgency, agents_take_turns, time_until_turn, urgency_of_change
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -98,6 +98,7 @@ class Heartbeat:
         metrics_address: str = "",
         database_unchecked: bool = False,
         cluster_clock: ClusterClock | None = None,
+        other_etcd: Callable[[], OtherEtcdReport | None] = lambda: None,
     ) -> None:
         """Arguments:
 
@@ -111,6 +112,7 @@ class Heartbeat:
         - ``disk``: the same for the usage of its disk. Each new result costs a write.
         - ``metrics_address``, ``database_unchecked``: see `Liveness`.
         - ``cluster_clock``: it compares the clocks of the nodes through this heartbeat's record.
+        - ``other_etcd``: like ``database``, for the nodes that run the cluster on another etcd.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -152,6 +154,7 @@ class Heartbeat:
         self._metrics_address = metrics_address
         self._database_unchecked = database_unchecked
         self._cluster_clock = cluster_clock
+        self._other_etcd = other_etcd
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._stored_record: Liveness | None = None  # value of the key; None: not known
@@ -441,6 +444,7 @@ class Heartbeat:
             metrics_address=self._metrics_address,
             database_unchecked=self._database_unchecked,
             clock_report=clock_report,
+            other_etcd=self._other_etcd(),
         )
 
 

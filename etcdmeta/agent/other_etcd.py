@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -17,7 +18,6 @@ from etcdmeta.agent.status import AgentInfo, live_agent_addresses
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.backup.other_etcd import (
-    MOVE_STEPS,
     EtcdComparison,
     compare_etcds,
     find_move_refusal,
@@ -27,10 +27,13 @@ from etcdmeta.backup.other_etcd import (
 from etcdmeta.backup.sources import read_source
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import EtcdMetaError, InvalidInput
-from etcdmeta.model.epochs import ClusterState
+from etcdmeta.model.entities import OtherEtcdReport
+from etcdmeta.model.epochs import ClusterState, supersedes
+from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.records.keys import Keyspace
+from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.store import MetaStore
 
 log = logging.getLogger("etcdmeta.agent")
@@ -134,20 +137,23 @@ class OtherEtcdCheck:
     # --- Other agents run on another etcd
 
     async def watch(self, store: MetaStore, info: AgentInfo) -> None:
-        """Keeps ``info.other_etcd`` up to date until it is cancelled. Raises what `check_move` raises."""
+        """Keeps ``info`` and the liveness record up to date until it is cancelled. Raises what `check_move` raises."""
         await self.finish_move_check()
-        elsewhere: list[str] = []
+        elsewhere: dict[str, ClusterState] = {}
         while True:
             with suppress(EtcdMetaError):  # Without its own etcd, the agent keeps what it has found last.
-                elsewhere = await self._find_agents_elsewhere(store, info.address, elsewhere)
-            problem = _describe(elsewhere)
+                elsewhere = await self._find_agents_elsewhere(store, info.address, sorted(elsewhere))
+                await self._publish(elsewhere, store.latest(), info)
+            problem = _describe(sorted(elsewhere))
             if problem and problem != info.other_etcd:
                 log.warning("%s", problem)
             info.other_etcd = problem
             await asyncio.sleep(self._times.other_etcd_pause)
 
-    async def _find_agents_elsewhere(self, store: MetaStore, own_address: str, last: list[str]) -> list[str]:
-        """Asks only the agents of nodes that are down here. ``last``: the result of the previous call."""
+    async def _find_agents_elsewhere(
+        self, store: MetaStore, own_address: str, last: list[str]
+    ) -> dict[str, ClusterState]:
+        """Asks only the agents of nodes that are down here. ``last``: those that the previous call found."""
         snapshot = store.latest()
         live = set(live_agent_addresses(snapshot))
         if not _has_absent_agent(snapshot):
@@ -155,7 +161,7 @@ class OtherEtcdCheck:
         self._agents |= live
         absent = self._agents - live - {own_address}
         if not absent or snapshot.cluster is None:
-            return []
+            return {}
         # Those that were found are asked again, so that the report does not change with the sample.
         asked = [address for address in last if address in absent]
         untried = sorted(absent.difference(asked))
@@ -164,7 +170,29 @@ class OtherEtcdCheck:
         found = await run_in_daemon_thread(
             partial(compare_etcds, store.strategy, self._keyspace, connect, timeout=self._times.attempt)
         )
-        return sorted(select_cluster(found.others, snapshot.cluster.cluster_id))
+        return select_cluster(found.others, snapshot.cluster.cluster_id)
+
+    async def _publish(self, elsewhere: Mapping[str, ClusterState], snapshot: Snapshot, info: AgentInfo) -> None:
+        report = None
+        if elsewhere and (cluster := snapshot.cluster) is not None:
+            # The epochs decide, and not the generations: a late commit here must not lift the protection.
+            is_successor = any(supersedes(other.cluster, cluster) for other in elsewhere.values())
+            node_ids = await run_in_daemon_thread(partial(self._ask_node_ids, list(elsewhere)))
+            report = OtherEtcdReport(node_ids=node_ids, is_successor=is_successor)
+        if report != info.other_etcd_report:
+            info.other_etcd_report = report
+            if info.heartbeat is not None:
+                info.heartbeat.wake()
+
+    def _ask_node_ids(self, addresses: Iterable[str]) -> tuple[int, ...]:
+        """Leaves out the agents that do not answer, and those without a node. Blocks."""
+        node_ids = set()
+        deadline = time.monotonic() + self._times.attempt
+        for address in addresses:
+            with suppress(EtcdMetaError), closing(connect_agents(self._config, [address])) as agent:
+                status = agent.call("Status", pb.StatusRequest(), deadline=deadline, endpoint=agent.endpoints[0])
+                node_ids.add(status.node_id)
+        return tuple(sorted(node_ids - {0}))
 
     def _connect_agents(self, addresses: Iterable[str]) -> dict[str, Callable[[], Strategy]]:
         return {address: partial(connect_agents, self._config, [address]) for address in addresses}

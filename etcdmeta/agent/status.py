@@ -17,7 +17,7 @@ from etcdmeta.agent.storage_problems import StorageProblems
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.consensus.base import DelegatingStrategy
 from etcdmeta.errors import EtcdMetaError, StoreClosed
-from etcdmeta.model.entities import DiskUsage, StorageProblemKind
+from etcdmeta.model.entities import DiskUsage, OtherEtcdReport, StorageProblemKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.services.runner import ServiceRunner, ServiceStatus
@@ -56,6 +56,8 @@ class AgentInfo:
     """Why the start does not get as far as the heartbeat. None while its steps succeed."""
     other_etcd: str = ""
     """Says which agents run the cluster on another etcd. Empty if none is known to."""
+    other_etcd_report: OtherEtcdReport | None = None
+    """The same for the liveness record."""
 
     @property
     def name(self) -> str:

@@ -13,12 +13,13 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.consensus.base import DelegatingStrategy, Strategy
 from etcdmeta.errors import EtcdMetaError, Refused
 from etcdmeta.model.epochs import Ancestry, ClusterState, compare_states
+from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import KeyValue
@@ -26,8 +27,6 @@ from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.store.agent_status import MAX_CONCURRENT_CALLS
 
 log = logging.getLogger("etcdmeta.backup")
-
-MOVE_STEPS: Final = '"Move to a new etcd" in `etcdmeta help production`'
 
 
 class EtcdContent(NamedTuple):

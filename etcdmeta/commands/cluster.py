@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sized
 from typing import ClassVar
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
-from etcdmeta.errors import InvalidInput, NotInitialised, OldAgentsRunning, PrefixNotEmpty
+from etcdmeta.errors import InvalidInput, NotInitialised, OldAgentsRunning, PrefixNotEmpty, Refused
 from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.model.epochs import ID_KINDS as ID_KINDS  # noqa: PLC0414 - programs import it from here
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory, begin_epoch, unaccepted_restore
+from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_id_counter, encode_record
@@ -144,7 +145,8 @@ class SetReadOnly(Command):
 
     Writes: ``cluster``.
     Result: ``read_only``.
-    Errors: `NotInitialised`; `ClusterRestored` for allowing writes before a restore is accepted.
+    Errors: `NotInitialised`; `ClusterRestored` for allowing writes before a restore is accepted; `Refused` for
+    allowing them in an etcd that the cluster is leaving. Liveness is only a guard, and is not compared (I3).
     """
 
     NAME: ClassVar[str] = "set read-only"
@@ -161,9 +163,19 @@ class SetReadOnly(Command):
             raise unaccepted_restore(notice.lost_generation if notice else 0)
         if cluster.read_only == cluster.is_read_only_by_operator == self.read_only:
             return unchanged(summary, result)
+        if not self.read_only and (move := find_move_away(context.snapshot)) is not None:
+            raise Refused(
+                move.problem,
+                value=move.elsewhere,
+                rule="the old etcd must stay read-only, because a cluster that two etcds can change loses points",
+                remedy=f"{move.how_to_follow}; to go back instead, stop the new etcd for good, "
+                "restart the moved nodes with the old endpoints, and follow `etcdmeta help recovery`",
+            )
+        split = None if self.read_only else find_etcd_split(context.snapshot)
+        warnings = [] if split is None else [split.warning]
         notice = notice and notice.model_copy(update={"was_read_only": self.read_only})
         changed = cluster.model_copy(update={"read_only": self.read_only, "restore_notice": notice})
-        return TransactionBuilder().put(keys.CLUSTER, encode_record(changed)).build(summary, result)
+        return TransactionBuilder().put(keys.CLUSTER, encode_record(changed)).build(summary, result, notices=warnings)
 
 
 class UpgradeSchema(Command):

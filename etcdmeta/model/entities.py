@@ -561,6 +561,17 @@ class ClockReport(FrozenModel):
     is_corrected: bool = False
 
 
+class OtherEtcdReport(FrozenModel):
+    """Nodes that are down in this etcd, and whose agents run the same cluster on another one.
+
+    - ``node_ids``: some of them, in ascending order.
+    - ``is_successor``: the other etcd has a later epoch, so this one must stay read-only.
+    """
+
+    node_ids: tuple[Id, ...] = ()
+    is_successor: bool = False
+
+
 class Liveness(Record):
     """A node's liveness record. It exists under an etcd lease while the node's agent runs.
 
@@ -579,6 +590,7 @@ class Liveness(Record):
     - ``database_unchecked``: the agent is a process of its own and has no check of its database, so the node is live
       even if no database runs. False for an older release.
     - ``clock_report``: None for an older release.
+    - ``other_etcd``: None if the agent knows of no other etcd that runs the cluster.
     """
 
     node_id: Id
@@ -601,6 +613,7 @@ class Liveness(Record):
     metrics_address: str | None = None
     database_unchecked: bool = False
     clock_report: ClockReport | None = None
+    other_etcd: OtherEtcdReport | None = None
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

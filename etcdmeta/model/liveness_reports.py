@@ -39,6 +39,8 @@ def urgency_of_change(stored: Liveness, new: Liveness) -> Urgency:
         return Urgency.AT_ONCE
     if new.clock_report != stored.clock_report:
         return Urgency.AT_ONCE  # only a prompt answer tells another node the time
+    if new.other_etcd != stored.other_etcd:
+        return Urgency.AT_ONCE  # it keeps an etcd that was left read-only
     if new.generation < stored.generation:
         return Urgency.SOON  # etcd was restored
     if _is_notable_age_change(stored.cache_age, new.cache_age):

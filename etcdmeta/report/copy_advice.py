@@ -15,6 +15,7 @@ from etcdmeta.model.health import (
 )
 from etcdmeta.model.moves import PlannedMove
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.other_etcd import find_move_away
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -144,6 +145,8 @@ def _find_help_to_catch_up(snapshot: Snapshot, status: ShardStatus, owner: Owner
             command = f"etcdmeta shard copy {status.shard_id} --from {source} --to {owner.node_id}"
             return Advice(command, f"{node} has no gate, so it does not catch up by itself")
         case NoCatchUp.READ_ONLY:
+            if (move := find_move_away(snapshot)) is not None:
+                return Advice(remark=f"No owner can catch up in the old etcd; {move.how_to_follow}.")
             return Advice("etcdmeta cluster read-only off", "until then, no owner can catch up")
         case NoCatchUp.LEFT_TO_PLAN:
             return Advice(remark=f"{node} missed writes during its first copy, which only its plan repeats.")

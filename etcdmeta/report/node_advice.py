@@ -11,6 +11,7 @@ from etcdmeta.model.health import (
     format_seconds,
 )
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.other_etcd import MOVE_STEPS, find_etcd_split
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import format_time
@@ -24,7 +25,7 @@ def advise_on_down_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, 
     ``now`` is in nanoseconds.
     """
     advice = [_start_node(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
-    if node_ids:
+    if not _find_nodes_elsewhere(snapshot).issuperset(node_ids):
         remark = f"if {'one' if node_ids[1:] else 'it'} was rebuilt, or is gone for good"
         if more := len(node_ids) - len(advice):
             remark = f"{more} more down; or {remark}"
@@ -38,6 +39,8 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     A node in maintenance is expected back, so the other ways out follow only when its period has ended.
     """
     yield _start_node(snapshot, node, now)
+    if node.id in _find_nodes_elsewhere(snapshot):
+        return
     if node.is_in_maintenance(now):
         yield Advice(remark="Or wait for the work on it to end: nothing is repaired away from it meanwhile.")
         yield Advice(
@@ -127,7 +130,15 @@ def _serves_on_return(status: ShardStatus, node_id: int) -> bool:
     return owner.has_intact_copy or ((owner.serves or owner.is_catching_up) and status.ready > 0)
 
 
+def _find_nodes_elsewhere(snapshot: Snapshot) -> set[int]:
+    """The nodes that only look down, because they run on another etcd."""
+    split = find_etcd_split(snapshot)
+    return set() if split is None else set(split.elsewhere)
+
+
 def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
+    if node.id in _find_nodes_elsewhere(snapshot):
+        return Advice(remark=f"n{node.id} ({node.host}) runs on another etcd: see {MOVE_STEPS}.")
     state = "is down"
     if down_since := snapshot.down_since(node.id):
         since, seconds = format_time(down_since // SECOND * SECOND), (now - down_since) / SECOND

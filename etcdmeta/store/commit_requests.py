@@ -23,6 +23,7 @@ from etcdmeta.commands.base import Command, CommandContext, IdsNotReserved, Prep
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import EtcdMetaError, NotInitialised, ReadOnly, RecordUnreadable, SchemaTooNew
 from etcdmeta.model.epochs import ID_KINDS
+from etcdmeta.model.other_etcd import find_move_away
 from etcdmeta.model.snapshot import Position, Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import SCHEMA_VERSION
@@ -281,6 +282,8 @@ def check_cluster_record(request: CommitRequest, snapshot: Snapshot) -> None:
             remedy=f"check --cluster and --endpoints; {IF_CLUSTER_WAS_LOST}; otherwise run `etcdmeta cluster init`",
         )
     if cluster.read_only and not request.is_repair:
+        if (move := find_move_away(snapshot)) is not None:
+            raise ReadOnly("the cluster is read-only here, and has moved to a new etcd", remedy=move.how_to_follow)
         raise ReadOnly("the cluster is read-only", remedy="allow writes again with `etcdmeta cluster read-only off`")
     if cluster.oldest_writer > SCHEMA_VERSION:
         raise SchemaTooNew(

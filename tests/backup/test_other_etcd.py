@@ -13,7 +13,7 @@ from etcdmeta.agent.times import AgentTimes
 from etcdmeta.backup.file import read_backup_file
 from etcdmeta.backup.restore import restore_backup
 from etcdmeta.embedded.ports import PortLease
-from etcdmeta.errors import Refused
+from etcdmeta.errors import ReadOnly, Refused
 from tests.backup.disaster import Disaster, wait_until
 from tests.backup.sample_cluster import NOW
 
@@ -203,3 +203,56 @@ def test_agents_on_both_sides_name_each_other_until_all_have_moved(sites, caplog
     old.stop_agent(2)
     start_agent(new, 2)
     wait_until(lambda: not ask_problem(new, moved))
+
+
+def test_a_forgotten_node_does_not_lead_the_operator_to_open_the_old_etcd(sites):
+    old, new = sites
+    old.cli("cluster", "read-only", "on", "--yes")
+    old.cli("backup", "move.backup")
+    new.cli("restore", "move.backup", "--yes")
+    old.stop_agent(1)
+    moved, forgotten = start_agent(new, 1), old.agents[2]
+    wait_until(lambda: forgotten.address in ask_problem(new, moved))
+    wait_until(lambda: moved.address in ask_problem(old, forgotten))
+
+    def read_health(site):
+        result = site.cli("health", code=None)
+        return " ".join((result.out + result.err).split())
+
+    wait_until(lambda: "two etcds" in read_health(new))
+    assert "n2 runs on another one" in new.cli("cluster", "read-only", "off").messages
+    new.cli("cluster", "release", "--yes")
+    wait_until(lambda: "two etcds" in read_health(old))
+
+    with pytest.raises(ReadOnly) as write:
+        forgotten.store.create_database("lost")
+    refusal = old.cli("cluster", "read-only", "off", code=4).messages
+    for text in (str(write.value), read_health(old), refusal):
+        assert "restart n2 with the new endpoints" in text
+        assert "read-only off" not in text
+    with pytest.raises(Refused, match="n1 runs on a newer one"):
+        old.open_store(forgotten).set_read_only(False)
+    assert forgotten.store.read_consistent().cluster.read_only
+    for site, node_id in ((old, 1), (new, 2)):
+        wait_until(lambda site=site: "down:" in read_health(site))  # a new node counts as joining at first
+        for text in (read_health(site), " ".join(site.cli("node", "show", node_id, code=None).out.split())):
+            assert f"n{node_id} (db-{node_id}:8088) runs on another etcd" in text
+            assert "Move to a new etcd" in text
+            assert "start its agent" not in text
+            assert "node remove" not in text
+
+    old.stop_agent(2)
+    start_agent(new, 2)
+    assert "two etcds" not in read_health(new)
+
+
+def test_the_old_etcd_can_be_opened_again_when_the_new_one_is_stopped(sites):
+    old, new = sites
+    old.cli("cluster", "read-only", "on", "--yes")
+    old.cli("backup", "move.backup")
+    new.cli("restore", "move.backup", "--yes")
+    old.stop_agent(1)
+    start_agent(new, 1)
+    wait_until(lambda: old.cli("cluster", "read-only", "off", "--dry-run", code=None).code == 4)
+    new.etcd.stop()
+    wait_until(lambda: old.cli("cluster", "read-only", "off", code=None).code == 0)

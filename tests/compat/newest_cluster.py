@@ -15,7 +15,7 @@ from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
-from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, StorageProblem
+from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, OtherEtcdReport, StorageProblem
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records import codec, keys
 from etcdmeta.records.codec import encode_record
@@ -111,6 +111,7 @@ def _describe_agent(node_id):
         metrics_address="member:9188",
         database_unchecked=True,
         clock_report=ClockReport(question=1, answered_revision=1, offset=DAY, is_corrected=True),
+        other_etcd=OtherEtcdReport(node_ids=(9,), is_successor=True),
     )
 
 

@@ -10,7 +10,7 @@ from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.model.durations import HOUR
-from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, StorageProblem
+from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, OtherEtcdReport, StorageProblem
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
@@ -97,6 +97,7 @@ STATES = {
     "catching-up": State(lambda c: c.store.execute(MarkMissedWrites(node_id=2, marks=((1, 0, 1),), reason="x")), 0, 10),
     "running-plan": State(start_plan, 0, 0),
     "wrong-clock": State(lambda c: c.report(2, clock_report=ClockReport(offset=HOUR, is_corrected=True)), 0, 0),
+    "two-etcds": State(lambda c: c.report(2, other_etcd=OtherEtcdReport(node_ids=(9,))), 0, 0),
     "high-watermark": State(lambda c: c.report(2, disk=DiskUsage(used_bytes=95, free_bytes=5)), 0, 10),
     "full-disk": State(report_storage("full", 2), 0, 10),
     "missing-disk": State(report_storage("missing", 2), 0, 10),

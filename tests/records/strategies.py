@@ -18,6 +18,7 @@ from etcdmeta.model.entities import (
     ImportState,
     Liveness,
     Node,
+    OtherEtcdReport,
     Record,
     RestoreNotice,
     RetentionPolicy,
@@ -250,6 +251,9 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         database_unchecked=st.booleans(),
         clock_report=_optional(
             st.builds(ClockReport, question=ids, answered_revision=times, offset=times, is_corrected=st.booleans())
+        ),
+        other_etcd=_optional(
+            st.builds(OtherEtcdReport, node_ids=st.lists(ids, max_size=3).map(tuple), is_successor=st.booleans())
         ),
         interruptions=st.lists(times, max_size=4).map(tuple),
         lease_seconds=u32,

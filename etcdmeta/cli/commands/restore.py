@@ -9,7 +9,6 @@ import typer
 
 from etcdmeta.admin.recovery import AskedAgents, prepare_restore
 from etcdmeta.backup.create import compare_with_backup, require_etcd_access
-from etcdmeta.backup.other_etcd import MOVE_STEPS
 from etcdmeta.backup.restore import abort_restore, read_unfinished_restore
 from etcdmeta.backup.sources import FOLLOW_TIMEOUT
 from etcdmeta.cli.commands.backup import read_backup
@@ -22,6 +21,7 @@ from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.epochs import ID_MARGIN, MAX_ID_MARGIN
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.model.times import format_time
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Listing
