@@ -70,8 +70,8 @@ def evaluate(series, expectations):
 
 def scrape(store, minutes_later=0):
     """The samples that an agent with this store exports, if nothing happens for so long."""
-    with mock.patch("etcdmeta.report.shard_status.time", wraps=time) as clock:
-        clock.time_ns = lambda: time.time_ns() + minutes_later * MINUTE
+    later = mock.Mock(now=lambda: time.time_ns() + minutes_later * MINUTE)
+    with mock.patch.object(store.internal, "clock", later):
         return [sample for family in AgentMetrics(AgentInfo(store=store)).collect() for sample in family.samples]
 
 
