@@ -24,6 +24,8 @@ from tests.rigs.waiting import TIMEOUT, wait_until
 pytestmark = pytest.mark.long
 
 POINTS = 300
+MANY_POINTS = 4000
+"""With fewer, the journal of one write would be a large part of a simulated disk."""
 LEAF = 0x0A
 """The first byte of a block of SQLite that has only rows."""
 
@@ -253,7 +255,7 @@ def small_pages(monkeypatch):
 
 
 def test_a_shard_that_takes_more_than_half_of_its_disk_heals(cluster, rng, monkeypatch, small_pages):
-    shard, victim, intact = make_shard(cluster, 2, points=1000)
+    shard, victim, intact = make_shard(cluster, 2, points=MANY_POINTS)
     disk = SimulatedDisk(monkeypatch, victim, used_part=0.57)
     shard.change_value(victim, 50, rng)
     try_to_read(shard, victim)
@@ -263,7 +265,7 @@ def test_a_shard_that_takes_more_than_half_of_its_disk_heals(cluster, rng, monke
 
 def test_a_salvage_without_room_waits_and_says_so(cluster, rng, monkeypatch, small_pages):
     shard, node = make_shard(cluster, 1)
-    noise = {time_of(n): rng.randbytes(VALUE_BYTES // 2).hex() for n in range(POINTS, 4000)}
+    noise = {time_of(n): rng.randbytes(VALUE_BYTES // 2).hex() for n in range(POINTS, MANY_POINTS)}
     node.database.write(shard.database, [DataPoint(at, "noise", {}, {"v": text}) for at, text in noise.items()])
     disk = SimulatedDisk(monkeypatch, node, used_part=0.8)
     change_file(node.file(shard), f"UPDATE points SET value = 'changed' WHERE time = {time_of(50)}")
@@ -283,7 +285,7 @@ def test_a_salvage_without_room_waits_and_says_so(cluster, rng, monkeypatch, sma
 
 
 def test_the_copy_of_a_lost_file_waits_for_room_and_says_so(cluster, monkeypatch, small_pages):
-    shard, victim, intact = make_shard(cluster, 2, points=1000)
+    shard, victim, intact = make_shard(cluster, 2, points=MANY_POINTS)
     disk = SimulatedDisk(monkeypatch, victim, used_part=1.2)
     faults.delete(victim.file(shard))
     disk.fullest = 0.0
