@@ -1,4 +1,5 @@
 import gc
+import os
 import random
 import signal
 import time
@@ -23,6 +24,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 gc.set_threshold(50_000)  # like `etcdmeta.cli.main`, and for the same reason
+
+# `etcdmeta.cli.main` sets this, too. Otherwise typer sets and deletes it, which fails if commands run in two threads.
+os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
 
 
 @pytest.hookimpl(tryfirst=True)  # before Hypothesis reads its option
