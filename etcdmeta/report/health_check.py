@@ -13,7 +13,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import AccessRefused, EtcdMetaError, SchemaTooNew, Unavailable
 from etcdmeta.model.damaged_copies import count_damaged_copies
 from etcdmeta.model.health import ShardStatusBuilder
-from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
+from etcdmeta.model.other_etcd import find_move_away
 from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.report.cluster_health import ClusterHealth, count_nodes
 from etcdmeta.report.compaction import find_compaction_warnings
@@ -97,7 +97,7 @@ def _wait_for_cache(store: MetaStore, seconds: float) -> None:
 
 
 def find_snapshot_warnings(snapshot: Snapshot, now: int) -> Iterator[str]:
-    """Yield warnings if the cluster is on two etcds, if it is read-only, and if retention leaves expired groups."""
+    """Yield warnings if the cluster is leaving this etcd, if it is read-only, and if retention leaves expired groups."""
     from etcdmeta.model.expiry import classify_expired
     from etcdmeta.services.retention import cap_reached_message, max_groups_per_pass
 
@@ -105,8 +105,6 @@ def find_snapshot_warnings(snapshot: Snapshot, now: int) -> Iterator[str]:
     move = find_move_away(snapshot)
     if move is not None:
         yield f"{move.problem}; this one must stay read-only; {move.how_to_follow}"
-    elif (split := find_etcd_split(snapshot)) is not None:
-        yield split.warning
     if is_read_only and move is None:
         yield (
             "the cluster is read-only: nothing can be changed, and copies cannot finish; "

@@ -15,6 +15,7 @@ from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored
 from etcdmeta.model.health import Health, ShardStatus
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import find_underused_nodes
 from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice
@@ -185,6 +186,13 @@ def _clocks(facts: Facts) -> Iterator[Trouble]:
         yield Trouble(TroubleKind.CLOCK, Health.OK, describe_clock(clock))
 
 
+def _other_etcd(facts: Facts) -> Iterator[Trouble]:
+    """Changes no exit code, like a clock. In the etcd that is being left, the warning about read-only says it."""
+    split = find_etcd_split(facts.snapshot) if facts.health else None
+    if split is not None and find_move_away(facts.snapshot) is None:
+        yield Trouble(TroubleKind.OTHER_ETCD, Health.OK, split.warning)
+
+
 def _underused_nodes(facts: Facts) -> Iterator[Trouble]:
     """Only if nothing else counts. Shards that are not ok need the copies first, and the lines of the screen."""
 
@@ -288,6 +296,7 @@ _FINDERS = (
     _disks,
     _flapping_nodes,
     _clocks,
+    _other_etcd,
     _unavailable_shards,
     _hold,
     _copies,

@@ -29,6 +29,7 @@ class TroubleKind(Enum):
     NODE_DOWN = auto()
     FLAPPING = auto()
     CLOCK = auto()
+    OTHER_ETCD = auto()
     STORAGE = auto()
     DISK = auto()
     HOLD = auto()
