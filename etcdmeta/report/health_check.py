@@ -97,7 +97,7 @@ def _wait_for_cache(store: MetaStore, seconds: float) -> None:
 
 
 def find_snapshot_warnings(snapshot: Snapshot, now: int) -> Iterator[str]:
-    """Yield warnings if the cluster is leaving this etcd, if it is read-only, and if retention leaves expired groups."""
+    """Yield warnings if the cluster is leaving this etcd or is read-only, and if retention leaves expired groups."""
     from etcdmeta.model.expiry import classify_expired
     from etcdmeta.services.retention import cap_reached_message, max_groups_per_pass
 
