@@ -1,6 +1,6 @@
 """A complete database node around your storage: ``DatabaseNode(agent_config, MyStorage(folder))``.
 
-You write a `ShardStorage`, which keeps rows on one machine. `DatabaseNode` does everything between machines.
+You write a `ColumnStorage`, which keeps rows on one machine. `DatabaseNode` does everything between machines.
 ``etcdmeta help storage`` shows how.
 
 In reading order: `rows` and `storage.base` are what an author sees, and `node` joins the other modules. `writing` and
@@ -8,9 +8,20 @@ In reading order: `rows` and `storage.base` are what an author sees, and `node` 
 package `wire` connects the nodes, and `transfer` copies shards over it.
 """
 
+from etcdmeta.node.batches import ROW_SCHEMA
 from etcdmeta.node.digests import RowDigest
 from etcdmeta.node.node import DatabaseNode
 from etcdmeta.node.rows import DataPoint, KeyedPoint, Row, RowKey
-from etcdmeta.node.storage.base import ShardStorage
+from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 
-__all__ = ["DataPoint", "DatabaseNode", "KeyedPoint", "Row", "RowDigest", "RowKey", "ShardStorage"]
+__all__ = [
+    "ROW_SCHEMA",
+    "ColumnStorage",
+    "DataPoint",
+    "DatabaseNode",
+    "KeyedPoint",
+    "Row",
+    "RowDigest",
+    "RowKey",
+    "ShardStorage",
+]

@@ -1,4 +1,4 @@
-"""`ShardStorage`: what the author of a database implements."""
+"""`ColumnStorage` and `ShardStorage`: the author of a database implements one of them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any, TypeAlias
+
+import pyarrow as pa
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.digests import RowDigest, digest_scans
@@ -13,8 +16,8 @@ from etcdmeta.node.pages import PageReader
 from etcdmeta.node.rows import Row, RowKey, is_intact
 
 
-class ShardStorage(ABC):
-    """Keeps the rows of shards on one machine.
+class BaseStorage(ABC):
+    """Keeps the rows of shards on one machine. Derive from `ColumnStorage` or `ShardStorage`.
 
     The methods may block. The node calls them in threads of its own, and any call may come in another thread. Calls for
     the same shard never overlap. Calls for different shards do, and `shards` may be called at any time.
@@ -40,18 +43,6 @@ class ShardStorage(ABC):
         """
 
     @abstractmethod
-    def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
-        """Add rows to a shard. Return only when they would survive a power failure.
-
-        Rows arrive twice and in any order, also within one call. For each key, keep the row with the greatest version,
-        and among those the one with the greatest value.
-        """
-
-    @abstractmethod
-    def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> Iterable[Row]:
-        """Return the first ``limit`` rows with ``key > after`` and ``time < end``, in the order of their keys."""
-
-    @abstractmethod
     def shards(self) -> Iterable[int]:
         """Return the ids of all shards that have files."""
 
@@ -73,6 +64,24 @@ class ShardStorage(ABC):
 
         The node calls this when the copy has healed and is verified, or earlier if the disk needs the space.
         """
+
+
+class ShardStorage(BaseStorage):
+    """A storage that takes and returns `Row` objects, each with a checksum. `BaseStorage` has the rules."""
+
+    @abstractmethod
+    def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
+        """Add rows to a shard. Return only when they would survive a power failure.
+
+        Rows arrive twice and in any order, also within one call. For each key, keep the row with the greatest version,
+        and among those the one with the greatest value.
+        """
+
+    @abstractmethod
+    def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> Iterable[Row]:
+        """Return the first ``limit`` rows with ``key > after`` and ``time < end``, in the order of their keys."""
+
+    # --- Optional methods
 
     def recover(self, shard_id: int) -> Iterable[Row]:  # noqa: ARG002 - overrides use it
         """Return rows of a damaged shard that `scan` cannot reach, in any order. The node checks them.
@@ -97,3 +106,46 @@ class ShardStorage(ABC):
             return rows
 
         return digest_scans(scan, RowDigest.for_copy, after, counts)
+
+
+class ColumnStorage(BaseStorage):
+    """A storage that takes and returns rows as Arrow columns, those of `ROW_SCHEMA`. `BaseStorage` has the rules.
+
+    Its rows have no checksums. So it must check each block that it reads, and raise `ShardDamaged` for a changed one.
+    """
+
+    @abstractmethod
+    def merge(self, shard_id: int, rows: pa.RecordBatch) -> None:
+        """Add rows to a shard. Return only when they would survive a power failure.
+
+        The rows of one call are in the order of their keys, and have no key twice. If the shard has a key already, keep
+        the row with the greater version, and among equal versions the one with the greater value.
+        """
+
+    @abstractmethod
+    def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> Any:
+        """Return the first rows with ``key > after`` and ``time < end``, in the order of their keys.
+
+        The result is any Arrow table or stream; its series and fields may be plain strings. It has at most ``limit``
+        rows. It may have fewer, but none only if there are none. Of a stream, the node may read only the beginning.
+        """
+
+    # --- Optional methods
+
+    def recover(self, shard_id: int) -> Iterable[pa.RecordBatch]:  # noqa: ARG002 - overrides use it
+        """Return the intact blocks of a damaged shard that `scan` cannot reach, in any order.
+
+        By default there are none. The iteration may continue in another thread.
+        """
+        return ()
+
+    def row_storage(self, shard_id: int) -> ShardStorage | None:  # noqa: ARG002 - overrides use it
+        """Return the storage that has this shard as rows, if it is from before you changed to columns.
+
+        The node then uses the `merge`, `scan`, `recover` and `digests` of that one. All other methods of this storage
+        must cover such shards, too. The node asks before each use of a shard.
+        """
+        return None
+
+
+AnyStorage: TypeAlias = ColumnStorage | ShardStorage
