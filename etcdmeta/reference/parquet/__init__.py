@@ -1,0 +1,10 @@
+"""`ParquetStorage` keeps each shard as a folder of immutable Parquet files.
+
+In reading order: `storage` has the class. `shard_folder` changes the files of one shard so that a crash loses nothing.
+`file_list` and `data_file` are the two formats. `scanning` merges files for a reader, and `compaction` merges them on
+the disk; both use `sorting`.
+"""
+
+from etcdmeta.reference.parquet.storage import ParquetStorage
+
+__all__ = ["ParquetStorage"]

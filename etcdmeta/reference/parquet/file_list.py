@@ -1,0 +1,102 @@
+"""The list of a shard's Parquet files. Without it, a shard that has lost a file would merely look smaller.
+
+It is ASCII text: the format, the shard, the number of the next file, a line for each file, and the CRC-32 of all that.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from functools import lru_cache
+from typing import NamedTuple
+
+from etcdmeta.errors import ShardDamaged, ShardUnavailable
+
+LIST_NAME = "files.list"
+_FORMAT = "etcdmeta parquet 1"
+_CHECKSUM_LINE_BYTES = len("crc32 00000000\n")
+_FILE_NAME = re.compile(r"(?P<number>[0-9]{8,})-(?P<checksum>[0-9a-f]{8})\.parquet")
+_CACHED_LINES = 16_384
+"""Each call of the storage reads the list from the disk, but few of its lines are new."""
+
+
+class FileName(NamedTuple):
+    """The name has the checksum of the file's footer, so that the file can be checked even if the list is lost."""
+
+    number: int
+    checksum: int
+
+    def __str__(self) -> str:
+        return f"{self.number:08d}-{self.checksum:08x}.parquet"
+
+    @classmethod
+    def parse(cls, name: str) -> FileName | None:
+        """None if the storage gives no file such a name."""
+        match = _FILE_NAME.fullmatch(name)
+        return cls(int(match["number"]), int(match["checksum"], 16)) if match else None
+
+
+class ListedFile(NamedTuple):
+    """One line of the list. ``memory_bytes`` is the size of the file's rows as a batch."""
+
+    name: str
+    disk_bytes: int
+    memory_bytes: int
+    first_time: int
+    last_time: int
+
+    @property
+    def duration(self) -> int:
+        return self.last_time - self.first_time
+
+
+class FileList(NamedTuple):
+    """All files that the shard has ever had have a number below ``next_number``."""
+
+    next_number: int = 1
+    files: tuple[ListedFile, ...] = ()
+
+
+def encode_list(shard_id: int, listed: FileList) -> bytes:
+    lines = [_FORMAT, f"shard {shard_id}", f"next {listed.next_number}", *map(_format_line, listed.files)]
+    body = "\n".join(lines).encode() + b"\n"
+    return body + _make_checksum_line(body)
+
+
+def decode_list(shard_id: int, content: bytes) -> FileList:
+    """Raises `ShardDamaged`. An intact list in a later format raises `ShardUnavailable`, so that nothing "heals" it."""
+    body = content[:-_CHECKSUM_LINE_BYTES]
+    if not body or not content.endswith(_make_checksum_line(body)):
+        raise ShardDamaged(f"its file {LIST_NAME} does not match its checksum", value=shard_id)
+    found_format, *lines = body.decode(errors="replace").splitlines()
+    if found_format != _FORMAT:
+        raise ShardUnavailable(
+            f"shard {shard_id} has the format {found_format!r}, and this release reads only {_FORMAT!r}: "
+            "run the release that wrote it",
+            value=shard_id,
+        )
+    try:
+        shard_line, next_line, *file_lines = lines
+        listed = FileList(int(next_line.removeprefix("next ")), tuple(map(_parse_line, file_lines)))
+    except ValueError as error:
+        raise ShardDamaged(f"its file {LIST_NAME} has an invalid line", value=shard_id) from error
+    if shard_line != f"shard {shard_id}":
+        raise ShardDamaged(f"its file {LIST_NAME} is that of another shard", value=shard_id)
+    return listed
+
+
+def _make_checksum_line(body: bytes) -> bytes:
+    return b"crc32 %08x\n" % zlib.crc32(body)
+
+
+@lru_cache(_CACHED_LINES)
+def _format_line(file: ListedFile) -> str:
+    return " ".join(map(str, file))
+
+
+@lru_cache(_CACHED_LINES)
+def _parse_line(line: str) -> ListedFile:
+    name, disk_bytes, memory_bytes, first_time, last_time = line.split(" ")
+    if FileName.parse(name) is None:
+        raise ValueError(name)
+    return ListedFile(name, int(disk_bytes), int(memory_bytes), int(first_time), int(last_time))

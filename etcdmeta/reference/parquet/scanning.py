@@ -1,0 +1,177 @@
+"""Reads a shard in the order of its keys, in bounded memory, however its files overlap.
+
+A file has more rows than a page, and in another order. So a scan merges a *window*: all rows between two keys. The next
+pages come from the same window.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable
+from dataclasses import dataclass
+from operator import attrgetter
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.batches import NO_ROWS, Batch, count_until, drop_unused_names, int64, join_batches, last_key
+from etcdmeta.node.rows import RowKey, key_before
+from etcdmeta.reference.parquet.file_list import ListedFile
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from etcdmeta.reference.parquet.sorting import BY_TIME, sort_newest
+
+_MAX_WINDOWS = 32
+_CACHED_FILES = 5
+"""The windows of all shards together take as much memory as so many full files."""
+
+
+@dataclass(frozen=True, eq=False)
+class _Window:
+    """The rows with ``after < key <= last``. It is valid as long as ``files`` are the shard's files for that time."""
+
+    shard_id: int
+    after: RowKey
+    last: RowKey
+    files: list[ListedFile]
+    rows: Batch
+
+
+class Scanner:
+    """Scans all shards of a storage, from any thread. ``file_bytes`` is the size of a full file in memory."""
+
+    def __init__(self, file_bytes: int) -> None:
+        self._file_bytes = file_bytes
+        self._windows: list[_Window] = []
+        """The one that was used last is at the end."""
+        self._lock = threading.Lock()
+
+    def scan(self, folder: ShardFolder, after: RowKey, end: int, limit: int) -> Batch:
+        """See `ColumnStorage.scan`."""
+        if after.time >= end or limit <= 0:
+            return NO_ROWS
+        if window := self._find_window(folder, after):
+            page = _cut_page(window.rows[count_until(window.rows, after) :], end, limit)
+            # A window saves the decoding, but it must not hide damage from a verification.
+            for file in _select_files(window.files, after.time, last_key(page).time if page else end - 1):
+                folder.check(file)
+            return page
+        rows = _WindowReader(folder, after, self._file_bytes).read(end, limit)
+        if rows:
+            last = last_key(rows)
+            self._keep(_Window(folder.shard_id, after, last, _select_files(folder.files, after.time, last.time), rows))
+        return _cut_page(rows, end, limit)
+
+    def forget(self, shard_id: int) -> None:
+        with self._lock:
+            self._windows = [window for window in self._windows if window.shard_id != shard_id]
+
+    def _find_window(self, folder: ShardFolder, after: RowKey) -> _Window | None:
+        with self._lock:
+            for window in self._windows[::-1]:
+                if window.shard_id == folder.shard_id and window.after <= after < window.last:
+                    self._windows.remove(window)
+                    if window.files == _select_files(folder.files, window.after.time, window.last.time):
+                        self._windows.append(window)
+                        return window
+        return None
+
+    def _keep(self, window: _Window) -> None:
+        with self._lock:
+            self._windows = [*self._windows, window][-_MAX_WINDOWS:]
+            while _count_bytes(kept.rows for kept in self._windows) > _CACHED_FILES * self._file_bytes:
+                del self._windows[0]
+
+
+class _WindowReader:
+    """Collects the rows of one window, file by file. Whenever they become too many, the window ends earlier."""
+
+    def __init__(self, folder: ShardFolder, after: RowKey, file_bytes: int) -> None:
+        self._folder = folder
+        self._after = after
+        self._last = key_before(MAX_TIME + 1)
+        self._file_bytes = file_bytes
+        self._parts: list[Batch] = []
+
+    def read(self, end: int, limit: int) -> Batch:
+        """The next rows, sorted and without a gap. They may go beyond ``end`` and ``limit``."""
+        files = _select_files(self._folder.files, self._after.time, MAX_TIME)
+        for file in sorted(files, key=attrgetter("first_time")):
+            if file.first_time > self._last.time:
+                break
+            is_needed = file.first_time < end and not self._has_page_before(file.first_time, limit)
+            if not is_needed or not self._try_to_add(file):
+                self._last = key_before(file.first_time)
+                break
+            if _count_bytes(self._parts) > 2.5 * self._file_bytes:
+                self._shrink()
+        rows = self._take_sorted_rows()
+        return rows[: count_until(rows, self._last)]
+
+    def _has_page_before(self, time: int, limit: int) -> bool:
+        collected = sum(map(len, self._parts))
+        if _count_bytes(self._parts) > self._file_bytes // 2:
+            limit = min(limit, collected // 2 + 1)  # a page of large rows is shorter
+        return collected >= limit and self._count_before(time) >= limit
+
+    def _count_before(self, time: int) -> int:
+        return sum(pc.less(part["time"], int64(time)).true_count for part in self._parts)
+
+    def _try_to_add(self, file: ListedFile) -> bool:
+        """False if the file is damaged, but rows precede it. The scan that continues behind those gets the error."""
+        try:
+            batches = self._folder.read(file)
+        except ShardDamaged:
+            if self._count_before(file.first_time):
+                return False
+            raise
+        if self._after.time < file.first_time and file.last_time < self._last.time:
+            self._parts += batches
+        else:
+            self._parts += filter(None, map(self._trim, batches))
+        return True
+
+    def _trim(self, rows: Batch) -> Batch:
+        is_inside = pc.and_not(_is_after(rows, self._after), _is_after(rows, self._last))
+        return drop_unused_names(rows.filter(is_inside)) if is_inside.false_count else rows
+
+    def _shrink(self) -> None:
+        rows = self._take_sorted_rows()
+        while len(rows) > 1 and rows.nbytes > 1.75 * self._file_bytes:
+            rows = drop_unused_names(rows.take(pa.arange(0, len(rows) // 2)))  # a slice would keep all in memory
+            self._last = last_key(rows)
+        self._parts = [rows]
+
+    def _take_sorted_rows(self) -> Batch:
+        rows = join_batches(self._parts)
+        self._parts = []
+        return sort_newest(rows, BY_TIME)
+
+
+def _select_files(files: Iterable[ListedFile], first_time: int, last_time: int) -> list[ListedFile]:
+    return [file for file in files if file.last_time >= first_time and file.first_time <= last_time]
+
+
+def _count_bytes(batches: Iterable[Batch]) -> int:
+    return sum(batch.get_total_buffer_size() for batch in batches)
+
+
+def _is_after(rows: Batch, key: RowKey) -> pa.BooleanArray:
+    is_after = pc.greater(rows["time"], int64(key.time))
+    is_tied = pc.equal(rows["time"], int64(key.time))
+    for column, name in ((rows["series"], key.series), (rows["field"], key.field)):
+        if not is_tied.true_count:
+            break
+        text = pa.scalar(name, pa.string())
+        is_greater = pc.greater(column.dictionary, text).take(column.indices)
+        is_after = pc.or_(is_after, pc.and_(is_tied, is_greater))
+        is_tied = pc.and_(is_tied, pc.equal(column.dictionary, text).take(column.indices))
+    return is_after
+
+
+def _cut_page(rows: Batch, end: int, limit: int) -> Batch:
+    page = rows[:limit]
+    page = page[: count_until(page, key_before(end))]
+    # The caller's work on a short page must not depend on the number of series in the window.
+    return drop_unused_names(page) if len(page["series"].dictionary) > len(page) else page

@@ -1,0 +1,152 @@
+"""`ShardFolder`: reads and changes the files of one shard.
+
+A change takes effect when the list is replaced. Until then, the names of its files end in ``.new``. So ``*.parquet``
+never matches an incomplete file, and each file that the list lacks can be explained:
+
+- with ``.new``, it is left from a change that did not take effect,
+- with a number that the list has passed, a compaction has replaced it,
+- otherwise an older list was put back, which is damage.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from etcdmeta.durable_files import sync_folder
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.node.batches import Batch, drop_unused_names, time_range
+from etcdmeta.reference.parquet.data_file import DataFile, encode_file, noticing_damage
+from etcdmeta.reference.parquet.file_list import LIST_NAME, FileList, FileName, ListedFile, decode_list, encode_list
+
+_NEW = ".new"
+
+
+class ShardFolder:
+    """Serves one call of the storage, so that each call sees what is on the disk. Raises `ShardDamaged` and OSError.
+
+    Only `clean_up` and `add` change files.
+    """
+
+    def __init__(self, path: Path, shard_id: int) -> None:
+        self.path = path
+        self.shard_id = shard_id
+        # In this order, a reader in another process does not take the node's latest file for a sign of an older list.
+        present = _list_names(path, shard_id)
+        with noticing_damage(shard_id, f"its file {LIST_NAME}"):
+            self._list = decode_list(shard_id, (path / LIST_NAME).read_bytes())
+        listed = {file.name for file in self.files}
+        self._absent = listed - present
+        self._unlisted = present - listed
+        for name in map(FileName.parse, self._unlisted):
+            if name is not None and name.number >= self._list.next_number:
+                raise ShardDamaged(f"its file {LIST_NAME} is older than its file {name}", value=shard_id)
+
+    @property
+    def files(self) -> tuple[ListedFile, ...]:
+        return self._list.files
+
+    def read(self, file: ListedFile) -> list[Batch]:
+        with _open_data_file(self._locate(file), self.shard_id) as opened:
+            return opened.read()
+
+    def check(self, file: ListedFile) -> None:
+        with _open_data_file(self._locate(file), self.shard_id) as opened:
+            opened.check()
+
+    def _locate(self, file: ListedFile) -> Path:
+        unfinished = file.name + _NEW
+        return self.path / (unfinished if unfinished in self._unlisted else file.name)
+
+    def clean_up(self) -> None:
+        """Finishes or undoes a change that was interrupted. Call it before `add`."""
+        for name in self._absent:
+            if name + _NEW not in self._unlisted:
+                raise ShardDamaged(f"its file {name} is missing", value=self.shard_id)
+        leftovers = [name for name in self._unlisted if _is_data_file(name)]
+        if leftovers:
+            self._finish(self._absent, leftovers)
+        self._absent, self._unlisted = set(), set()
+
+    def add(self, batches: Iterable[Batch], group_rows: int, replaced: Collection[ListedFile] = ()) -> None:
+        """Durably adds a file for each batch, and deletes ``replaced``. After an error, open the folder again."""
+        added: list[ListedFile] = []
+        new_list = self.path / (LIST_NAME + _NEW)
+        try:
+            for number, rows in enumerate(batches, self._list.next_number):
+                added.append(self._write_data_file(number, rows, group_rows))
+            kept = [file for file in self.files if file not in replaced]
+            changed = FileList(self._list.next_number + len(added), (*kept, *added))
+            _write_durably(new_list, encode_list(self.shard_id, changed))
+            sync_folder(self.path)
+            new_list.replace(self.path / LIST_NAME)
+        except Exception:
+            # The list on the disk decides what is garbage, because a rename that fails may have happened all the same.
+            with suppress(OSError, ShardDamaged):
+                new_list.unlink(missing_ok=True)
+                ShardFolder(self.path, self.shard_id).clean_up()
+            raise
+        self._list = changed
+        self._finish([file.name for file in added], [file.name for file in replaced])
+
+    def _write_data_file(self, number: int, rows: Batch, group_rows: int) -> ListedFile:
+        rows = drop_unused_names(rows)
+        encoded = encode_file(self.shard_id, rows, group_rows)
+        name = str(FileName(number, encoded.checksum))
+        _write_durably(self.path / (name + _NEW), encoded.content)
+        return ListedFile(name, len(encoded.content), rows.nbytes, *time_range(rows))
+
+    def _finish(self, added: Iterable[str], obsolete: Iterable[str]) -> None:
+        sync_folder(self.path)  # the list must be durable before anything that follows from it
+        for name in added:
+            (self.path / (name + _NEW)).replace(self.path / name)
+        for name in obsolete:
+            (self.path / name).unlink(missing_ok=True)
+        sync_folder(self.path)
+
+
+def make_empty_folder(path: Path, shard_id: int) -> None:
+    path.mkdir()
+    _write_durably(path / LIST_NAME, encode_list(shard_id, FileList()))
+    sync_folder(path)
+
+
+def read_intact_rows(path: Path, shard_id: int) -> Iterator[Batch]:
+    """Each row group that matches its checksum and belongs to this shard, whatever the list says."""
+    with suppress(ShardDamaged):
+        for name in sorted(filter(_is_data_file, _list_names(path, shard_id))):
+            yield from _read_intact_groups(path / name, shard_id)
+
+
+def _read_intact_groups(path: Path, shard_id: int) -> list[Batch]:
+    batches: list[Batch] = []
+    with suppress(ShardDamaged), _open_data_file(path, shard_id) as file:
+        for index in file.row_groups:
+            with suppress(ShardDamaged):
+                batches += file.read_row_group(index)
+    return batches
+
+
+def _list_names(path: Path, shard_id: int) -> set[str]:
+    with noticing_damage(shard_id, "its folder"):
+        return set(os.listdir(path))
+
+
+def _is_data_file(name: str) -> bool:
+    return FileName.parse(name.removesuffix(_NEW)) is not None
+
+
+@contextmanager
+def _open_data_file(path: Path, shard_id: int) -> Iterator[DataFile]:
+    name = path.name.removesuffix(_NEW)
+    with noticing_damage(shard_id, f"its file {name}"), path.open("rb") as file:
+        yield DataFile(shard_id, name, file)
+
+
+def _write_durably(path: Path, content: bytes) -> None:
+    with path.open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())

@@ -1,0 +1,158 @@
+"""The storage of the reference database: a folder of Parquet files for each shard."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pyarrow as pa
+
+from etcdmeta.durable_files import is_out_of_space, sync_folder
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.node import ColumnStorage, RowKey, ShardStorage
+from etcdmeta.node.batches import from_rows, to_batch
+from etcdmeta.node.pages import split_pages
+from etcdmeta.node.rows import is_intact
+from etcdmeta.reference.parquet.compaction import compact
+from etcdmeta.reference.parquet.scanning import Scanner
+from etcdmeta.reference.parquet.shard_folder import ShardFolder, make_empty_folder, read_intact_rows
+from etcdmeta.reference.storage import Storage
+
+log = logging.getLogger("etcdmeta.node")
+
+_FOLDER_NAME = re.compile(r"(?P<id>0|[1-9][0-9]*)(\.tmp)?")
+_MAX_NEW_FILE_ROWS = 131_072
+_RECOVERED_PAGE_ROWS = 10_000
+
+
+class ParquetStorage(ColumnStorage):
+    """Keeps shard 7 in the folder ``7``. A damaged one is set aside in the folder ``7.damaged``.
+
+    A shard that `Storage` has created stays in its file ``7.sqlite``.
+    """
+
+    file_bytes = 10_000_000
+    """How much memory the rows of a compacted file take. A compaction or a scan needs several times as much."""
+
+    def __init__(self, folder: str | Path) -> None:
+        super().__init__(folder)
+        self._sqlite = Storage(folder)
+        self._scanner = Scanner(self.file_bytes)
+
+    def shard_path(self, shard_id: int) -> Path:
+        """The folder with the shard's Parquet files. They may have a key several times."""
+        return self.folder / str(shard_id)
+
+    def temporary_path(self, shard_id: int) -> Path:
+        """A folder whose contents never count. It is deleted with the shard."""
+        return self.folder / f"{shard_id}.tmp"
+
+    def create(self, shard_id: int) -> None:
+        if self._has_folder(shard_id) or self._has_sqlite_file(shard_id):
+            return
+        # The folder gets its name when it has its list. So one without a list is always damaged, and never merely new.
+        temporary = self.temporary_path(shard_id)
+        _delete(temporary)
+        try:
+            make_empty_folder(temporary, shard_id)
+            temporary.rename(self.shard_path(shard_id))
+        finally:
+            _delete(temporary)
+        sync_folder(self.folder)
+
+    def merge(self, shard_id: int, rows: pa.RecordBatch) -> None:
+        rows = to_batch(rows)
+        folder = self._open_for_writing(shard_id)
+        if not rows:
+            return
+        # Compaction comes first, so that the damage that it finds does not fail a write that is already durable.
+        try:
+            compact(folder, self.file_bytes)
+        except (OSError, MemoryError, pa.ArrowException) as error:
+            level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
+            log.log(level, "cannot compact shard %d, and its next write tries again: %r", shard_id, error)
+            folder = self._open_for_writing(shard_id)
+        starts = range(0, len(rows), _MAX_NEW_FILE_ROWS)
+        folder.add([rows.slice(start, _MAX_NEW_FILE_ROWS) for start in starts], _MAX_NEW_FILE_ROWS)
+
+    def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> pa.RecordBatch:
+        return self._scanner.scan(self._open(shard_id), after, end, limit)
+
+    def shards(self) -> list[int]:
+        return list(self.parquet_shards().union(self._sqlite.shards()))
+
+    def parquet_shards(self) -> set[int]:
+        """The shards that have a folder, or the remains of one that a crash has left half created or half deleted."""
+        matches = (_FOLDER_NAME.fullmatch(path.name) for path in self.folder.iterdir())
+        return {int(match["id"]) for match in matches if match}
+
+    def drop(self, shard_id: int) -> None:
+        self._sqlite.drop(shard_id)
+        self.drop_parquet_files(shard_id)
+
+    def drop_parquet_files(self, shard_id: int) -> None:
+        """Like `drop`, but leaves the shard's SQLite file, and the files that were set aside."""
+        self._scanner.forget(shard_id)
+        path, temporary = self.shard_path(shard_id), self.temporary_path(shard_id)
+        _delete(temporary)
+        # Under its own name, a half deleted shard would look damaged. But a full disk may refuse even a new name.
+        with suppress(OSError):
+            path.rename(temporary)
+            sync_folder(self.folder)
+        _delete(path)
+        _delete(temporary)
+
+    def row_storage(self, shard_id: int) -> ShardStorage | None:
+        if self._has_sqlite_file(shard_id) and not self._has_folder(shard_id):
+            return self._sqlite
+        return None
+
+    def recover(self, shard_id: int) -> Iterator[pa.RecordBatch]:
+        yield from read_intact_rows(self.shard_path(shard_id), shard_id)
+        if self._has_sqlite_file(shard_id):
+            rows = filter(is_intact, self._sqlite.recover(shard_id))
+            yield from map(from_rows, split_pages(rows, _RECOVERED_PAGE_ROWS))
+
+    def set_aside(self, shard_id: int) -> None:
+        self._scanner.forget(shard_id)
+        self._sqlite.set_aside(shard_id)
+        if self._has_folder(shard_id):
+            aside = self.folder / f"{shard_id}.damaged"
+            aside.mkdir(exist_ok=True)
+            names = (aside / f"{shard_id}-{number}" for number in itertools.count(1))
+            self.shard_path(shard_id).rename(next(name for name in names if not os.path.lexists(name)))
+            sync_folder(aside)
+            sync_folder(self.folder)
+
+    def drop_set_aside(self, shard_id: int) -> None:
+        self._sqlite.drop_set_aside(shard_id)  # both kinds of files are in the same folder
+
+    def _open(self, shard_id: int) -> ShardFolder:
+        if self._has_sqlite_file(shard_id) and self._has_folder(shard_id):
+            # Release 0.3.0 does not see the folder. If it has run here, each of the two may lack rows of the other.
+            raise ShardDamaged("it has both Parquet files and a SQLite file", value=shard_id)
+        return ShardFolder(self.shard_path(shard_id), shard_id)
+
+    def _open_for_writing(self, shard_id: int) -> ShardFolder:
+        folder = self._open(shard_id)
+        folder.clean_up()
+        return folder
+
+    def _has_folder(self, shard_id: int) -> bool:
+        return os.path.lexists(self.shard_path(shard_id))
+
+    def _has_sqlite_file(self, shard_id: int) -> bool:
+        return os.path.lexists(self.folder / f"{shard_id}.sqlite")
+
+
+def _delete(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)

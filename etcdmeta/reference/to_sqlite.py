@@ -1,0 +1,200 @@
+"""Converts the Parquet shards of a stopped reference node to SQLite files, which release 0.3.0 can read.
+
+They need far more space, often 200 times as much. The program first checks all shards and the free space. If it is
+interrupted, nothing is lost: run it again before you start the node.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import sqlite3
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import pyarrow.compute as pc
+
+from etcdmeta.agent.disk_space import read_space
+from etcdmeta.durable_files import sync_folder
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, NodeAlreadyRunning, Refused, ShardDamaged
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.batches import Batch, int64, last_key, to_checked_rows
+from etcdmeta.node.pages import MAX_PAGE_ROWS, split_batch
+from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.reference.parquet.scanning import Scanner
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from etcdmeta.reference.storage import Storage
+from etcdmeta.replication.gate_file import GateFile
+from etcdmeta.replication.markers import MarkerFolder
+
+_PROGRESS_SECONDS = 5
+_PAGE_BYTES = 4096
+_NUMBER_BYTES = 40
+"""What a row of SQLite needs besides its texts."""
+_MAX_INLINE_BYTES = 1000
+"""A longer row takes a further page, which may stay nearly empty."""
+_PAGE_USE = 0.8
+_HEAL_FIRST = "start the node with this release until `etcdmeta health` shows no damage, then stop it and try again"
+
+
+class _ShardSize(NamedTuple):
+    rows: int
+    sqlite_bytes: int
+
+
+def convert(data_dir: Path) -> int:
+    """Returns the number of converted shards. Raises `EtcdMetaError`, OSError and `sqlite3.Error`."""
+    folder = data_dir / "shards"
+    if not folder.is_dir():
+        raise ConfigurationInvalid(f"{data_dir} has no folder named shards", remedy="pass the node's --data-dir")
+    with closing(_lock_gate(folder)):
+        _give_to_owner_of(folder, folder / "gate.lock")
+        if salvaged := MarkerFolder(folder / "gate.salvage").list_ids():
+            raise Refused(f"the salvage of shard {min(salvaged)} is not finished", remedy=_HEAL_FIRST)
+        storage = ParquetStorage(folder)
+        for shard_id in storage.parquet_shards():  # an interrupted run may have left a large file
+            shutil.rmtree(storage.temporary_path(shard_id), ignore_errors=True)
+        sizes = {shard_id: _check_shard(storage, shard_id) for shard_id in sorted(storage.parquet_shards())}
+        _require_space(folder, sum(size.sqlite_bytes for size in sizes.values()))
+        for number, (shard_id, size) in enumerate(sizes.items(), 1):
+            _report(f"shard {shard_id} ({number} of {len(sizes)}): converting {size.rows:,} values")
+            with _explaining_damage(shard_id):
+                _convert_shard(storage, shard_id, size)
+        return len(sizes)
+
+
+def _lock_gate(folder: Path) -> GateFile:
+    try:
+        return GateFile(folder / "gate")
+    except NodeAlreadyRunning:
+        raise NodeAlreadyRunning(f"a node or another conversion is running on {folder}", remedy="stop it") from None
+
+
+@contextmanager
+def _explaining_damage(shard_id: int) -> Iterator[None]:
+    try:
+        yield
+    except ShardDamaged as error:
+        remedy = f"{_HEAL_FIRST}. `etcdmeta shard verify {shard_id}` makes the node notice the damage"
+        raise ShardDamaged(f"shard {shard_id} is damaged: {error.message}", remedy=remedy) from error
+
+
+def _read_pages(storage: ParquetStorage, shard_id: int) -> Iterator[Batch]:
+    """Unlike `ParquetStorage.scan`, this also reads a shard that has a SQLite file already."""
+    folder, scanner = ShardFolder(storage.shard_path(shard_id), shard_id), Scanner(storage.file_bytes)
+    after = FIRST_KEY
+    while page := scanner.scan(folder, after, MAX_TIME + 1, MAX_PAGE_ROWS):
+        yield page
+        after = last_key(page)
+
+
+def _check_shard(storage: ParquetStorage, shard_id: int) -> _ShardSize:
+    _report(f"shard {shard_id}: checking")
+    rows, sqlite_bytes = 0, 2 * _PAGE_BYTES
+    with _explaining_damage(shard_id):
+        for page in _read_pages(storage, shard_id):
+            rows += len(page)
+            sqlite_bytes += _estimate_sqlite_bytes(page)
+    # After an interruption, the file may have all these rows already.
+    target = _sqlite_path(storage.folder, shard_id)
+    present_bytes = target.stat().st_size if target.exists() else 0
+    return _ShardSize(rows, max(0, sqlite_bytes - present_bytes))
+
+
+def _estimate_sqlite_bytes(page: Batch) -> int:
+    sizes = pc.add(pc.binary_length(page["value"]), int64(_NUMBER_BYTES))
+    for names in (page["series"], page["field"]):
+        sizes = pc.add(sizes, pc.binary_length(names.dictionary).take(names.indices))
+    long_rows = pc.greater(sizes, int64(_MAX_INLINE_BYTES)).true_count
+    return int(pc.sum(sizes).as_py() / _PAGE_USE + long_rows * _PAGE_BYTES)
+
+
+def _require_space(folder: Path, needed_bytes: int) -> None:
+    disk = read_space(folder)
+    if disk is not None and disk.free_bytes < needed_bytes:
+        raise Refused(
+            f"the SQLite files need about {needed_bytes / 1e6:,.1f} MB, because they repeat the series key for each "
+            f"value, but {folder} has only {disk.free_bytes / 1e6:,.1f} MB free",
+            remedy="free some space, enlarge the disk, or move shards to other nodes",
+        )
+
+
+def _convert_shard(storage: ParquetStorage, shard_id: int, size: _ShardSize) -> None:
+    if os.path.lexists(_sqlite_path(storage.folder, shard_id)):
+        # The file is from an interrupted run, or from release 0.3.0, and may have rows of its own.
+        _copy_rows(storage, Storage(storage.folder), shard_id, size)
+    else:
+        _build_sqlite_file(storage, shard_id, size)
+    sync_folder(storage.folder)
+    storage.drop_parquet_files(shard_id)
+
+
+def _build_sqlite_file(storage: ParquetStorage, shard_id: int, size: _ShardSize) -> None:
+    """The file gets its name when it is complete, or release 0.3.0 could serve a part of the shard as the whole."""
+    scratch = Storage(storage.temporary_path(shard_id))
+    built, target = _sqlite_path(scratch.folder, shard_id), _sqlite_path(storage.folder, shard_id)
+    try:
+        _give_to_owner_of(storage.shard_path(shard_id), scratch.folder)
+        scratch.create(shard_id)
+        _give_to_owner_of(storage.shard_path(shard_id), built)
+        _copy_rows(storage, scratch, shard_id, size)
+        target.with_suffix(".sqlite-journal").unlink(missing_ok=True)  # SQLite would apply that of a deleted file
+        built.replace(target)
+    finally:
+        shutil.rmtree(scratch.folder, ignore_errors=True)
+
+
+def _copy_rows(source: ParquetStorage, target: Storage, shard_id: int, size: _ShardSize) -> None:
+    copied, reported_at = 0, time.monotonic()
+    for page in _read_pages(source, shard_id):
+        for part in split_batch(page, as_rows=True):
+            target.merge(shard_id, to_checked_rows(part))
+        copied += len(page)
+        if time.monotonic() - reported_at >= _PROGRESS_SECONDS:
+            _report(f"shard {shard_id}: {copied:,} of {size.rows:,} values")
+            reported_at = time.monotonic()
+
+
+def _sqlite_path(folder: Path, shard_id: int) -> Path:
+    return folder / f"{shard_id}.sqlite"
+
+
+def _give_to_owner_of(model: Path, path: Path) -> None:
+    """An operator may run this with sudo, and the node must be able to write its files afterwards."""
+    owner = model.stat()
+    if os.geteuid() == 0 and owner.st_uid != 0:
+        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+
+def _report(text: str) -> None:
+    sys.stderr.write(f"{text}\n")
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Returns the exit code."""
+    parser = argparse.ArgumentParser(prog="python -m etcdmeta.reference.to_sqlite", description=__doc__)
+    parser.add_argument("data_dir", metavar="DATA_DIR", type=Path, help="the node's --data-dir")
+    data_dir = parser.parse_args(arguments).data_dir
+    try:
+        count = convert(data_dir)
+    except EtcdMetaError as error:
+        _report(f"error: {error}")
+        return 1
+    except (OSError, sqlite3.Error) as error:
+        _report(f"error: {error}\nNothing is lost. Remove the cause, and run this again before you start the node.")
+        return 1
+    except KeyboardInterrupt:
+        _report("Interrupted. Nothing is lost. Run this again before you start the node.")
+        return 130
+    sys.stdout.write(f"Converted shards: {count}. All shards in {data_dir} are SQLite files now.\n")
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
