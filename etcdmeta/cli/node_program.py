@@ -24,7 +24,8 @@ from etcdmeta.cli.shared_settings import SharedSettings
 from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, WrongCluster
 from etcdmeta.model.durations import SECOND, Duration
-from etcdmeta.node import DatabaseNode, ShardStorage
+from etcdmeta.node import DatabaseNode
+from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.quoting import quote_word
 
 _EPILOG = """
@@ -91,7 +92,7 @@ def _expand_flag(word: str) -> str:
 
 
 def run_node_program(
-    make_storage: Callable[[Path], ShardStorage], routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]]
+    make_storage: Callable[[Path], AnyStorage], routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]]
 ) -> int:
     """Runs a node with the arguments of this process, and returns the exit code."""
     app = single_command()
@@ -146,7 +147,7 @@ def _configure(session: CliSession, given: AgentOptions) -> AgentConfig:
     return configure_agent(session, options)
 
 
-def _open_storage(make_storage: Callable[[Path], ShardStorage], folder: Path) -> ShardStorage:
+def _open_storage(make_storage: Callable[[Path], AnyStorage], folder: Path) -> AnyStorage:
     """Checks the folder now, so that a node which could store nothing does not join the cluster."""
     try:
         storage = make_storage(folder)
@@ -161,7 +162,7 @@ def _open_storage(make_storage: Callable[[Path], ShardStorage], folder: Path) ->
     except (TypeError, AttributeError) as error:  # otherwise it would be reported as a defect of etcdmeta
         raise ConfigurationInvalid(
             f"cannot create the storage: {error}",
-            rule="main takes a subclass of ShardStorage with all five methods, whose constructor takes the folder",
+            rule="main takes a ColumnStorage or ShardStorage with all five methods, whose constructor takes the folder",
             remedy="correct the class; `etcdmeta help storage` has an example",
         ) from error
     return storage

@@ -184,6 +184,13 @@ def is_series_key(text: str) -> bool:
     return tag_keys == sorted(set(tag_keys), key=None if text.isascii() else text_to_bytes)
 
 
+def may_be_series_key(text: str) -> bool:
+    """Like `is_series_key`, but it also accepts the keys of names that end with a backslash."""
+    if is_series_key(text):
+        return True
+    return _KEY.fullmatch(text) is None and ("\\," in text or "\\=" in text)
+
+
 def point_hash(measurement: str, tags: Mapping[str, str]) -> int:
     """InfluxDB's hash of a series: the 64-bit FNV-1a of its `series_key`. It is the same in every process."""
     result: int = fnv1a_64(series_key(measurement, tags))

@@ -3,9 +3,9 @@
 You write a `ColumnStorage`, which keeps rows on one machine. `DatabaseNode` does everything between machines.
 ``etcdmeta help storage`` shows how.
 
-In reading order: `rows` and `storage.base` are what an author sees, and `node` joins the other modules. `writing` and
-`reading` serve the node's own callers. `owner` answers the requests for its shards, from the package `storage`. The
-package `wire` connects the nodes, and `transfer` copies shards over it.
+In reading order: `rows`, `batches` and `storage.base` are what an author sees, and `node` joins the other modules.
+`writing` and `reading` serve the node's own callers. `owner` answers the requests for its shards, from the package
+`storage`. The package `wire` connects the nodes, and `transfer` copies shards over it.
 """
 
 from etcdmeta.node.batches import ROW_SCHEMA
@@ -13,6 +13,7 @@ from etcdmeta.node.digests import RowDigest
 from etcdmeta.node.node import DatabaseNode
 from etcdmeta.node.rows import DataPoint, KeyedPoint, Row, RowKey
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
+from etcdmeta.node.wide import TableLayout
 
 __all__ = [
     "ROW_SCHEMA",
@@ -24,4 +25,5 @@ __all__ = [
     "RowDigest",
     "RowKey",
     "ShardStorage",
+    "TableLayout",
 ]

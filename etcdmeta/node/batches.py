@@ -47,6 +47,20 @@ def replace_column(batch: Batch, name: str, column: pa.Array) -> Batch:
     return batch.set_column(batch.schema.get_field_index(name), name, column)
 
 
+def has_nulls(batch: Batch) -> bool:
+    columns = (*batch.columns, batch["series"].dictionary, batch["field"].dictionary)
+    return any(column.null_count for column in columns)
+
+
+def find_zeroed_keys(batch: Batch) -> pa.BooleanArray:
+    """Whether zeros seem to have replaced the end of a row without a checksum, beginning within its key.
+
+    No other copy has that key, so none would ever correct the row.
+    """
+    fields = batch["field"]
+    return pc.and_not(pc.ends_with(fields.dictionary, "\0").take(fields.indices), batch["checked"])
+
+
 # --- Conversions
 
 

@@ -88,12 +88,14 @@ class Comparison(NamedTuple):
     """What one node has of a part of a shard, which begins behind the key ``after``.
 
     Each digest describes one *range* of keys: those behind the previous range, up to its ``last``. With ``to_end``, one
-    more range reaches to the end of the shard, and the node has no rows in it.
+    more range reaches to the end of the shard, and the node has no rows in it. ``as_columns``: the digests are
+    those of `hash_columns`.
     """
 
     after: RowKey
     digests: Sequence[RowDigest]
     to_end: bool = False
+    as_columns: bool = False
 
     def start_of(self, index: int) -> RowKey:
         """The key behind which a range begins."""

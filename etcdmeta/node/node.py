@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, suppress
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing, closing, suppress
 from functools import partial
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
+import pyarrow as pa
 from aiohttp import web
 
 from etcdmeta.agent.agent import Agent
@@ -21,24 +22,29 @@ from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, check_period
 from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
+from etcdmeta.node.batches import NO_ROWS, Batch, to_rows
 from etcdmeta.node.calls import LoopCalls, make_stopping_error
+from etcdmeta.node.intake import AdmittedWrite, Intake
 from etcdmeta.node.owner import GuardedShards, Pages
+from etcdmeta.node.pages import split_batch
 from etcdmeta.node.reading import RowReader, TimeRange
+from etcdmeta.node.routed_rows import RoutedRows, join_parts
 from etcdmeta.node.rows import AnyPoint, Row
-from etcdmeta.node.storage.base import ShardStorage
+from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.full_disk import FullDiskCheck
 from etcdmeta.node.storage.missing_disk import MissingDiskCheck
 from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.tables import make_shaper, open_table
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.transfer import RowTransfer
+from etcdmeta.node.wide import TableLayout
 from etcdmeta.node.wire.access import PortAccess, check_own_certificate
 from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.node.wire.server import NodeServer
-from etcdmeta.node.writing import PointPart, PointWriter, make_rows
+from etcdmeta.node.writing import PointWriter, WriteOptions
 from etcdmeta.page import page_routes
 from etcdmeta.replication import AsyncRouter, Destination, Gate
-from etcdmeta.replication.backlog import Backlog
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.store.async_store import AsyncMetaStore
@@ -48,10 +54,6 @@ log = logging.getLogger("etcdmeta.node")
 _STORAGE_DRAIN_SECONDS = 0.5
 """How long the shutdown waits for calls of the storage, after the writes and copies have ended."""
 _MIN_DROP_INTERVAL_SECONDS = 0.1
-_MAX_REQUEST_BYTES = 100_000_000
-"""Of all requests that `DatabaseNode.admit_write` has admitted."""
-_MIN_SLOW_REQUESTS = 8
-"""A few clients with very large requests are served, however long each takes."""
 
 
 class _Serving(NamedTuple):
@@ -92,7 +94,7 @@ class DatabaseNode(Agent):
     def __init__(
         self,
         config: AgentConfig,
-        storage: ShardStorage,
+        storage: AnyStorage,
         *,
         routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]] | None = None,
         grace: float = DEFAULT_GRACE_SECONDS,
@@ -120,7 +122,7 @@ class DatabaseNode(Agent):
         self._serving: _Serving | None = None
         self._is_stopping = False
         self._has_started = asyncio.Event()
-        self._requests = Backlog(min_slow=_MIN_SLOW_REQUESTS, max_bytes=_MAX_REQUEST_BYTES)
+        self._intake = Intake()
 
     async def __aenter__(self) -> Self:
         try:
@@ -135,14 +137,13 @@ class DatabaseNode(Agent):
 
     # --- Writes and reads
 
-    def admit_write(self, size: int) -> AbstractContextManager[None]:
+    def admit_write(self, size: int) -> AbstractContextManager[AdmittedWrite]:
         """For a route: parse and write a request of ``size`` bytes inside ``with node.admit_write(size)``.
 
         Raises `NodeBusy` if the node has more such requests than it can finish within some seconds. So it spends no
         time on parsing what it would have to refuse later. Call this only on the node's event loop.
         """
-        self._requests.require_room(self.node_id)
-        return self._requests.holding(size)
+        return self._intake.admit(self.node_id, size)
 
     def write(
         self,
@@ -157,14 +158,15 @@ class DatabaseNode(Agent):
 
         - ``policy``: empty for the default policy.
         - ``min_copies``: how many serving owners must have the points. Others that fail are marked, and catch up later.
-        - ``timeout``: seconds for each batch of about 1 MB.
+        - ``timeout``: seconds for each of the batches into which the node cuts a large write.
 
         Raises `PointsRefused` for an invalid point, and stores nothing then. Raises `NotAcknowledged` with the points
         that are not safe; its cause is `NodeBusy` if too many writes are waiting. Raises `Unavailable` before the
         start, and `StoreClosed` once the node is stopping.
         """
         serving = self._require_serving()
-        serving.calls.call(serving.writer.write(database, policy, list(points), min_copies, timeout))
+        options = WriteOptions(database, policy, min_copies, timeout)
+        serving.calls.call(serving.writer.write_points(list(points), options))
 
     async def write_async(
         self,
@@ -177,7 +179,45 @@ class DatabaseNode(Agent):
     ) -> None:
         """`write` for asyncio. If the task is cancelled, none of its points are acknowledged."""
         serving = self._require_serving()
-        await serving.calls.call_async(serving.writer.write(database, policy, list(points), min_copies, timeout))
+        options = WriteOptions(database, policy, min_copies, timeout)
+        await serving.calls.call_async(serving.writer.write_points(list(points), options))
+
+    def write_columns(
+        self,
+        database: str,
+        table: Any,
+        *,
+        layout: TableLayout | None = None,
+        policy: str = "",
+        min_copies: int = 1,
+        timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+    ) -> None:
+        """`write` for any Arrow table or stream, such as one of Polars, pandas or DuckDB. Each row is a point.
+
+        ``layout`` describes a table with a column for each tag and field. Without it, the columns are ``time``,
+        ``series``, optionally ``version``, and either ``field`` and ``value``, or a map of texts, ``fields``.
+
+        The ``points`` of `NotAcknowledged` are the numbers of rows, from 0. A stream is checked as it is read, so its
+        beginning may be stored when this raises `PointsRefused`. After any error, the rest of a stream may be unread.
+        """
+        serving = self._require_serving()
+        options = WriteOptions(database, policy, min_copies, timeout)
+        serving.calls.call(serving.writer.write(open_table(table, layout), options))
+
+    async def write_columns_async(
+        self,
+        database: str,
+        table: Any,
+        *,
+        layout: TableLayout | None = None,
+        policy: str = "",
+        min_copies: int = 1,
+        timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+    ) -> None:
+        """`write_columns` for asyncio."""
+        serving = self._require_serving()
+        options = WriteOptions(database, policy, min_copies, timeout)
+        await serving.calls.call_async(serving.writer.write(open_table(table, layout), options))
 
     def read(
         self,
@@ -198,11 +238,10 @@ class DatabaseNode(Agent):
         The iteration raises `ShardUnavailable` if no owner of a shard answers, also after it has yielded rows. It
         raises `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`, and `Unavailable` without etcd.
         """
-        serving = self._require_serving()
-        pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)), consistent=consistent)
-        with serving.calls.closing(pages):
-            while page := serving.calls.call(_next_page(pages)):
-                yield from page
+        wanted = TimeRange(database, policy, to_time(start), to_time(end))
+        with closing(self._read_pages(wanted, consistent=consistent)) as pages:
+            for page in pages:
+                yield from _iterate_rows(page)
 
     async def read_async(
         self,
@@ -214,12 +253,71 @@ class DatabaseNode(Agent):
         consistent: bool = True,
     ) -> AsyncGenerator[Row, None]:
         """`read` for asyncio: ``async for row in node.read_async(…)``."""
+        wanted = TimeRange(database, policy, to_time(start), to_time(end))
+        async with aclosing(self._read_pages_async(wanted, consistent=consistent)) as pages:
+            async for page in pages:
+                for row in _iterate_rows(page):
+                    yield row
+
+    def read_columns(
+        self,
+        database: str,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        layout: TableLayout | None = None,
+        policy: str = "",
+        consistent: bool = True,
+    ) -> pa.RecordBatchReader:
+        """`read` as an Arrow stream, which Polars, pandas and DuckDB accept. It can be read once.
+
+        With a ``layout`` that names its fields, it has the points of that measurement, with a column for each tag and
+        field. Otherwise it has all rows, in the columns ``time``, ``series``, ``field``, ``version`` and ``value``.
+        """
+        wanted = TimeRange(database, policy, to_time(start), to_time(end))
+        shaper = make_shaper(layout)
+
+        def read_batches() -> Iterator[pa.RecordBatch]:
+            with closing(self._read_pages(wanted, consistent=consistent)) as pages:
+                for page in pages:
+                    yield from shaper.add(page)
+            yield from shaper.finish()
+
+        return pa.RecordBatchReader.from_batches(shaper.schema, read_batches())
+
+    async def read_columns_async(
+        self,
+        database: str,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        layout: TableLayout | None = None,
+        policy: str = "",
+        consistent: bool = True,
+    ) -> AsyncGenerator[pa.RecordBatch, None]:
+        """`read_columns` for asyncio: ``async for batch in node.read_columns_async(…)``."""
+        wanted = TimeRange(database, policy, to_time(start), to_time(end))
+        shaper = make_shaper(layout)
+        async with aclosing(self._read_pages_async(wanted, consistent=consistent)) as pages:
+            async for page in pages:
+                for batch in shaper.add(page):
+                    yield batch
+        for batch in shaper.finish():
+            yield batch
+
+    def _read_pages(self, wanted: TimeRange, *, consistent: bool) -> Generator[Batch, None, None]:
         serving = self._require_serving()
-        pages = serving.reader.read(TimeRange(database, policy, to_time(start), to_time(end)), consistent=consistent)
+        pages = serving.reader.read(wanted, consistent=consistent)
+        with serving.calls.closing(pages):
+            while page := serving.calls.call(_next_page(pages)):
+                yield page
+
+    async def _read_pages_async(self, wanted: TimeRange, *, consistent: bool) -> Pages:
+        serving = self._require_serving()
+        pages = serving.reader.read(wanted, consistent=consistent)
         with serving.calls.closing(pages):
             while page := await serving.calls.call_async(_next_page(pages)):
-                for row in page:
-                    yield row
+                yield page
 
     def _require_serving(self) -> _Serving:
         serving = self._serving  # read once, because the shutdown clears it in another thread
@@ -306,13 +404,13 @@ class DatabaseNode(Agent):
         parts.push_async_callback(run_in_daemon_thread, copying.stop, self._times.drain)
         parts.callback(asyncio.ensure_future(shards.watch_files()).cancel)
 
-        async def send(to: Destination, points: Sequence[PointPart]) -> None:
-            await peers.write(to, make_rows(points), partial(router.note_progress, to))
+        async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
+            await peers.write(to, join_parts(parts), partial(router.note_progress, to))
 
-        router: AsyncRouter[PointPart] = AsyncRouter(
+        router: AsyncRouter[RoutedRows] = AsyncRouter(
             AsyncMetaStore(store), send, local_node=node_id, send_timeout=self._times.send_timeout
         )
-        writer = PointWriter(router, self._clock.version_time)
+        writer = PointWriter(store, router, self._clock.version_time, peers.may_meet_rows)
         parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)
@@ -359,12 +457,17 @@ class DatabaseNode(Agent):
         await self._run_with_timeout("a call of the storage", close_gate_when_idle, _STORAGE_DRAIN_SECONDS)
 
 
-async def _next_page(pages: Pages) -> list[Row]:
+async def _next_page(pages: Pages) -> Batch:
     """Empty at the end."""
-    return await anext(pages, [])
+    return await anext(pages, NO_ROWS)
 
 
-def _check_arguments(config: AgentConfig, storage: ShardStorage, grace: float) -> None:
+def _iterate_rows(page: Batch) -> Iterator[Row]:
+    for part in split_batch(page, as_rows=True):
+        yield from to_rows(part)
+
+
+def _check_arguments(config: AgentConfig, storage: AnyStorage, grace: float) -> None:
     if config.data_dir is None:
         raise ConfigurationInvalid(
             "a database node needs a data directory",
@@ -375,7 +478,7 @@ def _check_arguments(config: AgentConfig, storage: ShardStorage, grace: float) -
         raise ConfigurationInvalid(
             f"the storage is a {type(storage).__name__} without a folder",
             value=type(storage).__name__,
-            rule="it is an object of a subclass of ShardStorage, whose constructor calls super().__init__(folder)",
+            rule="its class is a ColumnStorage or ShardStorage, whose constructor calls super().__init__(folder)",
             remedy="pass MyStorage(folder)",
         )
     if not grace >= 0:

@@ -7,16 +7,16 @@ from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanage
 from typing import NamedTuple
 
 from etcdmeta.errors import NodeBusy, WaitTimedOut
+from etcdmeta.node.batches import Batch
 from etcdmeta.node.digests import Comparison
-from etcdmeta.node.rows import Row
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication import Admission, Gate, Ticket
 
-Pages = AsyncGenerator[list[Row], None]
-"""Lists of rows, none of them empty, in the order of their keys. Close it if you do not read it to its end."""
+Pages = AsyncGenerator[Batch, None]
+"""Batches of rows, none of them empty, in the order of their keys. Close it if you do not read it to its end."""
 
 
 class Differences(NamedTuple):
@@ -41,7 +41,10 @@ class GuardedShards:
         self.writes = WriteQueue(gate.node_id, self.write, times.send_timeout)
         """The writes of routers go through this."""
 
-    async def write(self, ticket: Ticket, rows: Sequence[Row]) -> None:
+    def has_columns(self, ticket: Ticket) -> bool:
+        return self._shards.has_columns(ticket.shard_id)
+
+    async def write(self, ticket: Ticket, rows: Batch) -> None:
         async with self._gate.admit(ticket) as shard_id:
             await self._shards.merge(shard_id, rows)
 

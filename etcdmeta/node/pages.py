@@ -8,12 +8,54 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import islice
 
+import pyarrow as pa
+import pyarrow.compute as pc
+
 from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.batches import Batch, int64
 from etcdmeta.node.rows import Row, find_misplaced, is_intact
 
 PAGE_BYTES = 1_000_000
-_FIRST_LIMIT = 64
-_GROWTH = 8
+FIRST_LIMIT = 64
+LIMIT_GROWTH = 8
+COLUMN_FACTOR = 32
+"""As columns, a page can have so many times the rows and the names. Its values get no more room."""
+MAX_PAGE_ROWS = 64_000
+"""In ranges of `RANGE_ROWS`, so many fit into one comparison."""
+_ROW_OVERHEAD_BYTES = 60
+
+
+def count_first_page(batch: Batch, *, as_rows: bool, limit: int = MAX_PAGE_ROWS) -> int:
+    """How many rows the first page has. ``as_rows``: it will become text or objects, with the names in each row."""
+    batch = batch[:limit]
+    if len(batch) <= 1:
+        return len(batch)
+    factor = 1 if as_rows else COLUMN_FACTOR
+    names = pc.add(_measure_names(batch["series"]), _measure_names(batch["field"]))
+    values = pc.multiply(pc.binary_length(batch["value"]), int64(factor))
+    sizes = pc.add(pc.add(values, names), int64(_ROW_OVERHEAD_BYTES))
+    below_limit: int = pc.less(pc.cumulative_sum(sizes), int64(factor * PAGE_BYTES)).true_count
+    return min(below_limit + 1, len(batch))
+
+
+def split_batch(batch: Batch, *, as_rows: bool, limit: int = MAX_PAGE_ROWS) -> Iterator[Batch]:
+    """The rows in pages. See `count_first_page`."""
+    while count := count_first_page(batch, as_rows=as_rows, limit=limit):
+        yield batch[:count]
+        batch = batch[count:]
+
+
+def count_text_bytes(batch: Batch) -> int:
+    """The size of the rows' texts, with the names in each row."""
+    lengths = (_measure_names(batch["series"]), _measure_names(batch["field"]), pc.binary_length(batch["value"]))
+    return sum(pc.sum(each).as_py() or 0 for each in lengths)
+
+
+def _measure_names(column: pa.DictionaryArray) -> pa.Array:
+    return pc.binary_length(column.dictionary).take(column.indices)
+
+
+# --- Pages of `Row` objects, for a `ShardStorage`
 
 
 def count_bytes(rows: Iterable[Row]) -> int:
@@ -39,7 +81,7 @@ class PageReader:
     """
 
     def __init__(self) -> None:
-        self._fitting_rows = _FIRST_LIMIT
+        self._fitting_rows = FIRST_LIMIT
 
     def read(self, scan: Callable[[int], Iterable[Row]], limit: int) -> list[Row]:
         """``scan`` gets the number of rows to return. They need not be intact."""
@@ -47,13 +89,13 @@ class PageReader:
         page, size = _take_page_and_close(scan(asked))
         # A reader gets past damage by continuing behind an intact row, so it needs one.
         while len(page) == asked < limit and not any(map(is_intact, page)):
-            asked = min(limit, asked * _GROWTH)
+            asked = min(limit, asked * LIMIT_GROWTH)
             page, size = _take_page_and_close(scan(asked))
         if size >= PAGE_BYTES:
             self._fitting_rows = len(page)
         elif len(page) >= self._fitting_rows:
             rows_to_fill_page = len(page) * PAGE_BYTES // max(size, 1) + 1
-            self._fitting_rows = min(rows_to_fill_page, len(page) * _GROWTH)
+            self._fitting_rows = min(rows_to_fill_page, len(page) * LIMIT_GROWTH)
         return page
 
 

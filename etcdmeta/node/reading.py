@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import Unavailable, WaitTimedOut
+from etcdmeta.node.batches import NO_ROWS, Batch, count_until, drop_unused_names, join_batches, keep_newest, last_key
 from etcdmeta.node.owner import Pages
-from etcdmeta.node.rows import Row
+from etcdmeta.node.routed_rows import RoutedRows
 from etcdmeta.node.shard_reader import ShardReader
 from etcdmeta.node.slow_owners import SlowOwners
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
-from etcdmeta.node.writing import PointPart
 from etcdmeta.replication import AsyncRouter, Destination, ShardRead
-
-_KEY: Callable[[Row], Any] = attrgetter("time", "series", "field")
-_KEY_THEN_RANK = attrgetter("time", "series", "field", "version", "value")
 
 
 class TimeRange(NamedTuple):
@@ -35,7 +31,7 @@ class TimeRange(NamedTuple):
 class RowReader:
     """Belongs to one event loop."""
 
-    def __init__(self, router: AsyncRouter[PointPart], peers: Peers, times: NodeTimes) -> None:
+    def __init__(self, router: AsyncRouter[RoutedRows], peers: Peers, times: NodeTimes) -> None:
         self._router = router
         self._peers = peers
         self._slow_owners = SlowOwners(times)
@@ -85,19 +81,22 @@ async def merge_streams(streams: Sequence[Pages]) -> Pages:
 
     A key can be in two shards if it was written again after their groups were truncated.
     """
-    waiting: dict[Pages, list[Row]] = {stream: [] for stream in streams}
+    waiting: dict[Pages, Batch] = dict.fromkeys(streams, NO_ROWS)
     while True:
         for stream in [stream for stream, rows in waiting.items() if not rows]:
-            waiting[stream] = await anext(stream, [])
+            waiting[stream] = await anext(stream, NO_ROWS)
         waiting = {stream: rows for stream, rows in waiting.items() if rows}
         if not waiting:
             return
         # No stream can still bring a key up to this one.
-        complete_until = min(rows[-1].key for rows in waiting.values())
-        complete: list[Row] = []
+        complete_until = min(map(last_key, waiting.values()))
+        complete: list[Batch] = []
         for stream, rows in waiting.items():
-            count = bisect_right(rows, complete_until, key=_KEY)
-            complete += rows[:count]
-            waiting[stream] = rows[count:]
-        complete.sort(key=_KEY_THEN_RANK)
-        yield list({_KEY(row): row for row in complete}.values())
+            if count := count_until(rows, complete_until):
+                complete.append(rows[:count])
+                waiting[stream] = rows[count:]
+        yield complete[0] if len(complete) == 1 else await run_in_daemon_thread(_merge_pages, complete)
+
+
+def _merge_pages(pages: Sequence[Batch]) -> Batch:
+    return keep_newest(join_batches([drop_unused_names(page) for page in pages]))

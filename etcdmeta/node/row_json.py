@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from typing import Annotated
 
 from pydantic import FailFast, Field, TypeAdapter
 
 from etcdmeta import errors
+from etcdmeta.node.batches import Batch, from_rows, to_checked_rows, to_rows
 from etcdmeta.node.rows import Row, is_intact
 
 Int64 = Annotated[int, Field(ge=-(2**63), lt=2**63)]
@@ -22,18 +22,18 @@ _CHECKED_ROWS = TypeAdapter[list[tuple[int, str, str, int, str, int | None]]](
 )
 
 
-def encode_rows(rows: Sequence[Row]) -> bytes:
-    return encode_json([(row.time, row.series, row.field, row.version, row.value) for row in rows])
+def encode_rows(batch: Batch) -> bytes:
+    return encode_json([(row.time, row.series, row.field, row.version, row.value) for row in to_rows(batch)])
 
 
 def encode_json(value: object) -> bytes:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def decode_rows(body: bytes) -> list[Row]:
+def decode_rows(body: bytes) -> Batch:
     """Raises `PointsRefused`."""
     try:
-        return [Row(*values) for values in _ROWS.validate_json(body, strict=True)]
+        return from_rows([Row(*values) for values in _ROWS.validate_json(body, strict=True)])
     except ValueError:
         raise errors.PointsRefused(
             "invalid rows",
@@ -42,12 +42,12 @@ def decode_rows(body: bytes) -> list[Row]:
         ) from None
 
 
-def encode_checked_rows(rows: Sequence[Row]) -> bytes:
+def encode_checked_rows(batch: Batch) -> bytes:
     """With the checksum as a sixth element. Only the answers about differences have it."""
-    return encode_json(rows)
+    return encode_json(to_checked_rows(batch))
 
 
-def decode_checked_rows(body: bytes) -> list[Row]:
+def decode_checked_rows(body: bytes) -> Batch:
     """Raises `PointsRefused`, also if a row does not match its checksum."""
     try:
         rows = [Row(*values) for values in _CHECKED_ROWS.validate_json(body, strict=True)]
@@ -55,4 +55,4 @@ def decode_checked_rows(body: bytes) -> list[Row]:
         raise errors.PointsRefused("invalid rows") from None
     if not all(map(is_intact, rows)):
         raise errors.PointsRefused("a row does not match its checksum")
-    return rows
+    return from_rows(rows)

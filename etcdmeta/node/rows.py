@@ -85,14 +85,6 @@ def is_intact(row: Row) -> bool:
     return has_numbers and (row.checksum is None or row.checksum == checksum)
 
 
-def has_zeroed_key(row: Row) -> bool:
-    """Whether zeros seem to have replaced the end of a row without a checksum, beginning within its key.
-
-    No other copy has that key, so none would ever correct the row.
-    """
-    return row.checksum is None and row.field.endswith("\0")
-
-
 def key_before(time: int) -> RowKey:
     """A key that precedes all rows with this time, because no series is empty."""
     return RowKey(time, "", "")

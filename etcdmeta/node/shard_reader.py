@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
-from operator import attrgetter
 from typing import Any
 
 from etcdmeta.errors import EtcdMetaError, ShardUnavailable, StaleRoute
+from etcdmeta.node.batches import NO_ROWS, Batch, count_until, last_key
 from etcdmeta.node.owner import Pages
-from etcdmeta.node.rows import Row, RowKey, key_before
+from etcdmeta.node.rows import RowKey, key_before
 from etcdmeta.node.slow_owners import SlowOwners
 from etcdmeta.node.wire.paused_reads import ReadInterrupted
 from etcdmeta.replication import Destination, ShardRead
@@ -35,13 +34,13 @@ class _Stream:
         self.silent_since = time.monotonic()
         self.page = asyncio.create_task(self._receive_new_rows())
 
-    async def _receive_new_rows(self) -> list[Row]:
+    async def _receive_new_rows(self) -> Batch:
         # A request names only a time, so it can begin with many pages that another owner has brought already.
         async for page in self._pages:
-            if rows := page[bisect_right(page, self._after, key=attrgetter("key")) :]:
+            if rows := page[count_until(page, self._after) :]:
                 return rows
             self.silent_since = time.monotonic()
-        return []
+        return NO_ROWS
 
     async def close(self) -> None:
         """Does not wait for a page that is being fetched: a call of this node's storage cannot be interrupted."""
@@ -93,14 +92,14 @@ class ShardReader:
         """Raises `ShardUnavailable` when every owner has failed."""
         try:
             while rows := await self._next_page():
-                self._after = rows[-1].key
+                self._after = last_key(rows)
                 yield rows
                 await self._fetch_next_page()
         finally:
             for stream in list(self._streams):
                 await self._close(stream)
 
-    async def _next_page(self) -> list[Row]:
+    async def _next_page(self) -> Batch:
         """Afterwards, the stream that has brought the page is the only one."""
         while True:
             await self._close_failed_streams()

@@ -6,14 +6,20 @@ import asyncio
 import itertools
 import time
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import aclosing, suppress
-from typing import NamedTuple
+from functools import partial, reduce
 
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
-from etcdmeta.node.digests import RANGE_ROWS, Comparison, RowDigest
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, has_zeroed_key
+from etcdmeta.node.batches import FALSE, TRUE, Batch, find_zeroed_keys, last_key, match_keys, time_range
+from etcdmeta.node.column_digests import describe_page
+from etcdmeta.node.digests import Comparison
+from etcdmeta.node.pages import split_batch
+from etcdmeta.node.rows import FIRST_KEY, RowKey
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import CannotCompare, Peers
@@ -22,19 +28,40 @@ from etcdmeta.replication import Destination
 _MAX_WAITING_PAGES = 20
 
 
-class _Page(NamedTuple):
-    """Consecutive rows of this node, and the latest time at which it can have stored any of them."""
+class _Page:
+    """The node's first rows behind a key, and the latest time at which it can have stored any of them."""
 
-    rows: list[Row]
-    comparison: Comparison
-    stored_at: float
+    def __init__(self, after: RowKey, rows: Batch, stored_at: float) -> None:
+        self.rows = rows
+        self.stored_at = stored_at
+        self._after = after
+        self._comparisons: dict[bool, Comparison] = {}
+
+    async def describe(self, *, as_columns: bool) -> Comparison:
+        if as_columns not in self._comparisons:
+            describe = partial(describe_page, self._after, self.rows, as_columns=as_columns)
+            self._comparisons[as_columns] = await run_in_daemon_thread(describe)
+        return self._comparisons[as_columns]
 
 
-class _Lacking(NamedTuple):
-    """The rows of a page that one owner lacks. ``conflicts``: those of which it has the version with another value."""
+class _Lacking:
+    """Says for each row of a page whether one owner lacks it. ``conflicts``: it has the version with another value."""
 
-    rows: dict[RowKey, Row]
-    conflicts: set[RowKey]
+    def __init__(self, page: Batch, suspects: pa.BooleanArray) -> None:
+        self._page = page
+        self.rows = suspects
+        self.conflicts = pa.repeat(FALSE, len(page))
+
+    def remove_known(self, their_page: Batch) -> None:
+        """An owner does not lack a row that it has, or has replaced by a newer one."""
+        ours = self._page
+        theirs = their_page.select(["version", "value"]).take(match_keys(ours, their_page))
+        is_newer = pc.greater(theirs["version"], ours["version"]).fill_null(FALSE)
+        is_same_version = pc.equal(theirs["version"], ours["version"]).fill_null(FALSE)
+        is_conflict = pc.and_kleene(is_same_version, pc.less(theirs["value"], ours["value"]))
+        is_known = pc.or_(is_newer, pc.and_not(is_same_version, is_conflict))
+        self.rows = pc.and_not(self.rows, is_known)
+        self.conflicts = pc.or_(self.conflicts, is_conflict)
 
 
 class RowSharing:
@@ -60,8 +87,8 @@ class RowSharing:
             async for rows in pages:
                 if self._job.compare_with:
                     stored_at = self._shards.stored_at(self._job.shard_id)
-                    await self._share_page(_Page(rows, _describe(self.last_key, rows), stored_at))
-                self.last_key = rows[-1].key
+                    await self._share_page(_Page(self.last_key, rows, stored_at))
+                self.last_key = last_key(rows)
                 await self._job.report(len(rows))
         await self._repair_waiting_pages()
         return ShareResult(dict(+self._sent), dict(+self._withheld))
@@ -71,7 +98,7 @@ class RowSharing:
         if not _any_rows(lacking):
             return
         if self._sent.total() or self._withheld.total():  # the copies are known to differ, so waiting shows nothing new
-            await self._repair(lacking)
+            await self._repair(page.rows, lacking)
             return
         self._waiting.append(page)
         if len(self._waiting) >= _MAX_WAITING_PAGES:
@@ -80,7 +107,7 @@ class RowSharing:
     async def _repair_waiting_pages(self) -> None:
         waiting, self._waiting = self._waiting, []
         for page in waiting:
-            await self._repair(await self._compare_when_settled(page))
+            await self._repair(page.rows, await self._compare_when_settled(page))
 
     async def _compare_when_settled(self, page: _Page) -> dict[int, _Lacking]:
         """Compares again until the owners have the rows, or until no write can still bring them."""
@@ -91,24 +118,24 @@ class RowSharing:
                 return lacking
             await asyncio.sleep(min(seconds_left, self._times.check))
 
-    async def _repair(self, lacking: dict[int, _Lacking]) -> None:
+    async def _repair(self, rows: Batch, lacking: dict[int, _Lacking]) -> None:
         if self._has_misplaced_rows():
             return  # what the owners lack may be a block of another shard, which has valid checksums
         # One changed byte in a row without a checksum can make it win, and nothing shows which of two values is right.
-        conflicts = {key for each in lacking.values() for key in each.conflicts}
-        to_send: dict[RowKey, Row] = {}
+        may_spread = rows["checked"]
+        if self._job.is_requested:
+            is_doubtful = reduce(pc.or_, [each.conflicts for each in lacking.values()], find_zeroed_keys(rows))
+            may_spread = pc.or_(may_spread, pc.invert(is_doubtful))
         for node_id, each in lacking.items():
-            for key, row in each.rows.items():
-                is_doubtful = key in conflicts or has_zeroed_key(row)
-                if row.checksum is not None or (self._job.is_requested and not is_doubtful):
-                    to_send[key] = row
-                    self._sent[node_id] += 1
-                else:
-                    self._withheld[node_id] += 1
-        for owner in self._job.send_to if to_send else ():
-            await self._send(owner, list(to_send.values()))
+            self._sent[node_id] += pc.and_(each.rows, may_spread).true_count
+            self._withheld[node_id] += pc.and_not(each.rows, may_spread).true_count
+        is_lacking = reduce(pc.or_, [each.rows for each in lacking.values()])
+        to_send = rows.filter(pc.and_(is_lacking, may_spread))
+        for part in split_batch(to_send, as_rows=self._peers.may_meet_rows()):
+            for owner in self._job.send_to:
+                await self._send(owner, part)
 
-    async def _send(self, owner: Destination, rows: Sequence[Row]) -> None:
+    async def _send(self, owner: Destination, rows: Batch) -> None:
         """Being busy is not a fault of the owner. The job is cancelled if this makes no progress for very long."""
         for refusals in itertools.count(1):
             with suppress(NodeBusy):
@@ -126,37 +153,23 @@ class RowSharing:
                 return await self._compare_digests(owner, page)
             except CannotCompare:
                 self._old_nodes.add(owner.node_id)
-        lacking = _Lacking({row.key: row for row in page.rows}, set())
-        async with aclosing(self._peers.read(owner, page.rows[0].time, page.rows[-1].time + 1)) as pages:
+        lacking = _Lacking(page.rows, pa.repeat(TRUE, len(page.rows)))
+        first_time, last_time = time_range(page.rows)
+        async with aclosing(self._peers.read(owner, first_time, last_time + 1)) as pages:
             async for theirs in pages:
-                _remove_known(lacking, theirs)
+                lacking.remove_known(theirs)
         return lacking
 
     async def _compare_digests(self, owner: Destination, page: _Page) -> _Lacking:
-        async with self._peers.read_differences(owner, page.comparison) as differences:
-            ranges = (page.rows[index * RANGE_ROWS : (index + 1) * RANGE_ROWS] for index in differences.ranges)
-            lacking = _Lacking({row.key: row for rows in ranges for row in rows}, set())
+        comparison = await page.describe(as_columns=self._peers.knows_columns(owner.node_id))
+        async with self._peers.read_differences(owner, comparison) as differences:
+            ranges = enumerate(comparison.digests)
+            suspects = [pa.repeat(TRUE if index in differences.ranges else FALSE, each.rows) for index, each in ranges]
+            lacking = _Lacking(page.rows, pa.concat_arrays(suspects))
             async for theirs in differences.pages:
-                _remove_known(lacking, theirs)
+                lacking.remove_known(theirs)
         return lacking
 
 
 def _any_rows(lacking: dict[int, _Lacking]) -> bool:
-    return any(each.rows for each in lacking.values())
-
-
-def _describe(after: RowKey, rows: Sequence[Row]) -> Comparison:
-    starts = range(0, len(rows), RANGE_ROWS)
-    return Comparison(after, [RowDigest.of_contents(rows[start : start + RANGE_ROWS]) for start in starts])
-
-
-def _remove_known(lacking: _Lacking, theirs: Sequence[Row]) -> None:
-    """An owner does not lack a row that it has, or has replaced by a newer one."""
-    for their in theirs:
-        our = lacking.rows.get(their.key)
-        if our is None:
-            continue
-        if (their.version, their.value) >= (our.version, our.value):
-            del lacking.rows[their.key]
-        elif their.version == our.version:
-            lacking.conflicts.add(their.key)
+    return any(each.rows.true_count for each in lacking.values())

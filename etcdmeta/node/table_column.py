@@ -74,8 +74,8 @@ class TableColumn:
 
     @property
     def is_all_null(self) -> bool:
-        """Libraries can only guess the type of such a column."""
-        return bool(self.values.null_count == len(self.values))
+        """NaN counts as null. Libraries can only guess the type of such a column."""
+        return not self.values.is_null(nan_is_null=True).false_count
 
     def count_text_bytes(self) -> pa.Array | None:
         """For each point. None if the column is not one of texts."""

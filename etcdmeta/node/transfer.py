@@ -14,10 +14,11 @@ from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
 from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.batches import NO_ROWS
 from etcdmeta.node.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.healing import RowHealing
 from etcdmeta.node.owner import Pages
-from etcdmeta.node.pages import count_bytes
+from etcdmeta.node.pages import count_text_bytes
 from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.source_errors import blaming_source
@@ -82,7 +83,7 @@ class RowTransfer(ShardTransfer):
             async for rows in pages:
                 # The rows are added to the shard, because routers already write to it.
                 await merge(job.shard.id, rows)
-                done += count_bytes(rows)
+                done += count_text_bytes(rows)
                 await job.report(done, None)
 
     async def _fetch(self, job: CopyJob) -> Pages:
@@ -94,7 +95,7 @@ class RowTransfer(ShardTransfer):
                     async with aclosing(self._fetch_differences(source, comparison)) as pages:
                         async for rows in pages:
                             yield rows
-                    yield []
+                    yield NO_ROWS
         except CannotCompare:
             with blaming_source():
                 async with aclosing(self._peers.export(source)) as pages:
@@ -156,6 +157,8 @@ class RowTransfer(ShardTransfer):
             await asyncio.gather(upcoming, return_exceptions=True)
 
     async def _describe_part(self, job: CopyJob, after: RowKey) -> Comparison:
+        if self._shards.has_columns(job.shard.id) and self._peers.knows_columns(job.source.node_id):
+            return await self._shards.describe_columns(job.shard.id, after)
         # A new owner may replace the source, so it must not rely on old files that nobody has checked. An owner that
         # catches up only returns to what it was, and is verified like any other.
         owner = job.shard.owner(self._node_id)

@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
 
 from etcdmeta.errors import NodeBusy
-from etcdmeta.node.rows import Row
+from etcdmeta.node.batches import Batch
 from etcdmeta.replication import Ticket
 from etcdmeta.replication.backlog import Backlog
 
 LOOK_SECONDS = 0.25
 MAX_WAITING_BYTES = 32_000_000
-"""Of rows on the wire. In memory they are several times as large."""
+"""Of rows on the wire."""
 _ROWS_PER_STEP = 500
 """A large write counts as several steps of progress. Otherwise a node would seem slow to the sender of a small one."""
 
@@ -31,9 +31,7 @@ class _Waiting:
 class WriteQueue:
     """Belongs to one event loop. ``write`` stores rows inside the gate."""
 
-    def __init__(
-        self, node_id: int, write: Callable[[Ticket, Sequence[Row]], Awaitable[None]], send_timeout: float
-    ) -> None:
+    def __init__(self, node_id: int, write: Callable[[Ticket, Batch], Awaitable[None]], send_timeout: float) -> None:
         self.progress = 0
         """Grows with each write that is stored."""
         self._node_id = node_id
@@ -50,7 +48,7 @@ class WriteQueue:
             return refusal
         return None
 
-    async def store(self, ticket: Ticket, rows: Sequence[Row], size: int) -> Reports:
+    async def store(self, ticket: Ticket, rows: Batch, size: int) -> Reports:
         """Ends when the rows are durable, and raises the errors of ``write``. Closing it gives the write up.
 
         Until then it yields every `LOOK_SECONDS`: `progress` if the write has come closer to its turn, or else None.
@@ -69,7 +67,7 @@ class WriteQueue:
         finally:
             task.cancel()  # it is not awaited, because it continues until a running call of the storage returns
 
-    async def _store(self, ticket: Ticket, rows: Sequence[Row], size: int, own: _Waiting) -> None:
+    async def _store(self, ticket: Ticket, rows: Batch, size: int, own: _Waiting) -> None:
         with self._backlog.holding(size):
             await self._write(ticket, rows)
         self.progress += max(1, math.ceil(len(rows) / _ROWS_PER_STEP))

@@ -1,165 +1,215 @@
-"""`PointWriter`: checks points, gives them versions, and passes them to the router in batches."""
+"""`PointWriter`: gives points their versions, and passes them to the router in batches."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from etcdmeta.errors import EtcdMetaError, InvalidInput, NotAcknowledged, NotFound, PointsRefused
-from etcdmeta.model.routing import is_series_key, series_key, to_series_hash
-from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.rows import AnyPoint, KeyedPoint, Row
+import pyarrow as pa
+
+from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.errors import (
+    EtcdMetaError,
+    InvalidInput,
+    NodeBusy,
+    NotAcknowledged,
+    NotFound,
+    PointsRefused,
+    Unavailable,
+    WaitTimedOut,
+)
+from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.node.pieces import Piece, read_pieces
+from etcdmeta.node.points import PointSource, open_points
+from etcdmeta.node.routed_rows import RoutedRows, split_parts
+from etcdmeta.node.rows import AnyPoint
 from etcdmeta.node.versions import Versions
 from etcdmeta.replication import AsyncRouter
+from etcdmeta.replication.groups import GROUPS_PER_COMMIT
+from etcdmeta.replication.sends import check_positive
+from etcdmeta.replication.write import MAX_ETCD_CALLS
+from etcdmeta.store import MetaStore
 
-BATCH_BYTES = 1_000_000
-"""Of rows on the wire. A busy owner shows that it works by storing a batch at least every ``send_timeout``."""
-MAX_POINT_BYTES = 64_000_000
-"""Of the texts in a point's rows. Even if JSON must escape each character, they stay below the limit of the wire."""
-_ROW_OVERHEAD_BYTES = 60
-_EXCERPT_CHARACTERS = 200
+T = TypeVar("T")
+
+MAX_NEW_GROUPS = MAX_ETCD_CALLS * GROUPS_PER_COMMIT
+"""Of one write. Times in a wrong unit must not fill etcd."""
 _BATCH_THREADS = 2
 """One large call must not hold up the small ones. More would only take the interpreter lock from the storage."""
 
 
-class PointPart(NamedTuple):
-    """A point, or some of the fields of one that is larger than a batch. ``position``: of the point in its call."""
+class WriteOptions(NamedTuple):
+    """See `DatabaseNode.write`."""
 
-    time: int
-    series: str
-    series_hash: int
-    version: int
-    fields: Mapping[str, str]
-    position: int
+    database: str
+    policy: str
+    min_copies: int
+    timeout: float
 
 
-def make_rows(parts: Sequence[PointPart]) -> list[Row]:
-    return [Row(p.time, p.series, field, p.version, value) for p in parts for field, value in p.fields.items()]
+class _Outcome:
+    """What has become of the points of one write, by their positions."""
+
+    def __init__(self) -> None:
+        self.read_points = 0
+        self.new_groups = 0
+        self.has_stored_rows = False
+        self.stopped_by: EtcdMetaError | None = None
+        """Why no further batch is sent."""
+        self.failures: list[tuple[Sequence[int], EtcdMetaError]] = []
+        self._failed_in_piece: set[int] = set()
+        """The fields of a point can be in several batches, but it fails only once."""
+
+    def begin(self, piece: Piece) -> None:
+        self.read_points = piece.end
+        self._failed_in_piece.clear()
+
+    def add_failure(self, batches: Iterable[pa.RecordBatch], cause: EtcdMetaError) -> None:
+        positions = set[int]().union(*(rows["position"].unique().to_pylist() for rows in batches))
+        if new := positions - self._failed_in_piece:
+            self._failed_in_piece |= new
+            self.failures.append((array("q", sorted(new)), cause))
+
+    def make_error(self, total: int | None) -> NotAcknowledged:
+        failures = sorted(self.failures, key=_first_position)
+        if self.stopped_by is not None and total is not None and self.read_points < total:
+            failures.append((range(self.read_points, total), self.stopped_by))
+        error = NotAcknowledged.from_failures(failures, total or self.read_points)
+        _, error.__cause__ = failures[0]
+        if self.stopped_by is not None and total is None:
+            error.message += f"; the stream was not read beyond its first {self.read_points} points"
+        if self.has_stored_rows and isinstance(self.stopped_by, NodeBusy | WaitTimedOut):
+            error.remedy = (
+                "write them again in a second; if that fails too, split the write by time into parts that each have "
+                "fewer points and a shorter span, and see `etcdmeta help stress`"
+            )
+        return error
+
+
+def _first_position(failure: tuple[Sequence[int], EtcdMetaError]) -> int:
+    positions, _ = failure
+    return positions[0]
 
 
 class PointWriter:
-    """Belongs to one event loop."""
+    """Belongs to one event loop. ``may_meet_rows``: whether an owner may need Python code for each row."""
 
-    def __init__(self, router: AsyncRouter[PointPart], now: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        store: MetaStore,
+        router: AsyncRouter[RoutedRows],
+        now: Callable[[], int],
+        may_meet_rows: Callable[[], bool],
+    ) -> None:
+        self._store = store
         self._router = router
         self._versions = Versions(now)
+        self._may_meet_rows = may_meet_rows
         # The loop's default threads may all be inside `DatabaseNode.write`, and waiting for this work.
         self._threads = ThreadPoolExecutor(_BATCH_THREADS, thread_name_prefix="etcdmeta-batches")
 
     def close(self) -> None:
         self._threads.shutdown(wait=False)
 
-    async def write(
-        self, database: str, policy: str, points: Sequence[AnyPoint], min_copies: int, timeout: float
-    ) -> None:
-        """See `DatabaseNode.write`."""
-        first_version = self._versions.reserve(len(points))
-        # In a thread, because the event loop must keep answering other nodes, or they mark this one.
-        batches = await asyncio.wrap_future(self._threads.submit(make_batches, points, first_version))
-        causes: dict[int, EtcdMetaError] = {}
-        for done, batch in enumerate(batches, 1):
-            try:
-                await self._router.write(
-                    database, policy, batch, min_copies=min_copies, timeout=timeout, series=attrgetter("series_hash")
-                )
-            except NotAcknowledged as error:
-                causes |= {part.position: cause for parts, cause in error.failures for part in parts}
-                if error.is_retryable:  # each further batch would use up its timeout, too
-                    cause = next(cause for _, cause in error.failures if not isinstance(cause, InvalidInput | NotFound))
-                    causes = {part.position: cause for rest in batches[done:] for part in rest} | causes
-                    break
-        if causes:
-            raise _not_acknowledged(points, causes) from causes[min(causes)]
+    async def write_points(self, points: Sequence[AnyPoint], options: WriteOptions) -> None:
+        """`write`, whose error has the points themselves."""
+        try:
+            await self.write(open_points(points), options)
+        except NotAcknowledged as error:
+            by_cause: dict[EtcdMetaError, list[Any]] = {}
+            for positions, cause in error.failures:
+                by_cause.setdefault(cause, []).extend(positions)
+            error.failures = [([points[at] for at in sorted(failed)], cause) for cause, failed in by_cause.items()]
+            raise
 
-
-def make_batches(points: Sequence[AnyPoint], first_version: int) -> list[list[PointPart]]:
-    """Raises `PointsRefused` for the first invalid point, before anything is sent."""
-    batches, size = [list[PointPart]()], 0
-    # The hashes are computed here, so that the router does not need the event loop's time for them.
-    hashes: dict[str, int] = {}
-    for position, point in enumerate(points):
-        _check_point(point, position + 1)
-        series = point.series if isinstance(point, KeyedPoint) else series_key(point.measurement, point.tags).decode()
-        series_hash = hashes.get(series)
-        if series_hash is None:
-            if isinstance(point, KeyedPoint):
-                _check_key(series, position + 1)
-            series_hash = hashes[series] = to_series_hash(series)
-        version = first_version + position if point.version is None else point.version
-        for fields, part_size in _split_fields(point.fields, len(series) + _ROW_OVERHEAD_BYTES):
-            if size >= BATCH_BYTES:
-                batches.append([])
-                size = 0
-            batches[-1].append(PointPart(point.time, series, series_hash, version, fields, position))
-            size += part_size
-    return batches
-
-
-def _split_fields(fields: Mapping[str, str], row_bytes: int) -> Iterator[tuple[Mapping[str, str], int]]:
-    """Yields fields that fit into about one batch, with their size. Each row repeats the series: ``row_bytes``."""
-    total = row_bytes * len(fields) + sum(map(len, fields)) + sum(map(len, fields.values()))
-    if total <= BATCH_BYTES:
-        yield fields, total
-        return
-    part: dict[str, str] = {}
-    size = 0
-    for name, value in fields.items():
-        if size >= BATCH_BYTES:
-            yield part, size
-            part, size = {}, 0
-        part[name] = value
-        size += row_bytes + len(name) + len(value)
-    yield part, size
-
-
-def _check_point(point: AnyPoint, number: int) -> None:
-    if not isinstance(point, AnyPoint):
-        rule = "each point is a DataPoint or a KeyedPoint"
-        raise _refusal(number, f"has the type {type(point).__name__}", rule, "pass a list of them")
-    try:
-        if isinstance(point, KeyedPoint):
-            has_measurement = bool(point.series)
-            series_size = len(str.encode(point.series))
+    async def write(self, source: PointSource, options: WriteOptions) -> None:
+        """See `DatabaseNode.write_columns`."""
+        check_positive("timeout", options.timeout)
+        check_positive("min_copies", options.min_copies)
+        outcome, pieces = _Outcome(), read_pieces(source)
+        if source.total is None:
+            await self._write_stream(pieces, options, outcome)
         else:
-            has_measurement = bool(point.measurement)
-            series_size = len("".join((point.measurement, *point.tags, *point.tags.values())).encode())
-        fields_size = len("".join((*point.fields, *point.fields.values())).encode())
-    except (TypeError, AttributeError, UnicodeEncodeError):
-        rule = "tags and fields are mappings, and all names and values are strings of valid Unicode"
-        remedy = "convert it, for example with str()"
-        raise _refusal(number, "has a name or value that is not text", rule, remedy) from None
-    if not has_measurement or not point.fields:
-        raise _refusal(number, "has no measurement or no field", "a point needs both", "add it, or leave out the point")
-    size = series_size * len(point.fields) + fields_size
-    if size > MAX_POINT_BYTES:
-        rule = f"at most {MAX_POINT_BYTES:,}; the measurement and the tags count once for each field"
-        raise _refusal(number, f"has {size:,} bytes", rule, "split it into several points, or shorten its tags")
-    if type(point.time) is not int or not MIN_TIME <= point.time < MAX_TIME:
-        rule = "a time is an integer of nanoseconds since 1970, between the years 1677 and 2262"
-        raise _refusal(number, f"has the time {point.time!r}", rule, "use time.time_ns(), or check the unit")
-    if point.version is not None and (type(point.version) is not int or not -(2**63) <= point.version < 2**63):
-        rule = "a version is a signed integer of 64 bits"
-        raise _refusal(number, f"has the version {point.version!r}", rule, "leave it out to use the node's clock")
+            version_base = self._versions.reserve(source.total)
+            while piece := await self._run_in_thread(partial(next, pieces, None)):
+                piece.version_base = version_base
+                await self._write_piece(piece, options, outcome)
+                if outcome.stopped_by is not None or piece.end == source.total:
+                    break
+        if outcome.failures:
+            raise outcome.make_error(source.total)
+
+    async def _write_stream(self, pieces: Iterator[Piece], options: WriteOptions, outcome: _Outcome) -> None:
+        """A stream may wait for any time. So it has a thread of its own, and gets versions as its points arrive."""
+        try:
+            while outcome.stopped_by is None and (piece := await run_in_daemon_thread(partial(next, pieces, None))):
+                piece.version_base = self._versions.reserve(piece.end - piece.start) - piece.start
+                await self._write_piece(piece, options, outcome)
+        except PointsRefused as error:
+            if outcome.has_stored_rows:
+                error.message += f"; up to {outcome.read_points} earlier points of the stream are stored"
+            raise
+
+    async def _write_piece(self, piece: Piece, options: WriteOptions, outcome: _Outcome) -> None:
+        outcome.begin(piece)
+        while outcome.stopped_by is None:
+            policy = self._find_policy(options)
+            batch = await self._run_in_thread(partial(piece.take_batch, policy, as_rows=self._may_meet_rows()))
+            await self._write_batch(batch, policy, options, outcome)
+            if not piece.unsent:
+                return
+        outcome.add_failure(piece.unsent, outcome.stopped_by)
+
+    async def _write_batch(
+        self, batch: list[RoutedRows], policy: PolicyView | None, options: WriteOptions, outcome: _Outcome
+    ) -> None:
+        new_groups = 0 if policy is None else sum(policy.group_id_at(part.time) is None for part in batch)
+        if new_groups and outcome.new_groups >= MAX_NEW_GROUPS:
+            outcome.stopped_by = _too_many_groups(outcome.new_groups)
+            outcome.add_failure([part.rows for part in batch], outcome.stopped_by)
+            return
+        failed_rows = 0
+        try:
+            await self._router.write(
+                options.database,
+                options.policy,
+                batch,
+                min_copies=options.min_copies,
+                timeout=options.timeout,
+                series=attrgetter("series_hash"),
+                split=split_parts,
+            )
+        except NotAcknowledged as error:
+            failed_rows = sum(len(part.rows) for part in error.points)
+            for parts, cause in error.failures:
+                outcome.add_failure([part.rows for part in parts], cause)
+                if parts and not isinstance(cause, InvalidInput | NotFound):
+                    outcome.stopped_by = cause  # each further batch would use up its timeout, too
+        if failed_rows < sum(len(part.rows) for part in batch):
+            outcome.has_stored_rows = True
+            outcome.new_groups += new_groups
+
+    def _find_policy(self, options: WriteOptions) -> PolicyView | None:
+        try:
+            return self._store.latest().policy(options.database, options.policy)
+        except EtcdMetaError:
+            return None  # the router asks etcd, and reports the error
+
+    async def _run_in_thread(self, work: Callable[[], T]) -> T:
+        """The event loop must keep answering other nodes, or they mark this one."""
+        return await asyncio.wrap_future(self._threads.submit(work))
 
 
-def _check_key(series: str, number: int) -> None:
-    """With a second spelling, a series would have its rows twice, and perhaps in two shards."""
-    if not is_series_key(series):
-        rule = "a series key has its escapes, and its tags are sorted, not repeated and not empty"
-        remedy = "pass a DataPoint, whose key the node builds"
-        raise _refusal(number, f"has the series {series[:_EXCERPT_CHARACTERS]!r}", rule, remedy)
-
-
-def _refusal(number: int, problem: str, rule: str, remedy: str) -> PointsRefused:
-    return PointsRefused(f"point {number} {problem}", value=number, rule=rule, remedy=remedy)
-
-
-def _not_acknowledged(points: Sequence[AnyPoint], causes: Mapping[int, EtcdMetaError]) -> NotAcknowledged:
-    """The error for the caller's own points. ``causes``: by their positions."""
-    failures: dict[EtcdMetaError, list[AnyPoint]] = {}
-    for position in sorted(causes):
-        failures.setdefault(causes[position], []).append(points[position])
-    return NotAcknowledged.from_failures([(failed, cause) for cause, failed in failures.items()], len(points))
+def _too_many_groups(count: int) -> EtcdMetaError:
+    return Unavailable(
+        f"the write has created {count:,} shard groups, and needs more",
+        value=count,
+        rule="one write must not keep etcd busy",
+        remedy="check the precision of the times; if they are right, write the remaining points again, or split the "
+        f"write by time into parts that span at most {MAX_NEW_GROUPS:,} shard groups",
+    )

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Generic
 
 from etcdmeta.model.routing import AnySeries
+from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.times import AnyTime
 from etcdmeta.replication.reads import ShardFinder, ShardRead
 from etcdmeta.replication.sends import (
@@ -60,9 +61,14 @@ class AsyncRouter(Generic[P]):
         min_copies: int = 1,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
         series: Callable[[P], AnySeries] | None = None,
+        split: Callable[[PolicyView, list[P]], list[P]] | None = None,
     ) -> None:
-        """See `Router.write`."""
-        write = Write(self._store.sync, self._monitor, database, policy, points, min_copies, timeout, series)
+        """See `Router.write`.
+
+        With ``split``, a point may stand for a batch of many. Each time before the router finds their shards, it calls
+        that function, which returns the same data in batches that each belong to one shard or one missing group.
+        """
+        write = Write(self._store.sync, self._monitor, database, policy, points, min_copies, timeout, series, split)
         running: dict[asyncio.Task[None], Send[P]] = {}
         try:
             await self._run_round(write, running)

@@ -20,7 +20,7 @@ from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import AnySeries, MissingGroup, Route
-from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.replication.groups import check_group_is_allowed, create_groups, is_beyond_retention
 from etcdmeta.replication.lateness import Lateness
 from etcdmeta.replication.marks import commit_marks
@@ -58,6 +58,7 @@ class Write(Generic[P]):
         min_copies: int,
         timeout: float,
         series: Callable[[P], AnySeries] | None = None,
+        split: Callable[[PolicyView, list[P]], list[P]] | None = None,
     ) -> None:
         self.deadline = time.monotonic() + check_positive("timeout", timeout)
         self._max_wait = timeout * _MAX_WAIT_SHARE
@@ -67,6 +68,7 @@ class Write(Generic[P]):
         self._database = database
         self._policy = policy
         self._series = series
+        self._split = split
         self._parts = [Part(list(points))]
         self._total = len(self._parts[0].points)
         self._snapshot = store.latest()
@@ -114,6 +116,8 @@ class Write(Generic[P]):
         return parts, sends
 
     def _route(self, points: list[P]) -> list[tuple[Route | MissingGroup, list[P]]]:
+        if self._split is not None:
+            points = self._split(self._snapshot.policy(self._database, self._policy), points)
         try:
             return self._snapshot.route_all(self._database, self._policy, points, series=self._series)
         except (TypeError, AttributeError):

@@ -13,6 +13,7 @@ from etcdmeta import admin, errors
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import Row, RowDigest, sharing
+from etcdmeta.node.batches import from_rows, to_checked_rows
 from etcdmeta.node.rows import FIRST_KEY, compute_checksum
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.salvage import salvage
@@ -44,7 +45,7 @@ def test_a_digest_never_changes():
 @pytest.fixture
 def checked(tmp_path):
     checked = CheckedStorage(MemoryStorage(tmp_path), Mock())
-    checked.merge(1, make_rows(50))
+    checked.merge(1, from_rows(make_rows(50)))
     return checked
 
 
@@ -59,7 +60,7 @@ def test_a_shard_that_has_had_rows_does_not_come_back_empty(checked, lose):
     checked, on_damage = restart(checked)
     for _ in range(2):
         with pytest.raises(errors.ShardDamaged):
-            checked.merge(1, make_rows(1))
+            checked.merge(1, from_rows(make_rows(1)))
     assert on_damage.called
     assert not checked.storage.rows.get(1)
 
@@ -107,8 +108,8 @@ def test_an_interrupted_salvage_loses_no_row_and_serves_no_part(checked):
             if len(list(itertools.islice(work, steps))) < steps:
                 break
         with suppress(errors.ShardDamaged):
-            assert restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99) == good
-    assert restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99) == good
+            assert to_checked_rows(restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99)) == good
+    assert to_checked_rows(restart(checked)[0].scan(1, FIRST_KEY, MAX_TIME, 99)) == good
 
 
 def test_rows_without_a_checksum_survive_a_salvage(checked):
@@ -139,7 +140,7 @@ def site(etcd_cluster, tmp_path_factory):
     with (
         patch("etcdmeta.node.transfer.RANGE_ROWS", RANGE_ROWS),
         patch("etcdmeta.node.transfer._RANGES_PER_REQUEST", 8),
-        patch.object(sharing, "RANGE_ROWS", RANGE_ROWS),
+        patch("etcdmeta.node.column_digests.RANGE_ROWS", RANGE_ROWS),
         shared_rig(etcd_cluster, tmp_path_factory, times=patient_times(settle=0)) as site,
     ):
         site.start_nodes(2, verify_every=None)

@@ -6,12 +6,14 @@ import tracemalloc
 from contextlib import closing, contextmanager
 from unittest.mock import Mock
 
+import pyarrow as pa
 import pytest
 
 from etcdmeta import admin
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import Row, RowDigest, row_json
+from etcdmeta.node import Row, RowDigest, row_arrow
+from etcdmeta.node.batches import from_rows, to_checked_rows
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.rows import FIRST_KEY, compute_checksum
 from etcdmeta.node.storage.checked import CheckedStorage
@@ -80,7 +82,7 @@ def run(storage, scenario):
 def read_pages(storage, method="pages"):
     async def read(shards):
         pages = shards.pages(1, MIN_TIME, MAX_TIME) if method == "pages" else shards.valid_pages(1)
-        return [page async for page in pages]
+        return [to_checked_rows(page) async for page in pages]
 
     return run(storage, read)
 
@@ -108,7 +110,11 @@ def test_a_page_is_freed_when_its_reader_is_done_with_it(tmp_path):
     storage.put(1, make_rows([LARGE] * 200))
 
     async def count_rows(shards):
-        return sum([len(page) async for page in shards.pages(1, MIN_TIME, MAX_TIME)])
+        rows, before = 0, pa.total_allocated_bytes()
+        async for page in shards.pages(1, MIN_TIME, MAX_TIME):
+            rows += len(page)
+            assert pa.total_allocated_bytes() - before < 6 * MB  # tracemalloc does not see the memory of Arrow
+        return rows
 
     with allocating_less_than(6 * MB):
         assert run(storage, count_rows) == 200
@@ -136,7 +142,7 @@ def test_a_storage_is_asked_for_few_large_rows_and_for_many_small_ones(tmp_path)
 
 def test_a_large_page_of_an_older_source_is_stored_in_parts(tmp_path):
     storage, rows = MeasuringStorage(tmp_path), make_rows([LARGE] * 50)
-    run(storage, lambda shards: shards.merge_copied(1, rows))
+    run(storage, lambda shards: shards.merge_copied(1, from_rows(rows)))
     assert max(storage.merged) < ABOUT_A_PAGE
     assert list(storage.rows[1].values()) == rows
 
@@ -185,8 +191,8 @@ def test_the_digest_of_a_large_range_is_the_same_and_needs_little_memory(tmp_pat
 
 @pytest.mark.long
 def test_nodes_exchange_only_small_messages(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
-    rows, messages, encode = make_rows([LARGE] * 50), [], row_json.encode_json
-    monkeypatch.setattr(row_json, "encode_json", lambda value: messages.append(encode(value)) or messages[-1])
+    rows, messages, encode = make_rows([LARGE] * 50), [], row_arrow.encode_batch
+    monkeypatch.setattr(row_arrow, "encode_batch", lambda value: messages.append(encode(value)) or messages[-1])
     node_times = patient_times(settle=0)
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, page_rows=PAGE_ROWS, times=node_times) as site:
         site.start_nodes(3, storage=MeasuringStorage, verify_every=None)

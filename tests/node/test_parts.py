@@ -12,9 +12,13 @@ from hypothesis import strategies as st
 
 from etcdmeta import errors, point_hash
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import DataPoint, KeyedPoint, Row, row_json, writing
+from etcdmeta.node import DataPoint, KeyedPoint, Row, row_arrow, row_json
+from etcdmeta.node.batches import from_rows, to_rows
 from etcdmeta.node.owner import GuardedShards
+from etcdmeta.node.pieces import read_pieces
+from etcdmeta.node.points import open_points
 from etcdmeta.node.reading import merge_streams
+from etcdmeta.node.routed_rows import join_parts
 from etcdmeta.node.rows import compute_checksum
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.wire import encoding
@@ -38,15 +42,16 @@ def test_checksum_never_changes():
 
 def test_page_looks_as_in_all_releases():
     page = '[[-5,"cpu,host=ü","load",7,"\\"a\\"\\n"]]'.encode()
-    assert encoding.frame(row_json.encode_rows([ROW._replace(checksum=1)])) == b"\0\0\0\0\0\0\0\x27" + page
+    assert encoding.frame(row_json.encode_rows(from_rows([ROW._replace(checksum=1)]))) == b"\0\0\0\0\0\0\0\x27" + page
     assert encoding.END_OF_PAGES == b"\0" * 8
 
 
 @settings(max_examples=examples(100))
 @given(st.lists(st.builds(Row, INT64, st.text(min_size=1), st.text(), INT64, st.text(), st.none()), max_size=3))
 def test_rows_survive_the_wire(rows):
-    assert row_json.decode_rows(row_json.encode_rows(rows)) == rows
-    assert row_json.decode_rows(json.dumps([row[:5] for row in rows]).encode()) == rows  # as release 0.2.0 encodes them
+    assert to_rows(row_json.decode_rows(row_json.encode_rows(from_rows(rows)))) == rows
+    assert to_rows(row_json.decode_rows(json.dumps([row[:5] for row in rows]).encode())) == rows  # as 0.2.0 does
+    assert to_rows(row_arrow.decode_batch(row_arrow.encode_batch(from_rows(rows)[1:]))) == rows[1:]
 
 
 @pytest.mark.parametrize(
@@ -79,7 +84,7 @@ def test_stream_that_is_cut_off_anywhere_has_no_end():
         stream.feed_eof()
         rows = []
         while page := await encoding.receive_page(stream):
-            rows += row_json.decode_rows(page)
+            rows += to_rows(row_json.decode_rows(page))
         return rows
 
     async def check(whole):
@@ -88,7 +93,7 @@ def test_stream_that_is_cut_off_anywhere_has_no_end():
             with pytest.raises(EOFError):
                 await receive(whole[:length])
 
-    asyncio.run(check(encoding.frame(row_json.encode_rows([ROW])) * 2 + encoding.END_OF_PAGES))
+    asyncio.run(check(encoding.frame(row_json.encode_rows(from_rows([ROW]))) * 2 + encoding.END_OF_PAGES))
 
 
 def not_acknowledged(*causes):
@@ -123,6 +128,15 @@ def test_error_of_another_program(body, text):
 # --- Batches
 
 
+def make_batches(points, version_base):
+    batches = []
+    for piece in read_pieces(open_points(points)):
+        piece.version_base = version_base
+        while batch := piece.take_batch(None, as_rows=True):
+            batches.append(batch)
+    return batches
+
+
 @pytest.mark.parametrize(
     "point",
     [
@@ -149,18 +163,19 @@ def test_error_of_another_program(body, text):
     ],
 )
 def test_invalid_points_are_refused(point, monkeypatch):
-    monkeypatch.setattr(writing, "MAX_POINT_BYTES", 1000)
+    monkeypatch.setattr("etcdmeta.node.points.MAX_POINT_BYTES", 1000)
     extremes = [POINT._replace(time=MIN_TIME, version=-(2**63)), POINT._replace(time=MAX_TIME - 1, version=2**63 - 1)]
     with pytest.raises(errors.PointsRefused, match="point 3 "):
-        writing.make_batches([*extremes, point], 0)
+        make_batches([*extremes, point], 0)
 
 
 def test_point_with_its_key_has_the_same_rows_and_hash():
     tagged = DataPoint(NOW, "c pu", {"z": "ü", "a": "1,2"}, {"load": "1"}, version=3)
     keyed = KeyedPoint(NOW, r"c\ pu,a=1\,2,z=ü", {"load": "1"}, version=3)
-    ((part,),) = writing.make_batches([keyed], 0)
-    assert writing.make_batches([tagged], 0) == [[part]]
-    assert part.series_hash == point_hash(tagged.measurement, tagged.tags)
+    ((part,),) = make_batches([keyed], 0)
+    ((other,),) = make_batches([tagged], 0)
+    assert other.rows == part.rows
+    assert part.hashes.to_pylist() == [point_hash(tagged.measurement, tagged.tags)]
 
 
 @settings(max_examples=examples(100))
@@ -171,15 +186,14 @@ def test_batches_have_each_row_once_and_a_bounded_size(value_lengths):
         for lengths in value_lengths
     ]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(writing, "BATCH_BYTES", 500)
-        batches = [writing.make_rows(batch) for batch in writing.make_batches(points, 100)]
-    assert [row for batch in batches for row in batch] == [
+        patch.setattr("etcdmeta.node.pages.PAGE_BYTES", 500)
+        batches = [join_parts(batch) for batch in make_batches(points, 100)]
+    assert [row for batch in batches for row in to_rows(batch)] == [
         Row(NOW, "cpu,host=a", field, 100 + position, value)
         for position, point in enumerate(points)
         for field, value in point.fields.items()
     ]
-    # A batch that is nearly full can still get a part of a point, and that part its last row.
-    assert all(len(row_json.encode_rows(batch[:-1])) <= 2 * 500 for batch in batches)
+    assert all(len(row_json.encode_rows(batch[:-1])) <= 500 for batch in batches)
 
 
 # --- Joined streams
@@ -193,14 +207,14 @@ STREAM = st.lists(st.sampled_from(ROWS), unique_by=lambda row: row.key)
 def test_joined_streams_have_the_greatest_row_of_each_key(streams):
     async def make_pages(rows, size):
         for start in range(0, len(rows), size):
-            yield rows[start : start + size]
+            yield from_rows(rows[start : start + size])
 
     async def join():
         return [page async for page in merge_streams([make_pages(*stream) for stream in streams])]
 
     pages = asyncio.run(join())
     greatest = {row.key: row for row in sorted(row for rows, _ in streams for row in rows)}
-    assert [row for page in pages for row in page] == list(greatest.values())
+    assert [row for page in pages for row in to_rows(page)] == list(greatest.values())
     assert all(pages)  # an empty page would end a read
 
 
@@ -218,9 +232,9 @@ def test_cancelled_write_stays_in_the_gate_until_the_storage_returns(meta_store,
         shards = LocalShards(storage, on_damage=Mock())
         guarded = GuardedShards(gate, shards)
         with storage.hold("merge") as reached:
-            running = asyncio.ensure_future(guarded.write(ticket, [ROW]))
+            running = asyncio.ensure_future(guarded.write(ticket, from_rows([ROW])))
             assert await asyncio.to_thread(reached.wait, TIMEOUT)
-            waiting = asyncio.ensure_future(guarded.write(ticket, [ROW._replace(time=1)]))
+            waiting = asyncio.ensure_future(guarded.write(ticket, from_rows([ROW._replace(time=1)])))
             for _ in range(3):
                 running.cancel()
                 await asyncio.sleep(0)
@@ -247,8 +261,8 @@ def test_hanging_shard_holds_up_only_its_own_calls(tmp_path):
         with storage.hold("drop") as reached:
             calls = [asyncio.ensure_future(shards.drop(1))]
             assert await asyncio.to_thread(reached.wait, TIMEOUT)
-            calls += [asyncio.ensure_future(shards.merge(1, [ROW._replace(time=at)])) for at in range(100)]
-            await asyncio.wait_for(shards.merge(2, [ROW]), TIMEOUT)
+            calls += [asyncio.ensure_future(shards.merge(1, from_rows([ROW._replace(time=at)]))) for at in range(100)]
+            await asyncio.wait_for(shards.merge(2, from_rows([ROW])), TIMEOUT)
             assert await shards.list_ids() == [2]
         await asyncio.gather(*calls)
         shards.close()

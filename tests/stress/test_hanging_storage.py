@@ -14,6 +14,7 @@ from etcdmeta import errors
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row
+from etcdmeta.node.batches import from_rows, to_rows
 from etcdmeta.node.storage import calls as storage_calls
 from etcdmeta.node.storage import hangs
 from etcdmeta.node.storage.shards import LocalShards
@@ -134,7 +135,7 @@ def run(storage, scenario, **changes):
 
 
 async def read(shards, shard_id):
-    return [row async for page in shards.pages(shard_id, MIN_TIME, MAX_TIME) for row in page]
+    return [row async for page in shards.pages(shard_id, MIN_TIME, MAX_TIME) for row in to_rows(page)]
 
 
 def test_nothing_piles_up_behind_calls_that_hang(storage, monkeypatch):
@@ -142,7 +143,7 @@ def test_nothing_piles_up_behind_calls_that_hang(storage, monkeypatch):
 
     async def scenario(shards, _reports):
         with storage.hold("merge") as reached:
-            given_up, patient, *waiting = (asyncio.create_task(shards.merge(i, [ROW])) for i in (2, 1, 1, 3))
+            given_up, patient, *waiting = (asyncio.create_task(shards.merge(i, from_rows([ROW]))) for i in (2, 1, 1, 3))
             await asyncio.to_thread(reached.wait, TIMEOUT)
             given_up.cancel()
             await asyncio.wait([given_up, *waiting])
@@ -159,7 +160,7 @@ def test_a_stall_that_ends_soon_fails_no_call(storage):
 
     async def scenario(shards, reports):
         with storage.hold("scan"):
-            calls = asyncio.gather(read(shards, 1), shards.merge(1, [ROW]))
+            calls = asyncio.gather(read(shards, 1), shards.merge(1, from_rows([ROW])))
             assert "scan()" in await reports.get()
         await calls
 
@@ -175,7 +176,7 @@ def test_a_page_that_is_always_slow_is_read_and_reported_once(storage, monkeypat
             assert "scan()" in await reports.get()
         assert (await reading, await reports.get()) == ([], None)
         with storage.hold("scan"), storage.hold("merge"):
-            calls = asyncio.gather(read(shards, 1), shards.merge(2, [ROW]))
+            calls = asyncio.gather(read(shards, 1), shards.merge(2, from_rows([ROW])))
             assert "merge()" in await reports.get()
         await calls
 
@@ -187,7 +188,7 @@ def test_a_long_drop_is_no_hang(storage):
         with storage.hold("drop") as reached, storage.hold("merge"):
             calls = [asyncio.create_task(shards.drop(1))]
             await asyncio.to_thread(reached.wait, TIMEOUT)
-            calls.append(asyncio.create_task(shards.merge(2, [ROW])))
+            calls.append(asyncio.create_task(shards.merge(2, from_rows([ROW]))))
             assert "merge()" in await reports.get()
         await asyncio.gather(*calls)
 
@@ -197,12 +198,12 @@ def test_a_long_drop_is_no_hang(storage):
 def test_a_slow_disk_is_not_reported_at_each_call(storage):
     async def scenario(shards, reports):
         with storage.hold("merge"):
-            write = asyncio.create_task(shards.merge(1, [ROW]))
+            write = asyncio.create_task(shards.merge(1, from_rows([ROW])))
             assert "merge()" in await reports.get()
         await write
         assert await reports.get() is None
         with storage.hold("merge"), storage.hold("scan"):
-            calls = asyncio.gather(shards.merge(1, [ROW]), read(shards, 2), return_exceptions=True)
+            calls = asyncio.gather(shards.merge(1, from_rows([ROW])), read(shards, 2), return_exceptions=True)
             assert "scan()" in await reports.get()  # the merge has begun first, but merges are known to be slow
         await calls
 

@@ -11,6 +11,7 @@ from aiohttp import web
 from etcdmeta import errors
 from etcdmeta.model.entities import Shard, ShardGroup, StorageProblemKind
 from etcdmeta.node import Row, shard_reader, slow_owners
+from etcdmeta.node.batches import from_rows, to_rows
 from etcdmeta.node.shard_reader import ShardReader
 from etcdmeta.node.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
 from etcdmeta.node.times import DEFAULT_TIMES
@@ -128,7 +129,7 @@ class Owners:
         return ShardReader(wanted, 0, self._read_from, find_owners, self.slow_owners, timeout).read()
 
     async def read_times(self):
-        return [row.time async for page in self.read() for row in page]
+        return [row.time async for page in self.read() for row in to_rows(page)]
 
     async def _read_from(self, owner, start):
         self.requests[owner.node_id] += 1
@@ -136,7 +137,7 @@ class Owners:
             await self.works[owner.node_id].wait()
             if owner.node_id in self.failing:
                 raise errors.ShardUnavailable("it has failed")
-            yield [Row(time, "cpu", "load", 1, "1")]
+            yield from_rows([Row(time, "cpu", "load", 1, "1")])
 
 
 class Clock:
@@ -201,7 +202,7 @@ def test_many_open_streams_wait_once_for_an_owner_that_begins_to_hang(simulate):
             await anext(stream)
         owners.works[1].clear()
         for stream in streams:
-            assert [row.time async for page in stream for row in page] == [1]
+            assert [row.time async for page in stream for row in to_rows(page)] == [1]
 
     assert simulate(read_shards()) < 1
 
@@ -229,6 +230,6 @@ def test_overtaken_owner_is_asked_again_when_the_other_one_fails(simulate):
         await anext(stream)
         owners.failing.add(2)
         owners.works[1].set()
-        assert [row.time async for page in stream for row in page] == [1]
+        assert [row.time async for page in stream for row in to_rows(page)] == [1]
 
     simulate(read())

@@ -21,6 +21,7 @@ from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.catch_up import NoCatchUp
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import Row
+from etcdmeta.node.batches import from_rows, to_rows
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.rows import FIRST_KEY
@@ -66,10 +67,10 @@ def test_writes_go_before_a_copy(run, shard_of_copy):
         merge = storage.merge
         storage.merge = lambda shard_id, rows: (merge(shard_id, rows), stored.append(rows[0].time))
         await asyncio.gather(
-            shards.merge(1, make_rows(1, first=1)),
-            shards.merge(1, make_rows(1, first=2)),
-            shards.merge_copied(shard_of_copy, make_rows(1, first=0)),
-            *(shards.merge(1, make_rows(1, first=at)) for at in (3, 4)),
+            shards.merge(1, from_rows(make_rows(1, first=1))),
+            shards.merge(1, from_rows(make_rows(1, first=2))),
+            shards.merge_copied(shard_of_copy, from_rows(make_rows(1, first=0))),
+            *(shards.merge(1, from_rows(make_rows(1, first=at))) for at in (3, 4)),
         )
 
     run(scenario, shortest_yield=TIMEOUT, longest_yield=TIMEOUT)
@@ -80,10 +81,10 @@ def test_background_calls_end_although_writes_always_wait(run):
     async def scenario(shards, _storage):
         async def keep_writing():
             while True:
-                await shards.merge(1, make_rows(1))
+                await shards.merge(1, from_rows(make_rows(1)))
 
         writers = [asyncio.create_task(keep_writing()) for _ in range(4)]
-        await shards.merge_copied(1, make_rows(3 * PAGE_ROWS))
+        await shards.merge_copied(1, from_rows(make_rows(3 * PAGE_ROWS)))
         assert sum([len(page) async for page in shards.valid_pages(1)]) == 3 * PAGE_ROWS
         assert not any(writer.done() for writer in writers)
 
@@ -93,13 +94,13 @@ def test_background_calls_end_although_writes_always_wait(run):
 @pytest.mark.parametrize("method", ["pages", "valid_pages"])
 def test_a_scan_ends_although_writes_append_faster(run, method):
     async def scenario(shards, storage):
-        await shards.merge(1, make_rows(25))
+        await shards.merge(1, from_rows(make_rows(25)))
         storage.merge(1, make_rows(1, first=70))  # by an earlier process
         seen, firsts = [], itertools.count(25, 2 * PAGE_ROWS)
         async for page in shards.pages(1, MIN_TIME, MAX_TIME) if method == "pages" else shards.valid_pages(1):
-            seen += times(page)
+            seen += times(to_rows(page))
             assert len(seen) < 1000
-            await shards.merge(1, make_rows(2 * PAGE_ROWS, first=next(firsts)))
+            await shards.merge(1, from_rows(make_rows(2 * PAGE_ROWS, first=next(firsts))))
         assert {*range(25), 70} <= set(seen)
 
     run(scenario)
@@ -108,11 +109,11 @@ def test_a_scan_ends_although_writes_append_faster(run, method):
 def test_writes_pass_within_a_slow_comparison(run):
 
     async def scenario(shards, _storage):
-        await shards.merge(1, make_rows(59))
+        await shards.merge(1, from_rows(make_rows(59)))
         digests = await shards.digest(1, FIRST_KEY, [2] * 64, checks_rows=False)
         assert [digest.last.time for digest in digests] == [*range(1, 58, 2), 58]
         comparing = shards.find_differences(1, Comparison(FIRST_KEY, digests, to_end=True), checks_rows=False)
-        differing, _ = await asyncio.gather(comparing, shards.merge(1, make_rows(1, first=50, version=2)))
+        differing, _ = await asyncio.gather(comparing, shards.merge(1, from_rows(make_rows(1, first=50, version=2))))
         assert differing == [25, 30]
 
     run(scenario, slice=0, comparison=TIMEOUT)
@@ -122,7 +123,7 @@ def test_a_comparison_that_runs_out_of_time_counts_the_rest_as_different(run):
     """The asker must not wait for too long."""
 
     async def scenario(shards, _storage):
-        await shards.merge(1, make_rows(59))
+        await shards.merge(1, from_rows(make_rows(59)))
         digests = await shards.digest(1, FIRST_KEY, [2] * 64, checks_rows=False)
         assert await shards.find_differences(1, Comparison(FIRST_KEY, digests), checks_rows=False) == [*range(4, 30)]
 

@@ -14,6 +14,7 @@ from aiohttp import web
 
 from etcdmeta import errors
 from etcdmeta.node import row_json
+from etcdmeta.node.batches import from_rows
 from etcdmeta.node.rows import Row
 from etcdmeta.node.wire import encoding
 from etcdmeta.node.write_queue import WriteQueue
@@ -48,7 +49,7 @@ def slow_down(node, seconds, merges):
 def send_rows(node, shard, number, headers):
     """Begins a write on the wire, and returns the connection."""
     connection = HTTPConnection(node.config.host, timeout=TIMEOUT)
-    body = row_json.encode_rows([Row(NOW + number, "cpu,host=a", "load", 1, "1")])
+    body = row_json.encode_rows(from_rows([Row(NOW + number, "cpu,host=a", "load", 1, "1")]))
     connection.request("POST", f"{encoding.WRITE_PATH}?ticket={shard.ticket(node)}", body, headers)
     return connection
 
@@ -194,11 +195,10 @@ def test_accepted_write_without_a_result_is_not_stored(site, body, monkeypatch):
         shard.others[0].write(shard.database, make_points(1), timeout=0.5)
 
 
-@pytest.mark.parametrize(
-    "limit", ["etcdmeta.node.node._MAX_REQUEST_BYTES", "etcdmeta.replication.sends.MAX_SENDS_PER_NODE"]
-)
+@pytest.mark.parametrize("limit", ["etcdmeta.node.intake.MAX_BYTES", "etcdmeta.replication.sends.MAX_SENDS_PER_NODE"])
 def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkeypatch, caplog):
     monkeypatch.setattr(limit, 1)
+    monkeypatch.setattr("etcdmeta.node.intake.SMALL_BYTES", 0)
     (node,) = site.start_nodes(1, routes=make_routes, config={"metrics_listen": "127.0.0.1:0"})
     shard = site.create_shard(replicas=1, points=1)
 
@@ -216,11 +216,3 @@ def test_client_beyond_the_backlog_gets_503_with_retry_after(site, limit, monkey
     assert "writes are refused (1 since the start)" in caplog.text
     with urlopen(f"http://127.0.0.1:{node.metrics_port}/metrics", timeout=TIMEOUT) as metrics:
         assert b"etcdmeta_busy_answers_total 1.0" in metrics.read()
-
-
-def test_bodies_that_are_arriving_are_bounded(site, monkeypatch):
-    monkeypatch.setattr("etcdmeta.reference.bodies.MAX_ARRIVING_BYTES", 100)
-    (node,) = site.start_nodes(1, routes=make_routes)
-    path, line = f"/write?db={site.create_database(replicas=1)}", f"cpu load=1 {NOW}\n"
-    assert node.request("POST", path, line * 4)[0].headers["X-Reason"] == "NODE_BUSY"
-    assert [node.request("POST", path, line * 3)[0].status for _ in range(2)] == [204, 204]

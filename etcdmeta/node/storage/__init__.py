@@ -1,5 +1,5 @@
 """The node's side of the author's storage.
 
-`base` is what the author implements. `shards` is its only caller: `checked` notices damage in the answers, and `calls`
-runs each call in its turn, in a thread.
+`base` is what the author implements. `shards` is its only caller: `forms` makes both kinds of storage take batches,
+`checked` notices damage in the answers, and `calls` runs each call in its turn, in a thread.
 """

@@ -5,19 +5,21 @@ from __future__ import annotations
 import errno
 import logging
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
+from typing import TypeVar
 
 from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import EtcdMetaError, ShardDamaged
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.batches import NO_ROWS, Batch, time_range
 from etcdmeta.node.digests import Comparison, RowDigest, digest_scans
-from etcdmeta.node.pages import PageReader
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
-from etcdmeta.node.storage.base import ShardStorage
+from etcdmeta.node.rows import Row, RowKey
+from etcdmeta.node.storage.base import AnyStorage, BaseStorage, ColumnStorage
+from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows, out_of_order
 from etcdmeta.node.storage.full_disk import is_full
 from etcdmeta.node.storage.room import has_ample_room
 from etcdmeta.replication.gate_file import READ_ERRORS
@@ -25,6 +27,8 @@ from etcdmeta.replication.markers import MarkerFolder
 from etcdmeta.throttle import Throttle
 
 log = logging.getLogger("etcdmeta.node")
+
+_Page = TypeVar("_Page")
 
 
 class CheckedStorage:
@@ -36,7 +40,7 @@ class CheckedStorage:
     ``on_damage`` gets the id of a damaged shard and the reason, before the error is raised.
     """
 
-    def __init__(self, storage: ShardStorage, on_damage: Callable[[int, str], None]) -> None:
+    def __init__(self, storage: AnyStorage, on_damage: Callable[[int, str], None]) -> None:
         self.storage = storage
         self.rescued = MarkerFolder(storage.folder / "gate.salvage")
         """The valid rows of each shard that is being salvaged. Its files are incomplete until that has ended."""
@@ -56,7 +60,23 @@ class CheckedStorage:
         """Shards that have never had rows, and that a read could not create because the disk was full."""
         self._failed: set[int] = set()
         self._listings = Throttle()
-        self._readers = defaultdict[int, PageReader](PageReader)
+        self._forms: dict[int, RowShard | ColumnShard] = {}
+
+    def form(self, shard_id: int) -> RowShard | ColumnShard:
+        """The shard without the checks of this class."""
+        storage = self.storage
+        if isinstance(storage, ColumnStorage):
+            storage = storage.row_storage(shard_id) or storage
+        form = self._forms.get(shard_id)
+        if form is None or form.storage is not storage:
+            form = ColumnShard(storage, shard_id) if isinstance(storage, ColumnStorage) else RowShard(storage, shard_id)
+            self._forms[shard_id] = form
+        return form
+
+    def has_columns(self, shard_id: int) -> bool:
+        """As of the last use of the shard. Before that, it is taken for a new one. This does not block."""
+        form = self._forms.get(shard_id)
+        return isinstance(self.storage if form is None else form.storage, ColumnStorage)
 
     def has_failed(self, shard_id: int) -> bool:
         """Whether this process has found damage in the shard's present files."""
@@ -92,10 +112,10 @@ class CheckedStorage:
     def _adopt(self, shard_id: int) -> None:
         """Creates nothing, because the shard may have been dropped since it was listed."""
         try:
-            rows = list(self.storage.scan(shard_id, FIRST_KEY, MAX_TIME, 1))
+            has_rows = self.form(shard_id).has_rows()
         except Exception:  # noqa: BLE001 - a crash may have left it half created, and its first use finds any damage
-            rows = []
-        if rows:
+            has_rows = False
+        if has_rows:
             self._recorded.add(shard_id)
 
     def open(self, shard_id: int) -> None:
@@ -130,29 +150,39 @@ class CheckedStorage:
             return False
         return True
 
-    def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
-        """The rows have their checksums."""
+    def merge(self, shard_id: int, rows: Batch) -> None:
         self.open(shard_id)
         with self.freeing_space(shard_id), self._noticing_damage(shard_id):
-            self.storage.merge(shard_id, rows)
-        if not self._has_rows[shard_id] and any(MIN_TIME <= row.time < MAX_TIME for row in rows):
+            self.form(shard_id).merge(rows)
+        if not self._has_rows[shard_id] and any(MIN_TIME <= time < MAX_TIME for time in time_range(rows)):
             self._record(shard_id)
 
-    def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
+    def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> Batch:
         """Returns one page, with only rows that are intact and in order. Only an empty one shows the end."""
+        return self._read(shard_id, lambda: self.form(shard_id).scan(after, end, limit)) or NO_ROWS
+
+    def _scan_rows(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
+        """`scan` for the digests of rows."""
+        return self._read(shard_id, lambda: self.form(shard_id).scan_rows(after, end, limit)) or []
+
+    def _read(self, shard_id: int, scan: Callable[[], _Page]) -> _Page | None:
         if not self._open_for_reading(shard_id):
-            return []
-        rows = self.scan_unchecked(shard_id, after, end, limit)
-        with self._noticing_damage(shard_id):
-            _check_page(shard_id, rows, after, end)
+            return None
+        with self._noticing_damage(shard_id, is_reading=True):
+            rows = scan()
         if rows and not self._has_rows[shard_id]:
             with suppress(OSError):  # a read must work on a full disk, and the next one tries again
                 self._record(shard_id)
         return rows
 
-    def scan_unchecked(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
+    def scan_valid(self, shard_id: int, after: RowKey, limit: int) -> ValidRows:
+        """For a shard that is known to be damaged."""
         with self._noticing_damage(shard_id, is_reading=True):
-            return self._readers[shard_id].read(partial(self.storage.scan, shard_id, after, end), limit)
+            valid = self.form(shard_id).scan_valid(after, limit)
+        if valid.has_misplaced:
+            self.misplaced.add(shard_id)
+            self.misplacements[shard_id] += 1
+        return valid
 
     def check_not_emptied(self, shard_id: int) -> None:
         """For a read that has found nothing. Some storages take a file that was emptied for a shard without rows."""
@@ -161,7 +191,8 @@ class CheckedStorage:
 
     def _require_rows(self, shard_id: int) -> None:
         try:
-            has_rows = bool(self.scan_unchecked(shard_id, FIRST_KEY, MAX_TIME, 1))
+            with self._noticing_damage(shard_id, is_reading=True):
+                has_rows = self.form(shard_id).has_rows()
         except ShardDamaged:
             return  # damage at the start of the shard must not keep others from using the rest
         if not has_rows:
@@ -172,14 +203,20 @@ class CheckedStorage:
         """See `ShardStorage.digests`. ``checks_rows``: the same digests are made from rows that were checked."""
         self.open(shard_id)
         if checks_rows:
-            return list(digest_scans(partial(self.scan, shard_id), RowDigest.for_copy, after, counts))
+            return list(digest_scans(partial(self._scan_rows, shard_id), RowDigest.for_copy, after, counts))
         digests: list[RowDigest] = []
         with self._noticing_damage(shard_id, is_reading=True):
-            for digest in self.storage.digests(shard_id, after, counts):
+            for digest in self._digest_for_copy(shard_id, after, counts):
                 if digest.last <= (digests[-1].last if digests else after):
-                    raise _out_of_order(shard_id, digest.last.time)
+                    raise out_of_order(shard_id, digest.last.time)
                 digests.append(digest)
         return digests
+
+    def _digest_for_copy(self, shard_id: int, after: RowKey, counts: Sequence[int]) -> Generator[RowDigest, None, None]:
+        form = self.form(shard_id)
+        if isinstance(form, RowShard):
+            return form.storage.digests(shard_id, after, counts)
+        return digest_scans(form.scan_rows, RowDigest.for_copy, after, counts)
 
     def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
         """The indexes of the ranges in which this node may have other rows.
@@ -187,9 +224,9 @@ class CheckedStorage:
         ``checks_rows``: the digests are those of a verification, of the contents of rows that were checked.
         """
         has_files = self._open_for_reading(shard_id)
-        make_digests = partial(self.storage.digests, shard_id)
+        make_digests = partial(self._digest_for_copy, shard_id)
         if checks_rows or not has_files:
-            make_digests = partial(digest_scans, partial(self.scan, shard_id), RowDigest.of_contents)
+            make_digests = partial(digest_scans, partial(self._scan_rows, shard_id), RowDigest.of_contents)
         theirs, differing, index = comparison.digests, [], 0
         while index < len(theirs):
             # After a difference the storage must begin again, because its digests no longer end at the same keys.
@@ -222,7 +259,7 @@ class CheckedStorage:
         self.storage.drop_set_aside(shard_id)
         self._kept_aside.discard(shard_id)
         # Without that method, the storage may still have the files, and list the shard for them.
-        if type(self.storage).drop_set_aside is not ShardStorage.drop_set_aside:
+        if type(self.storage).drop_set_aside is not BaseStorage.drop_set_aside:
             self._set_aside.remove(shard_id)
 
     @contextmanager
@@ -267,7 +304,7 @@ class CheckedStorage:
         self._failed.discard(shard_id)
         self.misplaced.discard(shard_id)
         self.rescue_bytes.pop(shard_id, None)
-        self._readers.pop(shard_id, None)
+        self._forms.pop(shard_id, None)
 
     def _record(self, shard_id: int) -> None:
         self._recorded.add(shard_id)
@@ -309,18 +346,3 @@ class CheckedStorage:
         self._on_damage(shard_id, reason)  # It raises if the whole disk is missing, which is no damage.
         self._failed.add(shard_id)
         return ShardDamaged(reason, value=shard_id)
-
-
-def _check_page(shard_id: int, rows: Sequence[Row], after: RowKey, end: int) -> None:
-    for row in rows:
-        if not is_intact(row):
-            where = f" at the time {row.time}" if type(row.time) is int else ""
-            raise ShardDamaged(f"a row{where} does not match its checksum", value=shard_id)
-    # The next page begins after the last row of this one, so a wrong order would skip rows.
-    misplaced = find_misplaced(rows, after, end)
-    if misplaced is not None:
-        raise _out_of_order(shard_id, misplaced.time)
-
-
-def _out_of_order(shard_id: int, at: int) -> ShardDamaged:
-    return ShardDamaged(f"scan() returned a row at the time {at} out of order", value=shard_id)

@@ -4,28 +4,34 @@ from __future__ import annotations
 
 import gzip
 import logging
+import re
 import zlib
 from collections.abc import Generator, Iterable, Iterator
 from itertools import chain
 from pathlib import Path
 
+import pyarrow.compute as pc
+
 from etcdmeta.durable_files import sync_folder, write_atomically
 from etcdmeta.errors import PointsRefused, ShardDamaged
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node import row_json
-from etcdmeta.node.pages import split_pages
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, has_zeroed_key, is_intact, key_before
+from etcdmeta.node import row_arrow, row_json
+from etcdmeta.node.batches import NO_ROWS, Batch, find_zeroed_keys, last_key
+from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.room import NoRoom, require_room
 from etcdmeta.replication.markers import MarkerFolder
 
 log = logging.getLogger("etcdmeta.node")
 
+_LENGTH_LINE = re.compile(rb"[0-9]{1,9}\n")
+
 Steps = Generator[None, None, None]
 """Blocking work that pauses after each page, so that it can be cancelled."""
 
 
-def read_valid_page(checked: CheckedStorage, shard_id: int, after: RowKey, limit: int) -> list[Row]:
+def read_valid_page(checked: CheckedStorage, shard_id: int, after: RowKey, limit: int) -> Batch:
     """The next valid rows in the order of their keys, past any damage. Empty at the end. Damage is reported."""
     try:
         return checked.scan(shard_id, after, MAX_TIME, limit)
@@ -38,21 +44,16 @@ def read_valid_page(checked: CheckedStorage, shard_id: int, after: RowKey, limit
     return _read_behind_damage(checked, shard_id, after)
 
 
-def _try_to_read(checked: CheckedStorage, shard_id: int, after: RowKey, limit: int) -> list[Row] | None:
+def _try_to_read(checked: CheckedStorage, shard_id: int, after: RowKey, limit: int) -> Batch | None:
     """Empty at the end of the shard, and None if there is only damage."""
     try:
-        rows = checked.scan_unchecked(shard_id, after, MAX_TIME, limit)
+        valid = checked.scan_valid(shard_id, after, limit)
     except ShardDamaged:
         return None
-    intact = [row for row in rows if is_intact(row)]
-    if find_misplaced(intact, after, MAX_TIME) is not None:
-        checked.misplaced.add(shard_id)
-        checked.misplacements[shard_id] += 1
-    valid = {row.key: row for row in intact if row.key > after}
-    return None if rows and not valid else [valid[key] for key in sorted(valid)]
+    return valid.rows if valid.rows or valid.is_end else None
 
 
-def _read_behind_damage(checked: CheckedStorage, shard_id: int, after: RowKey) -> list[Row]:
+def _read_behind_damage(checked: CheckedStorage, shard_id: int, after: RowKey) -> Batch:
     """Looks for the earliest later time from which the storage can read: in doubling steps, and then by bisection."""
     damaged, step = after.time, 1
     while True:
@@ -61,7 +62,7 @@ def _read_behind_damage(checked: CheckedStorage, shard_id: int, after: RowKey) -
         if rows is not None:
             break
         if readable == MAX_TIME:
-            return []
+            return NO_ROWS
         damaged, step = readable, 2 * step
     while readable - damaged > 1:
         middle = (damaged + readable) // 2
@@ -103,7 +104,7 @@ def salvage(checked: CheckedStorage, shard_id: int, page_rows: int) -> Steps:
     checked.scan(shard_id, FIRST_KEY, MAX_TIME, 1)  # records the shard if it has rows
 
 
-def _fill(checked: CheckedStorage, shard_id: int, pages: Iterable[list[Row]]) -> Steps:
+def _fill(checked: CheckedStorage, shard_id: int, pages: Iterable[Batch]) -> Steps:
     storage = checked.storage
     with checked.freeing_space(shard_id):
         storage.create(shard_id)
@@ -111,28 +112,27 @@ def _fill(checked: CheckedStorage, shard_id: int, pages: Iterable[list[Row]]) ->
         if rows:
             with checked.freeing_space(shard_id):
                 require_room(storage.folder)
-                storage.merge(shard_id, rows)
+                checked.form(shard_id).merge(rows)
         yield
 
 
-def _find_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
+def _find_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[Batch]:
     for rows in chain(_valid_pages(checked, shard_id, limit), _recovered_pages(checked, shard_id, limit)):
-        yield [row for row in rows if not has_zeroed_key(row)]
+        yield rows.filter(pc.invert(find_zeroed_keys(rows)))
 
 
-def _valid_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
+def _valid_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[Batch]:
     after = FIRST_KEY
     while rows := read_valid_page(checked, shard_id, after, limit):
-        after = rows[-1].key
+        after = last_key(rows)
         yield rows
 
 
-def _recovered_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[list[Row]]:
-    rows = filter(is_intact, (Row(*row) for row in checked.storage.recover(shard_id)))
-    yield from split_pages(rows, limit)
+def _recovered_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[Batch]:
+    yield from checked.form(shard_id).recover(limit)
 
 
-def _rescue(checked: CheckedStorage, shard_id: int, pages: Iterable[list[Row]]) -> Steps:
+def _rescue(checked: CheckedStorage, shard_id: int, pages: Iterable[Batch]) -> Steps:
     """Saves the rows in a file, which gets its name only when it is complete and durable."""
     folder, path = checked.storage.folder, checked.rescued.file(shard_id)
     with checked.freeing_space(shard_id):
@@ -145,7 +145,7 @@ def _rescue(checked: CheckedStorage, shard_id: int, pages: Iterable[list[Row]]) 
         gzip.open(file, "wb", compresslevel=1) as compressed,
     ):
         for rows in pages:
-            compressed.write(row_json.encode_checked_rows(rows) + b"\n")
+            compressed.write(_encode_page(rows, as_columns=isinstance(checked.storage, ColumnStorage)))
             try:
                 require_room(folder)
             except NoRoom:
@@ -154,9 +154,21 @@ def _rescue(checked: CheckedStorage, shard_id: int, pages: Iterable[list[Row]]) 
             yield
 
 
-def _load_pages(path: Path) -> Iterator[list[Row]]:
+def _encode_page(rows: Batch, *, as_columns: bool) -> bytes:
+    """A line with the length of the columns that follow, or a line of JSON, which release 0.3.0 can read."""
+    if as_columns and rows:
+        columns = row_arrow.encode_batch(rows)
+        return b"%d\n%b" % (len(columns), columns)
+    return row_json.encode_checked_rows(rows) + b"\n"
+
+
+def _load_pages(path: Path) -> Iterator[Batch]:
     try:
         with gzip.open(path, "rb") as file:
-            yield from map(row_json.decode_checked_rows, file)
+            for line in file:
+                if _LENGTH_LINE.fullmatch(line):
+                    yield row_arrow.decode_batch(file.read(int(line)))
+                else:
+                    yield row_json.decode_checked_rows(line)
     except (PointsRefused, gzip.BadGzipFile, EOFError, zlib.error):
         log.warning("%s is damaged, too; the rest of its rows is left out", path)

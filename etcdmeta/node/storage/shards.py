@@ -10,13 +10,17 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
+import pyarrow as pa
+
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node.batches import TRUE, Batch, count_until, last_key, replace_column, time_range
+from etcdmeta.node.column_digests import RangeMatcher, describe_page
 from etcdmeta.node.digests import Comparison, RowDigest
-from etcdmeta.node.pages import split_pages
-from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, compute_checksum, key_before
-from etcdmeta.node.storage.base import ShardStorage
+from etcdmeta.node.pages import COLUMN_FACTOR, count_text_bytes, split_batch
+from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.full_disk import ProblemReports
@@ -47,7 +51,7 @@ class LocalShards:
 
     def __init__(
         self,
-        storage: ShardStorage,
+        storage: AnyStorage,
         on_damage: Callable[[int, str], None],
         *,
         reports: ProblemReports | None = None,
@@ -73,25 +77,34 @@ class LocalShards:
         """Blocks until no call of the storage is running. Any thread may call this after `close`."""
         self._calls.join()
 
+    def has_columns(self, shard_id: int) -> bool:
+        """Whether the storage keeps the shard as columns, as far as that is known without a call."""
+        return self._checked.has_columns(shard_id)
+
+    def _count_page_rows(self, shard_id: int) -> int:
+        """Blocks, and needs the shard's turn."""
+        return PAGE_ROWS * self._checked.form(shard_id).page_factor
+
     # --- Storing
 
-    async def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
-        """Gives the rows their checksums. Returns when they are durable."""
+    async def merge(self, shard_id: int, rows: Batch) -> None:
+        """The rows count as checked from now on. Returns when they are durable."""
 
         def merge() -> None:
-            checked = [Row(r.time, r.series, r.field, r.version, r.value, compute_checksum(r)) for r in rows]
-            self._store(shard_id, checked)
+            self._store(shard_id, replace_column(rows, "checked", pa.repeat(TRUE, len(rows))))
 
         if rows:
-            await self._calls.run(_make_merge_call(shard_id, rows, Purpose.WRITE), merge)
+            await self._calls.run(self._make_merge_call(shard_id, rows, Purpose.WRITE), merge)
 
-    async def merge_copied(self, shard_id: int, rows: Sequence[Row]) -> None:
-        """The rows keep the checksums of their source. One that has none gets none: it may have changed there."""
-        for page in split_pages(rows, PAGE_ROWS):  # an older source, or one in another language, may send larger pages
-            call = _make_merge_call(shard_id, page, Purpose.BACKGROUND)
+    async def merge_copied(self, shard_id: int, rows: Batch) -> None:
+        """A row that had no checksum at its source stays unchecked: it may have changed there."""
+        as_rows = not self.has_columns(shard_id)
+        # The source may have sent a larger page than this storage takes at once.
+        for page in split_batch(rows, as_rows=as_rows, limit=PAGE_ROWS * (1 if as_rows else COLUMN_FACTOR)):
+            call = self._make_merge_call(shard_id, page, Purpose.BACKGROUND)
             await self._calls.run(call, partial(self._store, shard_id, page))
 
-    async def merge_healing(self, shard_id: int, rows: Sequence[Row]) -> None:
+    async def merge_healing(self, shard_id: int, rows: Batch) -> None:
         """`merge_copied` for a copy that was damaged. Raises `NoRoom` before it fills the disk."""
 
         def make_room() -> None:
@@ -106,9 +119,13 @@ class LocalShards:
         """When this process last stored rows in the shard, by ``time.monotonic()``. Minus infinity if it never did."""
         return self._stored_at.get(shard_id, -math.inf)
 
-    def _store(self, shard_id: int, rows: Sequence[Row]) -> None:
+    def _make_merge_call(self, shard_id: int, rows: Batch, purpose: Purpose) -> Call:
+        size = rows.nbytes if self.has_columns(shard_id) else count_text_bytes(rows)
+        return Call("merge", shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND)
+
+    def _store(self, shard_id: int, rows: Batch) -> None:
         self._checked.merge(shard_id, rows)
-        newest = max(row.time for row in rows)
+        _, newest = time_range(rows)
         self._newest_times[shard_id] = max(newest, self._find_newest_time(shard_id))
         self._stored_at[shard_id] = self._last_stored_at = time.monotonic()
 
@@ -119,46 +136,46 @@ class LocalShards:
 
     def pages(
         self, shard_id: int, start: int, end: int, purpose: Purpose = Purpose.READ
-    ) -> AsyncGenerator[list[Row], None]:
+    ) -> AsyncGenerator[Batch, None]:
         """The rows of a time range, in the order of their keys. Writes continue between the pages."""
         return self._scan(Call("scan", shard_id, purpose), key_before(start), self.make_scan_end(shard_id, end))
 
-    async def pages_between(self, shard_id: int, after: RowKey, last: RowKey | None) -> AsyncGenerator[list[Row], None]:
+    async def pages_between(self, shard_id: int, after: RowKey, last: RowKey | None) -> AsyncGenerator[Batch, None]:
         """Like `pages` in the background, for the rows with ``after < key <= last``. None is the end of the shard."""
         end = self.make_scan_end(shard_id, MAX_TIME if last is None else min(last.time + 1, MAX_TIME))
         async with aclosing(self._scan(_make_background_scan(shard_id), after, end)) as pages:
             async for page in pages:
-                if last is None or page[-1].key < last:
+                if last is None or last_key(page) < last:
                     yield page
                     continue
-                if rows := [row for row in page if row.key <= last]:
+                if rows := page[: count_until(page, last)]:
                     yield rows
                 return
 
-    async def _scan(self, call: Call, start: RowKey, end: ScanEnd) -> AsyncGenerator[list[Row], None]:
-        def read_page(after: RowKey) -> list[Row]:
+    async def _scan(self, call: Call, start: RowKey, end: ScanEnd) -> AsyncGenerator[Batch, None]:
+        def read_page(after: RowKey) -> Batch:
             if after != start:
                 end.narrow()
-            rows = self._checked.scan(end.shard_id, after, end.time, PAGE_ROWS)
+            rows = self._checked.scan(end.shard_id, after, end.time, self._count_page_rows(end.shard_id))
             if not rows and after == start:
                 self._checked.check_not_emptied(end.shard_id)
             return rows
 
         after = start
         while rows := await self._calls.run(call, partial(read_page, after)):
-            after = rows[-1].key
+            after = last_key(rows)
             yield rows
 
-    async def valid_pages(self, shard_id: int) -> AsyncGenerator[list[Row], None]:
+    async def valid_pages(self, shard_id: int) -> AsyncGenerator[Batch, None]:
         """All rows of a shard that can be read and are intact. Damage is reported, and raises no error."""
         call, end, after = _make_background_scan(shard_id), self.make_scan_end(shard_id), FIRST_KEY
 
-        def read_page(after: RowKey) -> list[Row]:
+        def read_page(after: RowKey) -> Batch:
             end.narrow()
-            return read_valid_page(self._checked, shard_id, after, PAGE_ROWS)
+            return read_valid_page(self._checked, shard_id, after, self._count_page_rows(shard_id))
 
         while after.time < end.time and (rows := await self._calls.run(call, partial(read_page, after))):
-            after = rows[-1].key
+            after = last_key(rows)
             yield rows
         if after == FIRST_KEY:
             with suppress(ShardDamaged):
@@ -188,9 +205,40 @@ class LocalShards:
                 break
         return digests
 
+    async def describe_columns(self, shard_id: int, after: RowKey) -> Comparison:
+        """The digests of one page, or ``to_end`` if there is none. Creates the shard if it has never had rows."""
+
+        def describe() -> Comparison:
+            self._checked.open(shard_id)
+            page = self._checked.scan(shard_id, after, MAX_TIME, self._count_page_rows(shard_id))
+            return describe_page(after, page, as_columns=True)._replace(to_end=not page)
+
+        return await self._calls.run(_make_background_scan(shard_id), describe)
+
     async def find_differences(self, shard_id: int, comparison: Comparison, *, checks_rows: bool) -> list[int]:
         """See `CheckedStorage.find_differences`. Ranges for which no time is left count as different."""
         deadline = time.monotonic() + self._times.comparison
+        if comparison.as_columns:
+            differing = await self._compare_columns(shard_id, comparison, deadline)
+        else:
+            differing = await self._compare_rows(shard_id, comparison, deadline, checks_rows=checks_rows)
+        return [*differing, len(comparison.digests)] if comparison.to_end else differing
+
+    async def _compare_columns(self, shard_id: int, comparison: Comparison, deadline: float) -> list[int]:
+        matcher, call = RangeMatcher(comparison), _make_background_scan(shard_id)
+
+        def compare_page() -> None:
+            end = min(comparison.digests[-1].last.time + 1, MAX_TIME)
+            matcher.add(self._checked.scan(shard_id, matcher.after, end, self._count_page_rows(shard_id)))
+
+        while not matcher.is_done and time.monotonic() < deadline:
+            await self._calls.run(call, compare_page)
+            call = call._replace(is_continued=True)
+        return [index for index in range(len(comparison.digests)) if index not in matcher.equal]
+
+    async def _compare_rows(
+        self, shard_id: int, comparison: Comparison, deadline: float, *, checks_rows: bool
+    ) -> list[int]:
         differing: list[int] = []
         slices = RangeSlices(len(comparison.digests), self._times.slice)
         for part in slices:
@@ -201,7 +249,7 @@ class LocalShards:
             if time.monotonic() >= deadline:
                 differing += range(part.stop, len(comparison.digests))
                 break
-        return [*differing, len(comparison.digests)] if comparison.to_end else differing
+        return differing
 
     # --- Judging a copy that was reported as damaged
 
@@ -256,7 +304,7 @@ class LocalShards:
 
         def begin() -> None:
             self._end_salvage(shard_id)
-            self._salvages[shard_id] = salvage(self._checked, shard_id, PAGE_ROWS)
+            self._salvages[shard_id] = salvage(self._checked, shard_id, self._count_page_rows(shard_id))
 
         def continue_salvage() -> bool:
             has_more = False
@@ -342,11 +390,6 @@ class LocalShards:
 
     def _estimate_listing_seconds(self) -> float:
         return self._checked.count_opened() / _SHARDS_PER_SECOND
-
-
-def _make_merge_call(shard_id: int, rows: Sequence[Row], purpose: Purpose) -> Call:
-    size = sum(len(row.series) + len(row.value) for row in rows)
-    return Call("merge", shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND)
 
 
 def _make_healing_call(shard_id: int) -> Call:

@@ -1,7 +1,7 @@
 """How requests and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
-Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences, or
-`CAN_WAIT_HEADER`.
+Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences,
+`CAN_WAIT_HEADER` or `COLUMNS_TYPE`.
 """
 
 from __future__ import annotations
@@ -29,6 +29,11 @@ REASON_HEADER = "X-Reason"
 CAN_WAIT_HEADER = "X-Can-Wait"
 """The sender of a write understands `NodeBusy`, and an answer that begins with reports of progress."""
 PROGRESS_HEADER = "X-Progress"
+COLUMNS_TYPE = "application/vnd.etcdmeta.columns"
+"""The media type of `row_arrow`."""
+KEEPS_HEADER = "X-Keeps"
+"""In each answer of a node that knows `COLUMNS_TYPE`: how its storage keeps the shard."""
+KEEPS_COLUMNS, KEEPS_ROWS = "columns", "rows"
 _RETRY_AFTER_SECONDS = 1
 MAX_BODY_BYTES = 500_000_000
 
@@ -49,6 +54,7 @@ class _ComparisonBody(BaseModel):
         FailFast(),
     ]
     to_end: bool = False
+    columns: bool = False
 
 
 class WriteReport(BaseModel):
@@ -71,8 +77,10 @@ _STATUSES = (
 
 
 def encode_comparison(comparison: Comparison) -> bytes:
-    ranges = [(*digest.last, digest.rows, digest.sha256) for digest in comparison.digests]
-    return encode_json({"after": comparison.after, "ranges": ranges, "to_end": comparison.to_end})
+    # Digests of columns need no counts. With valid ones, a node that has just gone back a release still answers.
+    ranges = [(*digest.last, min(digest.rows, _MAX_ROWS_PER_DIGEST), digest.sha256) for digest in comparison.digests]
+    body = {"after": comparison.after, "ranges": ranges, "to_end": comparison.to_end}
+    return encode_json(body | {"columns": True} if comparison.as_columns else body)
 
 
 def decode_comparison(body: bytes) -> Comparison:
@@ -92,7 +100,7 @@ def decode_comparison(body: bytes) -> Comparison:
     ]
     if not all(left < right for left, right in pairwise([after, *(digest.last for digest in digests)])):
         raise invalid
-    return Comparison(after, digests, parsed.to_end)
+    return Comparison(after, digests, parsed.to_end, parsed.columns)
 
 
 def encode_ranges(indexes: Sequence[int]) -> bytes:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import os
 import ssl
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, suppress
 from http import HTTPStatus
 
@@ -24,17 +26,21 @@ from etcdmeta.agent.open_files import PAUSED_READS_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import row_json
+from etcdmeta.node import row_arrow, row_json
+from etcdmeta.node.batches import Batch, find_misplaced_time, last_key
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
-from etcdmeta.node.rows import Row, find_misplaced, key_before
+from etcdmeta.node.pages import count_first_page
+from etcdmeta.node.rows import key_before
 from etcdmeta.node.wire import encoding
 from etcdmeta.node.wire.paused_reads import PausedReads
 from etcdmeta.replication import Destination, remote_error
 
 _SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
 _WHILE_ROUTER_WAITS = ClientTimeout(sock_connect=5)
+_JSON_TYPE = "application/json"
 _MAX_ERROR_BYTES = 4096
+_ROW_OWNER_MEMORY_SECONDS = 60.0
 _UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 _COMPARING_PATHS = (encoding.READ_DIFFERENCES_PATH, encoding.EXPORT_DIFFERENCES_PATH)
 
@@ -44,6 +50,10 @@ OnProgress = Callable[[int], None]
 
 class CannotCompare(Exception):
     """The other node does not know digests. It is of an older release, or in another language."""
+
+
+class _ColumnsUnknown(Exception):
+    """A node that took columns may have gone back to an older release."""
 
 
 class Peers:
@@ -64,13 +74,30 @@ class Peers:
         self._node_id = node_id
         self._own = own
         self._certificates = certificates
+        self._column_nodes: set[int] = set()
+        self._rows_met_at: float | None = None
+        """When an owner that keeps rows last answered a write. None before any owner has answered one."""
         self._paused_reads = PausedReads(count_files(PAUSED_READS_PART))
         self._session = ClientSession(connector=TCPConnector(limit=0), timeout=_SILENCE, cookie_jar=DummyCookieJar())
 
     async def close(self) -> None:
         await self._session.close()
 
-    async def write(self, to: Destination, rows: Sequence[Row], on_progress: OnProgress | None = None) -> None:
+    def knows_columns(self, node_id: int) -> bool:
+        """Whether the node has said so in its latest answer."""
+        return node_id in self._column_nodes
+
+    def may_meet_rows(self) -> bool:
+        """Whether writes may go to an owner that keeps rows. It would seem silent during a full batch of columns."""
+        return self._rows_met_at is None or time.monotonic() - self._rows_met_at < _ROW_OWNER_MEMORY_SECONDS
+
+    def _note_write(self, *, has_columns: bool) -> None:
+        if not has_columns:
+            self._rows_met_at = time.monotonic()
+        elif self._rows_met_at is None:
+            self._rows_met_at = -math.inf
+
+    async def write(self, to: Destination, rows: Batch, on_progress: OnProgress | None = None) -> None:
         """Returns when the rows are durable on that owner.
 
         ``on_progress`` gets the owner's `WriteQueue.progress` while the write waits or is refused. With it, the write
@@ -79,13 +106,27 @@ class Peers:
         if to.node_id == self._node_id:
             with _as_remote_errors():
                 await self._write_own(to, rows, on_progress or _ignore_progress)
+            self._note_write(has_columns=self._own.has_columns(to.ticket))
             return
-        body = row_json.encode_rows(rows)
-        async with self._request("POST", to, encoding.WRITE_PATH, body=body, on_progress=on_progress) as response:
+        may_try_columns = True
+        while rows:
+            if may_try_columns and self.knows_columns(to.node_id):
+                may_try_columns = False
+                with suppress(_ColumnsUnknown):
+                    await self._post(to, row_arrow.encode_batch(rows), encoding.COLUMNS_TYPE, on_progress)
+                    return
+            count = count_first_page(rows, as_rows=True)
+            await self._post(to, row_json.encode_rows(rows[:count]), _JSON_TYPE, on_progress)
+            rows = rows[count:]
+
+    async def _post(self, to: Destination, body: bytes, body_type: str, on_progress: OnProgress | None) -> None:
+        path = encoding.WRITE_PATH
+        async with self._request("POST", to, path, body=body, body_type=body_type, on_progress=on_progress) as response:
+            self._note_write(has_columns=response.headers.get(encoding.KEEPS_HEADER) == encoding.KEEPS_COLUMNS)
             if response.status == HTTPStatus.ACCEPTED:
                 await _await_result(to, response, on_progress or _ignore_progress)
 
-    async def _write_own(self, to: Destination, rows: Sequence[Row], on_progress: OnProgress) -> None:
+    async def _write_own(self, to: Destination, rows: Batch, on_progress: OnProgress) -> None:
         writes = self._own.writes
         if (refusal := writes.find_refusal()) is not None:
             on_progress(writes.progress)
@@ -132,16 +173,15 @@ class Peers:
         with _as_remote_errors():
             async with aclosing(self._own.read(owner.ticket, start, end)) as pages:
                 async for page in pages:
-                    # A read on the wire has no checksums, and a row must look the same whichever owner has answered.
-                    yield [Row(*row[:-1]) for row in page]
+                    yield page
 
     async def _read_remote(self, owner: Destination, start: int, end: int) -> Pages:
         after = key_before(start)
         async with self._download(owner, encoding.READ_PATH, start, end) as (response, pages):
             async for page in pages:
-                if find_misplaced(page, after, end) is not None:
+                if find_misplaced_time(page, after, end) is not None:
                     raise ShardUnavailable(f"{owner.host} sent rows that are out of order, or outside of the range")
-                after = page[-1].key
+                after = last_key(page)
                 with self._paused_reads.pausing(response):
                     yield page
 
@@ -164,11 +204,14 @@ class Peers:
         *,
         query: str = "",
         body: bytes | None = None,
+        body_type: str = _JSON_TYPE,
         on_progress: OnProgress | None = None,
     ) -> AsyncIterator[ClientResponse]:
         context = None if self._certificates is None else self._certificates.mutual_tls().client
         url = f"{'http' if context is None else 'https'}://{to.host}{path}?ticket={to.ticket}{query}"
-        headers = {} if body is None else {"Content-Type": "application/json"}
+        headers = {"Accept": f"{encoding.COLUMNS_TYPE}, */*"}
+        if body is not None:
+            headers["Content-Type"] = body_type
         good_statuses = {HTTPStatus.OK, HTTPStatus.NO_CONTENT}
         if path == encoding.WRITE_PATH:
             headers[encoding.CAN_WAIT_HEADER] = "1"
@@ -183,22 +226,41 @@ class Peers:
                 method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False, timeout=timeout
             ) as response:
                 has_answer = True
+                self._note_answer(to, response, body_type)
                 if on_progress is not None:
                     _report_progress_header(response, on_progress)
                 if response.status not in good_statuses:
-                    text = encoding.decode_error_text(await response.content.read(_MAX_ERROR_BYTES))
-                    reason = response.headers.get(encoding.REASON_HEADER, "")
-                    is_refusal_of_gate = response.status == HTTPStatus.SERVICE_UNAVAILABLE and bool(reason)
-                    is_unknown_path = is_comparison and response.status in _UNKNOWN_PATH
-                    if is_unknown_path or (may_not_know_path and not is_refusal_of_gate):
-                        raise CannotCompare
-                    raise remote_error(reason, text or f"{to.host} answered {response.status} {reason}")
+                    raise await _read_error(
+                        to, response, is_comparison=is_comparison, may_not_know_path=may_not_know_path
+                    )
                 yield response
         except (ClientError, OSError, EOFError) as error:
             was_turned_away = not has_answer and not isinstance(error, ClientConnectorError | TimeoutError)
             if may_not_know_path and was_turned_away:
                 raise CannotCompare from error
+            if body_type == encoding.COLUMNS_TYPE and was_turned_away:
+                raise _ColumnsUnknown from error
             raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
+
+    def _note_answer(self, to: Destination, response: ClientResponse, body_type: str) -> None:
+        if encoding.KEEPS_HEADER in response.headers:
+            self._column_nodes.add(to.node_id)
+            return
+        self._column_nodes.discard(to.node_id)
+        if body_type == encoding.COLUMNS_TYPE:
+            raise _ColumnsUnknown
+
+
+async def _read_error(
+    to: Destination, response: ClientResponse, *, is_comparison: bool, may_not_know_path: bool
+) -> Exception:
+    text = encoding.decode_error_text(await response.content.read(_MAX_ERROR_BYTES))
+    reason = response.headers.get(encoding.REASON_HEADER, "")
+    is_refusal_of_gate = response.status == HTTPStatus.SERVICE_UNAVAILABLE and bool(reason)
+    is_unknown_path = is_comparison and response.status in _UNKNOWN_PATH
+    if is_unknown_path or (may_not_know_path and not is_refusal_of_gate):
+        return CannotCompare()
+    return remote_error(reason, text or f"{to.host} answered {response.status} {reason}")
 
 
 def _ignore_progress(_: int) -> None:
@@ -225,7 +287,8 @@ async def _await_result(owner: Destination, response: ClientResponse, on_progres
             on_progress(report.progress)
 
 
-async def _receive_rows(owner: Destination, response: ClientResponse, decode: Callable[[bytes], list[Row]]) -> Pages:
+async def _receive_rows(owner: Destination, response: ClientResponse, decode_json: Callable[[bytes], Batch]) -> Pages:
+    decode = row_arrow.decode_batch if response.content_type == encoding.COLUMNS_TYPE else decode_json
     while page := await encoding.receive_page(response.content):
         try:
             rows = decode(page)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 import ssl
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from http import HTTPStatus
 
@@ -20,9 +20,10 @@ from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeBusy, PermissionDenied, Unavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import row_json
+from etcdmeta.node import row_arrow, row_json
+from etcdmeta.node.batches import Batch
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
-from etcdmeta.node.rows import Row
+from etcdmeta.node.pages import split_batch
 from etcdmeta.node.wire import encoding
 from etcdmeta.node.wire.access import PortAccess
 from etcdmeta.node.wire.busy_answers import BusyAnswers
@@ -62,6 +63,7 @@ class NodeServer:
         self._wait_for_shards = wait_for_shards
         self._certificates = certificates
         self._access = access
+        self._shards: GuardedShards | None = None
         middlewares = [follow_request, self._check_request]
         application = web.Application(middlewares=middlewares, client_max_size=_MAX_ROUTE_BODY_BYTES)
         application.router.add_post(encoding.WRITE_PATH, self._write)
@@ -70,6 +72,7 @@ class NodeServer:
         application.router.add_post(encoding.READ_DIFFERENCES_PATH, self._read_differences)
         application.router.add_post(encoding.EXPORT_DIFFERENCES_PATH, self._export_differences)
         application.add_routes(routes)
+        application.on_response_prepare.append(self._announce_columns)
         runner = web.AppRunner(
             application,
             logger=ServerLog(log),
@@ -120,7 +123,7 @@ class NodeServer:
         elif not self._listener.admit_client(request):
             return self._refuse_client()
         try:
-            await self._wait_for_shards()
+            self._shards = await self._wait_for_shards()
             return await handler(request)
         except EtcdMetaError as error:
             if _has_begun_answer(request):  # a second answer would become a part of the first one
@@ -133,6 +136,14 @@ class NodeServer:
             if _has_begun_answer(request):
                 _reset_connection(request)
             raise
+
+    async def _announce_columns(self, request: web.Request, response: web.StreamResponse) -> None:
+        if not _is_for_nodes(request):
+            return
+        has_columns = False
+        with suppress(InvalidInput):  # the answer says that the ticket is invalid
+            has_columns = self._shards is not None and self._shards.has_columns(_get_ticket(request))
+        response.headers[encoding.KEEPS_HEADER] = encoding.KEEPS_COLUMNS if has_columns else encoding.KEEPS_ROWS
 
     def _refuse_client(self) -> web.Response:
         refusal = NodeBusy(
@@ -157,7 +168,8 @@ class NodeServer:
         elif (refusal := writes.find_refusal()) is not None:
             return _encode_refusal(refusal, writes.progress)
         body = await _read_body(request)
-        async with aclosing(writes.store(ticket, row_json.decode_rows(body), len(body))) as reports:
+        decode = row_arrow.decode_batch if request.content_type == encoding.COLUMNS_TYPE else row_json.decode_rows
+        async with aclosing(writes.store(ticket, decode(body), len(body))) as reports:
             return await _answer_write(request, reports)
 
     async def _read(self, request: web.Request) -> web.StreamResponse:
@@ -247,10 +259,15 @@ async def _stream_differences(request: web.Request, differences: Differences) ->
 async def _stream(
     request: web.Request,
     pages: Pages,
-    encode: Callable[[Sequence[Row]], bytes] = row_json.encode_rows,
+    encode_json: Callable[[Batch], bytes] = row_json.encode_rows,
     beginning: bytes = b"",
 ) -> web.StreamResponse:
-    response = web.StreamResponse()
+    as_columns = encoding.COLUMNS_TYPE in request.headers.get("Accept", "")
+    response = web.StreamResponse(headers={"Content-Type": encoding.COLUMNS_TYPE} if as_columns else None)
+
+    def encode(page: Batch) -> Iterable[bytes]:
+        return [row_arrow.encode_batch(page)] if as_columns else map(encode_json, split_batch(page, as_rows=True))
+
     async with aclosing(pages):
         page = await anext(pages, None)  # before the status, so that a refusal can still be reported
         # After a later error the stream lacks its end, and the receiver turns to another owner. The storage's errors
@@ -260,7 +277,8 @@ async def _stream(
             if beginning:
                 await response.write(beginning)
             while page is not None:
-                await response.write(encoding.frame(encode(page)))
+                for content in encode(page):
+                    await response.write(encoding.frame(content))
                 page = await anext(pages, None)
             await response.write(encoding.END_OF_PAGES)
     return response

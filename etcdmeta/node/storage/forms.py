@@ -1,0 +1,153 @@
+"""One shard of either kind of storage, as batches. All methods block, and raise the errors of the storage."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node import batches
+from etcdmeta.node.batches import Batch
+from etcdmeta.node.pages import (
+    COLUMN_FACTOR,
+    FIRST_LIMIT,
+    LIMIT_GROWTH,
+    PageReader,
+    count_first_page,
+    split_batch,
+    split_pages,
+)
+from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
+from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
+
+_GROWING_BYTES = 3_000_000
+"""A scan of columns asks for more rows each time, until they take so much memory."""
+
+
+class ValidRows(NamedTuple):
+    """What is of use in a page that may be damaged. ``is_end``: the storage has returned nothing."""
+
+    rows: Batch
+    has_misplaced: bool
+    is_end: bool
+
+
+class RowShard:
+    """A shard of a `ShardStorage`. Its rows get their checksums here, and are checked against them."""
+
+    page_factor = 1
+
+    def __init__(self, storage: ShardStorage, shard_id: int) -> None:
+        self.storage = storage
+        self._id = shard_id
+        self._reader = PageReader()
+
+    def merge(self, rows: Batch) -> None:
+        self.storage.merge(self._id, batches.to_checked_rows(rows))
+
+    def has_rows(self) -> bool:
+        return bool(self._read(FIRST_KEY, MAX_TIME, 1))
+
+    def scan(self, after: RowKey, end: int, limit: int) -> Batch:
+        """One page. Raises `ShardDamaged` unless its rows are intact and in order."""
+        return batches.from_rows(self.scan_rows(after, end, limit))
+
+    def scan_rows(self, after: RowKey, end: int, limit: int) -> list[Row]:
+        rows = self._read(after, end, limit)
+        _check_rows(self._id, rows, after, end)
+        return rows
+
+    def scan_valid(self, after: RowKey, limit: int) -> ValidRows:
+        rows = self._read(after, MAX_TIME, limit)
+        return _put_in_order(batches.from_rows(list(filter(is_intact, rows))), after, is_end=not rows)
+
+    def recover(self, limit: int) -> Iterator[Batch]:
+        rows = filter(is_intact, (Row(*row) for row in self.storage.recover(self._id)))
+        return map(batches.from_rows, split_pages(rows, limit))
+
+    def _read(self, after: RowKey, end: int, limit: int) -> list[Row]:
+        return self._reader.read(partial(self.storage.scan, self._id, after, end), limit)
+
+
+class ColumnShard:
+    """A shard of a `ColumnStorage`, which checks its own blocks. It has the methods of `RowShard`."""
+
+    page_factor = COLUMN_FACTOR
+
+    def __init__(self, storage: ColumnStorage, shard_id: int) -> None:
+        self.storage = storage
+        self._id = shard_id
+        self._fitting_rows = FIRST_LIMIT
+        """Most storages load all rows that they are asked for, however large those are."""
+
+    def merge(self, rows: Batch) -> None:
+        self.storage.merge(self._id, batches.keep_newest(batches.drop_unused_names(rows)))
+
+    def has_rows(self) -> bool:
+        return bool(self._read(FIRST_KEY, MAX_TIME, 1))
+
+    def scan(self, after: RowKey, end: int, limit: int) -> Batch:
+        page = self._read(after, end, limit)
+        misplaced_time = batches.find_misplaced_time(page, after, end)
+        if misplaced_time is not None:
+            raise out_of_order(self._id, misplaced_time)
+        return self._cut(page)
+
+    def scan_rows(self, after: RowKey, end: int, limit: int) -> list[Row]:
+        return batches.to_checked_rows(self.scan(after, end, limit))
+
+    def scan_valid(self, after: RowKey, limit: int) -> ValidRows:
+        page = self._read(after, MAX_TIME, limit)
+        valid = _put_in_order(page, after, is_end=not page)
+        return valid._replace(rows=self._cut(valid.rows))
+
+    def recover(self, limit: int) -> Iterator[Batch]:
+        for block in self.storage.recover(self._id):
+            yield from split_batch(batches.to_batch(block), as_rows=False, limit=limit)
+
+    def _read(self, after: RowKey, end: int, limit: int) -> Batch:
+        page = _take_first_rows(self.storage.scan(self._id, after, end, min(limit, self._fitting_rows)))
+        if batches.has_nulls(page):
+            raise ShardDamaged("scan() returned a row with a null", value=self._id)
+        return batches.drop_unused_names(page)
+
+    def _cut(self, page: Batch) -> Batch:
+        count = count_first_page(page, as_rows=False)
+        if count < len(page):
+            self._fitting_rows = count
+        elif count >= self._fitting_rows and page.nbytes < _GROWING_BYTES:
+            self._fitting_rows = min(count * LIMIT_GROWTH, count * _GROWING_BYTES // page.nbytes)
+        return page[:count]
+
+
+def _take_first_rows(result: Any) -> Batch:
+    """A stream may have a file open, which it must release before the next call for its shard."""
+    if isinstance(result, pa.RecordBatch | pa.Table):
+        return batches.to_batch(result) if result.num_rows else batches.NO_ROWS
+    with pa.RecordBatchReader.from_stream(result) as stream:
+        return batches.to_batch(next(filter(None, stream), batches.NO_ROWS))
+
+
+def _put_in_order(intact: Batch, after: RowKey, *, is_end: bool) -> ValidRows:
+    has_misplaced = batches.find_misplaced_time(intact, after, MAX_TIME) is not None
+    ordered = batches.keep_newest(intact)
+    return ValidRows(ordered[batches.count_until(ordered, after) :], has_misplaced, is_end)
+
+
+def _check_rows(shard_id: int, rows: Sequence[Row], after: RowKey, end: int) -> None:
+    for row in rows:
+        if not is_intact(row):
+            where = f" at the time {row.time}" if type(row.time) is int else ""
+            raise ShardDamaged(f"a row{where} does not match its checksum", value=shard_id)
+    # The next page begins after the last row of this one, so a wrong order would skip rows.
+    misplaced = find_misplaced(rows, after, end)
+    if misplaced is not None:
+        raise out_of_order(shard_id, misplaced.time)
+
+
+def out_of_order(shard_id: int, at: int) -> ShardDamaged:
+    return ShardDamaged(f"scan() returned a row at the time {at} out of order", value=shard_id)
