@@ -1,17 +1,16 @@
-"""Counts whether every serving owner has every acknowledged point, from logs, etcd and SQLite files. Asks no node."""
+"""Counts whether every serving owner has every acknowledged point, from logs, etcd and files. Asks no node."""
 
 from __future__ import annotations
 
-import sqlite3
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
 from etcdmeta import MetaStore, point_hash
+from etcdmeta.demo.shard_files import UNREADABLE, find_shard, read_shard_file
 from etcdmeta.model.entities import Shard, ShardGroup
 
 Copy = tuple[int, int]
@@ -25,12 +24,12 @@ class Census:
     acknowledged: int
     generation: int
     copies: int = 0
-    """How many files of serving owners were compared."""
+    """How many copies of serving owners were compared."""
     missing: dict[Copy, set[str]] = field(default_factory=dict)
     unserved: set[str] = field(default_factory=set)
     """Points that have no shard with a serving owner."""
     unread: dict[Copy, str] = field(default_factory=dict)
-    """Why a file was not compared. A paused node can hold its lock, for example."""
+    """Why a copy was not compared. A paused node can hold the lock of a SQLite file, for example."""
     stored: dict[Copy, set[str]] = field(default_factory=dict, repr=False)
     """All points in the files that were compared."""
 
@@ -131,8 +130,8 @@ def _read_copies(
     stored = {}
     for shard_id, node_id in sorted(attempts.keys() - unread.keys()):
         try:
-            stored[shard_id, node_id] = read_shard_file(folders[node_id] / f"{shard_id}.sqlite", timeout)
-        except sqlite3.Error as error:
+            stored[shard_id, node_id] = read_shard_file(find_shard(folders[node_id], shard_id), timeout)
+        except UNREADABLE as error:
             unread[shard_id, node_id] = str(error)
     after = store.read_consistent()
     for copy in list(stored):
@@ -145,30 +144,3 @@ def _read_copies(
             unread[copy] = "the copy turned out to be damaged during the count"
             del stored[copy]
     return stored
-
-
-def read_shard_file(path: Path, lock_timeout: float = 30.0) -> set[str]:
-    """One line for each field of each point, and none if there is no file. Raises `sqlite3.Error`."""
-    if not path.exists():
-        return set()
-    with open_shard_file(path, lock_timeout) as connection:
-        if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'points'").fetchall():
-            return set()
-        # As one row: between rows, other threads would run while the file is locked against the node's writes.
-        query = "SELECT group_concat(series || ' ' || field || '=' || value || ' ' || time, char(10)) FROM points"
-        [(text,)] = connection.execute(query).fetchall()
-    return set(text.split("\n")) if text else set()
-
-
-@contextmanager
-def lock_shard_file(path: Path) -> Iterator[None]:
-    """During the block, the node waits with each read and write of this file. Raises `sqlite3.Error`."""
-    with open_shard_file(path) as connection:
-        connection.execute("BEGIN EXCLUSIVE")
-        yield
-
-
-def open_shard_file(path: Path, lock_timeout: float = 30.0) -> closing[sqlite3.Connection]:
-    """For ``with``. Never creates the file. Raises `sqlite3.Error`."""
-    # Not read-only: SQLite must roll back what a killed node has left unfinished.
-    return closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", lock_timeout, uri=True))

@@ -11,14 +11,14 @@ import os
 import shlex
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import IO
 
 from etcdmeta.agent import Agent, AgentConfig
-from etcdmeta.demo.census import count_points, lock_shard_file, read_shard_file
+from etcdmeta.demo.census import count_points
 from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
 from etcdmeta.demo.processes import BackgroundProcess, Transcript, defer_interrupt
+from etcdmeta.demo.shard_files import find_shard, read_shard_file
 from etcdmeta.demo.writer import Answer, Writer, ask_node
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
@@ -60,7 +60,7 @@ class Demo:
         # The commands must neither read the user's configuration, nor remember the demo's agents afterwards.
         private = {"ETCDMETA_CONFIG": os.devnull, "ETCDMETA_CONTEXT": "", "XDG_CACHE_HOME": str(self._folder / "cache")}
         self._transcript = Transcript(client_environment(etcd) | private, out)
-        # The oldest day gets no further points, so that `_delete_shard_file` can lock a file without delaying writes.
+        # The oldest day gets no further points, so that in `_delete_shard_file` a read finds the damage.
         ages = [0] * DAYS_WITH_DATA + [days * DAY for days in range(1, DAYS_WITH_DATA - 1)]
         hosts = [node.host for node in self._nodes[:3]]
         self._writer = Writer(hosts, "metrics", self._folder / "cpu.points", ages=ages, batch=25)
@@ -100,7 +100,7 @@ class Demo:
     # --- The steps
 
     def _start_three_nodes(self) -> None:
-        self._transcript.explain("Three nodes of a small database start. Each has an agent, and SQLite files.")
+        self._transcript.explain("Three nodes of a small database start. Each has an agent, and Parquet files.")
         for node in self._nodes[:3]:
             self._start_node(node, "--endpoints", ",".join(self._etcd.endpoints))
         store = MetaStore.open(self._etcd.endpoints, cluster="demo", actor="demo", timeout=WAIT_TIMEOUT_SECONDS)
@@ -168,24 +168,19 @@ class Demo:
         oldest = min(store.snapshot().policy("metrics").groups(), key=lambda group: group.start)
         shard = oldest.shards[0]
         victim, other = (node for node in self._nodes if shard.owner(node.id) is not None)
-        file, good_file = (node.shards / f"{shard.id}.sqlite" for node in (victim, other))
-        points = read_shard_file(good_file)
+        points = read_shard_file(find_shard(other.shards, shard.id))
+        file = min(find_shard(victim.shards, shard.id).glob("*.parquet"))
         transcript.explain(f"A file vanishes while node {victim.id} runs, and a client asks that node for its points.")
-        transcript.show("# Healing is too fast to watch, so the demo locks the good copy for a moment.", indent="# ")
-        with ThreadPoolExecutor(1) as client, lock_shard_file(good_file):
-            transcript.show_command(f"rm {file.relative_to(self._folder)}")
-            file.unlink()
-            reading = client.submit(_read_group, victim, oldest)
-            store.wait_for(lambda now: any(owner.damage for owner in now.shard(shard.id).owners), WAIT_TIMEOUT_SECONDS)
-            transcript.run("etcdmeta shard status", expect=(_DEGRADED,))
-        answer = reading.result()
-        if not answer.is_success:  # on a busy machine, the lock can last longer than a read may wait
-            answer = _read_group(victim, oldest)
+        transcript.show_command(f"rm {file.relative_to(self._folder)}")
+        file.unlink()
+        answer = _read_group(victim, oldest)
         found = points.intersection(answer.text.splitlines())
         if found != points:
             raise Defect(f"node {victim.id} returned {len(found)} of {len(points)} points: {str(answer)[:200]}")
         transcript.explain(f"Node {other.id} answers the read instead, and node {victim.id} heals by itself.")
         transcript.show(f"[reader] got all {len(points)} points of shard {shard.id}")
+        # The new attempt is the copy that heals the shard.
+        store.wait_for(lambda now: now.shard(shard.id).last_attempt > shard.last_attempt, WAIT_TIMEOUT_SECONDS)
         self._wait_until_all_serve()
         transcript.run(f"etcdmeta history --shard {shard.id} --limit 3")
 
@@ -212,7 +207,9 @@ class Demo:
         transcript.explain("The history shows who changed what: here, the hot shard.")
         transcript.run("etcdmeta history --shard 1 --limit 20")
         census = count_points(self._store, "metrics", [self._writer.log], {n.id: n.shards for n in self._nodes})
-        transcript.explain(f"Compare the client's log with the {census.copies} files of the serving owners.")
+        transcript.explain(
+            f"Compare the client's log with the {census.copies} copies on the disks of the serving owners."
+        )
         if not census.is_complete:
             raise Defect(str(census))
         transcript.show(str(census))

@@ -9,8 +9,9 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from etcdmeta.demo.census import count_points, read_shard_file
+from etcdmeta.demo.census import count_points
 from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.demo.shard_files import find_shard, list_shards, read_shard_file
 from etcdmeta.demo.writer import Writer
 from etcdmeta.model.epochs import KnownHistory
 from tests.backup.disaster import TIMEOUT, Disaster, wait_until
@@ -36,7 +37,7 @@ def write(writer, *ages):
 
 
 def read_files(nodes):
-    return {path: read_shard_file(path) for node in nodes for path in node.shards.glob("*.sqlite")}
+    return {path: read_shard_file(path) for node in nodes for path in list_shards(node.shards).values()}
 
 
 def read_points(node):
@@ -61,7 +62,7 @@ def disaster(etcd_cluster_factory, tmp_path, monkeypatch):
         site.cli("backup", "last.backup")
 
         late.start(*options)
-        (moved,) = first.shards.glob("*.sqlite")
+        (moved,) = list_shards(first.shards).values()
         site.cli("shard", "copy", moved.stem, "--from", first.id, "--to", late.id)
         with site.open_store() as store:
             store.wait_for(lambda snapshot: len(snapshot.shard(int(moved.stem)).serving_owners()) == 2)
@@ -81,7 +82,7 @@ def pass_grace_period(disaster, store):
     (group,) = store.read_consistent().policy("later").groups()
     ids = {"database": group.database_id, "policy": group.policy_id, "group": group.id, "shard": group.shards[0].id}
     assert all(value > disaster.used.highest_id(kind) for kind, value in ids.items())
-    files = [node.shards / f"{ids['shard']}.sqlite" for node in disaster.nodes]
+    files = [find_shard(node.shards, ids["shard"]) for node in disaster.nodes]
     wait_until(lambda: all(file.exists() for file in files))
     store.drop_database("later")
     wait_until(lambda: not any(file.exists() for file in files))

@@ -147,7 +147,7 @@ def check_nothing_remains(run: Demo) -> None:
 
 def check_output(run: Demo) -> None:
     verdicts = re.findall(r"^\$ etcdmeta .*shard status\n(\w+)", run.text, re.MULTILINE)
-    assert [verdict == "OK" for verdict in verdicts] == [False, False, True], "a dead node, a lost file, the end"
+    assert [verdict == "OK" for verdict in verdicts] == [False, True], "a dead node, and the end"
     check_healing(run.text.partition("\n$ rm ")[2].partition("etcd loses its leader")[0])
     assert re.findall(r"^(\w+) .* of 3 endpoints answer", run.text, re.MULTILINE) == ["DEGRADED", "OK"]
     assert re.search(r"^plan 1 \(decommission\) is done", run.text, re.MULTILINE)
@@ -164,15 +164,14 @@ def check_output(run: Demo) -> None:
     counts = re.findall(r"^\[writer\] ([\d,]+) points", run.text, re.MULTILINE)
     assert len(set(counts)) >= 5, "points are written during each step"
     assert f"\n{counts[-1]} points acknowledged, 0 missing on any serving owner\n" in run.text
-    assert re.search("with the 1[24] files", run.text), "two for each shard; midnight adds a shard"
+    assert re.search("with the 1[24] copies", run.text), "two for each shard; midnight adds a shard"
 
 
 def check_healing(text: str) -> None:
-    status, _, history = text.partition("$ etcdmeta history")
-    [shard] = re.findall(r"^db-\d/shards/(\d+)\.sqlite$", status, re.MULTILINE)
-    assert re.search(rf"^ *{shard} .*damaged", status, re.MULTILINE), status
-    assert re.search(rf"^\[reader\] got all [1-9]\d* points of shard {shard}$", status, re.MULTILINE), status
-    assert "its file is missing" in " ".join(history.split()), history
+    reading, _, history = text.partition("$ etcdmeta history")
+    [(shard, file)] = re.findall(r"^db-\d/shards/(\d+)/(\S+\.parquet)$", reading, re.MULTILINE)
+    assert re.search(rf"^\[reader\] got all [1-9]\d* points of shard {shard}$", reading, re.MULTILINE), reading
+    assert f"its file {file} is missing" in " ".join(history.split()), history
 
 
 def check_own_points(run: Demo) -> None:

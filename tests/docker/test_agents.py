@@ -180,7 +180,7 @@ def test_nodes_take_over_the_identities_and_shards_of_bare_agents(agents: Compos
     assert_readable(agents, write_everywhere(agents, "taken_over"))
     [shard] = next(iter(store.read_consistent().policy(INHERITED).groups())).shards
     for name in AGENTS[:2]:
-        assert f"{shard.id}.sqlite" in run_in(agents, name, "ls shards").split()
+        assert ".parquet" in run_in(agents, name, f"ls shards/{shard.id}")
 
 
 @pytest.mark.parametrize("network", ["etcd", "agents"])

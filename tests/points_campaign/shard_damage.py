@@ -5,7 +5,7 @@ import time
 from contextlib import ExitStack, suppress
 
 from etcdmeta.admin import leftover_files, prepare_file_deletion, verify_shards
-from etcdmeta.demo.census import open_shard_file, read_shard_file
+from etcdmeta.demo.shard_files import open_sqlite, read_shard_file
 from etcdmeta.errors import Refused
 from etcdmeta.model.states import OwnerStatus
 from tests.damage import faults
@@ -59,7 +59,7 @@ class ShardDamage:
     def _remember_files(self, dice):
         for path in (path for node in self._stage.nodes for path in sorted(node.shards.glob("*.sqlite"))):
             if path not in self._older or dice.random() < 0.3:
-                with suppress(sqlite3.Error), open_shard_file(path, _LOCK_SECONDS) as connection:
+                with suppress(sqlite3.Error), open_sqlite(path, _LOCK_SECONDS) as connection:
                     self._older[path] = connection.serialize()
                     self._remembered_at[path] = time.time()
 
@@ -247,7 +247,7 @@ class Recovery:
         """
         path = _file(self._victim, self._shard_id)
         try:
-            with open_shard_file(path, _LOCK_SECONDS) as connection:
+            with open_sqlite(path, _LOCK_SECONDS) as connection:
                 [(verdict,), *_] = connection.execute("PRAGMA integrity_check").fetchall()
                 if verdict != "ok":
                     connection.execute("VACUUM")
