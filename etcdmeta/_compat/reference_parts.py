@@ -13,7 +13,7 @@ from pydantic import FailFast, Field, TypeAdapter
 from etcdmeta._compat.reference_storage import Row
 from etcdmeta.errors import PointsRefused
 from etcdmeta.model.routing import series_key
-from etcdmeta.node.rows import AnyPoint, KeyedPoint
+from etcdmeta.node.rows import DataPoint
 from etcdmeta.reference.bodies import MAX_WRITE_BYTES
 
 MAX_ROWS_BYTES = 500_000_000
@@ -35,18 +35,12 @@ class Point(NamedTuple):
     received: int
 
 
-def _convert(point: Point | AnyPoint, received: int) -> Point:
-    """Today's parser yields other classes."""
+def _convert(point: Point | DataPoint, received: int) -> Point:
+    """Today's parser yields another class."""
     if isinstance(point, Point):
         return point
-    if isinstance(point, KeyedPoint):  # The parser makes one only of a series without escapes.
-        series = point.series
-        measurement, *pairs = series.split(",")
-        tags = dict(pair.split("=") for pair in pairs)
-    else:
-        measurement, tags = point.measurement, dict(point.tags)
-        series = series_key(measurement, tags).decode()
-    return Point(point.time, measurement, tags, series, dict(point.fields), received)
+    series = series_key(point.measurement, point.tags).decode()
+    return Point(point.time, point.measurement, dict(point.tags), series, dict(point.fields), received)
 
 
 def format_line(series: str, fields: dict[str, str], time: int) -> str:
@@ -65,7 +59,7 @@ def decompress(body: bytes, encoding: str) -> bytes:
     return body
 
 
-def collect_batches(lines: Iterable[Point | AnyPoint]) -> list[list[Point]]:
+def collect_batches(lines: Iterable[Point | DataPoint]) -> list[list[Point]]:
     """Each row repeats its series, so a small body can have more rows than an owner takes."""
     batches, total, limit = [list[Point]()], 0, BATCH_BYTES
     for received, line in enumerate(lines, time.time_ns()):  # A later line wins.

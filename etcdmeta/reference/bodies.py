@@ -1,54 +1,56 @@
-"""`BodyReceiver`: receives the bodies of writes, in bounded memory however many clients send at once."""
+"""Receives the bodies of writes in bounded memory, and parses them in threads."""
 
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from io import BytesIO
 from typing import Any
 
+import pyarrow as pa
 from aiohttp import web
 
 from etcdmeta.agent.http.body import read_body
-from etcdmeta.errors import NodeBusy
+from etcdmeta.node.intake import SMALL_BYTES, AdmittedWrite
+from etcdmeta.reference.line_protocol import TimeScale
+from etcdmeta.reference.parsing import join_pieces, parse_pieces
 
 MAX_WRITE_BYTES = 25_000_000
 """Of a body, before and after decompression."""
-MAX_ARRIVING_BYTES = 8 * MAX_WRITE_BYTES
-"""Of all bodies that are not complete yet."""
+_PARSER_THREADS = 2
+"""Arrow works without the interpreter lock. Each further thread would need the memory for a piece."""
 
 
-class BodyReceiver:
-    """Belongs to one event loop."""
-
-    def __init__(self) -> None:
-        self._arriving_bytes = 0
-
-    async def receive(self, request: web.Request) -> bytes:
-        """The whole body, decompressed. Raises `NodeBusy`, and the errors of `read_body`."""
-        body = _CountedBody(self)
-        try:
-            await read_body(request, body, MAX_WRITE_BYTES, may_pause=self._has_much_room)
-        finally:
-            self._arriving_bytes -= body.tell()
+async def receive_body(request: web.Request, write: AdmittedWrite) -> bytes:
+    """The whole body, decompressed. Raises `NodeBusy`, and the errors of `read_body`."""
+    with write.arriving(), _CountedBody(write) as body:
+        await read_body(request, body, MAX_WRITE_BYTES, write.may_pause)
         return body.getvalue()
-
-    def _has_much_room(self) -> bool:
-        """Clients that have stopped sending must not use up the room of the others."""
-        return self._arriving_bytes <= MAX_ARRIVING_BYTES // 2
-
-    def count(self, size: int) -> None:
-        """Raises `NodeBusy` if there is no room for so many more bytes."""
-        if self._arriving_bytes + size > MAX_ARRIVING_BYTES:
-            raise NodeBusy(
-                "the node is busy: too many large writes are arriving",
-                rule=f"together they have at most {MAX_ARRIVING_BYTES:,} bytes",
-                remedy="write the points again in a second",
-            )
-        self._arriving_bytes += size
 
 
 class _CountedBody(BytesIO):
-    def __init__(self, receiver: BodyReceiver) -> None:
+    def __init__(self, write: AdmittedWrite) -> None:
         super().__init__()
-        self._receiver = receiver
+        self._write = write
 
     def write(self, chunk: Any, /) -> int:
-        self._receiver.count(len(chunk))
+        self._write.grow(len(chunk))
         return super().write(chunk)
+
+
+class ParserThreads:
+    """The event loop must not parse, because it must keep answering other nodes."""
+
+    def __init__(self) -> None:
+        self._for_small = ThreadPoolExecutor(1, thread_name_prefix="etcdmeta-parser")
+        self._for_large = ThreadPoolExecutor(_PARSER_THREADS, thread_name_prefix="etcdmeta-parser")
+
+    async def parse(self, body: bytes, scale: TimeScale) -> pa.Table:
+        """Raises `PointsRefused`."""
+        remaining = parse_pieces(body, scale)
+        if len(body) <= SMALL_BYTES:
+            return join_pieces(await asyncio.wrap_future(self._for_small.submit(list, remaining)))
+        # Large bodies take turns piece by piece, and a node that stops waits only for one piece.
+        pieces = []
+        while piece := await asyncio.wrap_future(self._for_large.submit(partial(next, remaining, None))):
+            pieces.append(piece)
+        return join_pieces(pieces)

@@ -1,6 +1,7 @@
 """The routes that the reference database offers its clients. etcdmeta/docs/reference.md describes them.
 
 POST /write?db=&rp=&precision=&min_copies=     takes line protocol
+POST /api/v2/write?bucket=&precision=          does the same for the clients of InfluxDB 2
 GET  /read?db=&rp=&start=&end=&consistent=     returns line protocol
 
 A handler may raise any `EtcdMetaError`. The node answers it with a fitting status and ``{"error": "…"}``.
@@ -8,17 +9,21 @@ A handler may raise any `EtcdMetaError`. The node answers it with a fitting stat
 
 import copy
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from http import HTTPStatus
 
 from aiohttp import web
 
+from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
+from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import (
     ClusterDestroyed,
     EtcdMetaError,
     InvalidInput,
+    InvalidTime,
+    NotAcknowledged,
     NotFound,
     ShardUnavailable,
     Unavailable,
@@ -27,9 +32,9 @@ from etcdmeta.errors import (
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.node.wire.server import get_time_range
-from etcdmeta.reference.batches import BatchWriter
-from etcdmeta.reference.bodies import BodyReceiver
-from etcdmeta.reference.line_protocol import format_rows, parse
+from etcdmeta.reference.bodies import ParserThreads, receive_body
+from etcdmeta.reference.formatting import format_batches
+from etcdmeta.reference.line_protocol import TimeScale
 
 log = logging.getLogger("etcdmeta.reference")
 
@@ -39,14 +44,15 @@ INCOMPLETE_HEADER = "X-May-Be-Incomplete"
 """In the answer to a read that has found its shards in the cache."""
 
 _CACHE_REMEDY = "add &consistent=false to read without etcd, and accept that points may be missing"
-_METHODS = {"/write": "POST", "/read": "GET"}
+_METHODS = {WRITE_PATH: "POST", WRITE_V2_PATH: "POST", "/read": "GET"}
 _USAGE = "use POST /write?db=NAME or GET /read?db=NAME"
 
 
 def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
     front = Front(node)
     return [
-        web.post("/write", front.write),
+        web.post(WRITE_PATH, front.write),
+        web.post(WRITE_V2_PATH, front.write),
         web.get("/read", front.read),
         web.route("*", "/query", _refuse_query),
         web.route("*", r"/{path:[\s\S]*}", _refuse_other_request),  # aiohttp's own refusals are not JSON
@@ -58,31 +64,47 @@ class Front:
 
     def __init__(self, node: DatabaseNode) -> None:
         self._node = node
-        self._bodies = BodyReceiver()
-        self._writer = BatchWriter(node)
+        self._parsers = ParserThreads()
 
     async def write(self, request: web.Request) -> web.Response:
-        database = _get_database(request)
-        policy = request.query.get("rp", "")
-        precision = request.query.get("precision") or "ns"
-        min_copies = _get_min_copies(request)
-        body = await self._bodies.receive(request)
-        parse_body = partial(parse, body, precision, now=self._node.now())
-        with self._node.admit_write(len(body)):
-            await self._writer.write(
-                database, policy, parse_body, min_copies, body_bytes=len(body), has_left=partial(_has_left, request)
-            )
+        parameters = get_write_parameters(request)
+        database = _get_database(parameters)
+        policy = parameters.get("rp", "")
+        min_copies = _get_min_copies(parameters)
+        with self._node.admit_write(0) as write:
+            body = await receive_body(request, write)
+            scale = TimeScale.from_precision(parameters.get("precision") or "ns", self._node.now())
+            await self._check_policy_exists(database, policy)
+            await write.wait_for_turn(partial(_has_left, request))
+            points = await self._parsers.parse(body, scale)
+            del body  # A large write would keep this memory for a long time.
+            try:
+                await self._node.write_columns_async(database, points, policy=policy, min_copies=min_copies)
+            except NotAcknowledged as error:
+                _, cause = error.failures[0]
+                if isinstance(cause, InvalidTime):  # Its own remedy is for Python.
+                    error.remedy = "if the times are seconds, add &precision=s"
+                raise
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
+    async def _check_policy_exists(self, database: str, policy: str) -> None:
+        """Raises `NotFound`. Clients discard their points then, so the cache alone must not decide."""
+        store = self._node.store
+        try:
+            store.latest().policy(database, policy)
+        except NotFound:
+            snapshot = await run_in_daemon_thread(store.read_consistent)
+            snapshot.policy(database, policy)
+
     async def read(self, request: web.Request) -> web.StreamResponse:
-        database = _get_database(request)
+        database = _get_database(request.query)
         policy = request.query.get("rp", "")
         start, end = get_time_range(request)
         consistent = request.query.get("consistent") != "false"
         headers = {} if consistent else {INCOMPLETE_HEADER: "true"}
-        rows = self._node.read_async(database, start, end, policy=policy, consistent=consistent)
+        batches = self._node.read_columns_async(database, start, end, policy=policy, consistent=consistent)
         try:
-            async with aclosing(rows), aclosing(format_rows(rows)) as texts:
+            async with aclosing(batches), aclosing(format_batches(batches)) as texts:
                 return await _stream(request, texts, headers)
         except (Unavailable, WaitTimedOut, ClusterDestroyed) as error:
             needs_etcd = consistent and not isinstance(error, ShardUnavailable)
@@ -94,8 +116,8 @@ class Front:
 # --- Requests
 
 
-def _get_database(request: web.Request) -> str:
-    database = request.query.get("db")
+def _get_database(parameters: Mapping[str, str]) -> str:
+    database = parameters.get("db")
     if not database:
         raise InvalidInput("database is required", remedy="add ?db=NAME")
     return database
@@ -105,8 +127,8 @@ def _has_left(request: web.Request) -> bool:
     return request.transport is None or request.transport.is_closing()
 
 
-def _get_min_copies(request: web.Request) -> int:
-    text = request.query.get("min_copies") or "1"
+def _get_min_copies(parameters: Mapping[str, str]) -> int:
+    text = parameters.get("min_copies") or "1"
     with suppress(ValueError):
         if int(text) >= 1:
             return int(text)
@@ -121,23 +143,24 @@ def _get_min_copies(request: web.Request) -> int:
 # --- Answers
 
 
-async def _stream(request: web.Request, texts: AsyncIterator[str], headers: dict[str, str]) -> web.StreamResponse:
+async def _stream(request: web.Request, texts: AsyncIterator[bytes], headers: dict[str, str]) -> web.StreamResponse:
     """After an error in a later chunk, the node resets the connection, so that no client takes a part for the whole."""
+    headers = {"Content-Type": "text/plain; charset=utf-8", **headers}
     chunk = await _collect_chunk(texts)
     if len(chunk) < CHUNK_CHARACTERS:
-        return web.Response(text=chunk, headers=headers)
-    response = web.StreamResponse(headers={"Content-Type": "text/plain; charset=utf-8", **headers})
+        return web.Response(body=chunk, headers=headers)
+    response = web.StreamResponse(headers=headers)
     try:
         await response.prepare(request)
         while chunk and request.method != "HEAD":
-            await response.write(chunk.encode())
+            await response.write(chunk)
             chunk = await _collect_chunk(texts)
     except ConnectionError:
         log.debug("a client has left during a read")
     return response
 
 
-async def _collect_chunk(texts: AsyncIterator[str]) -> str:
+async def _collect_chunk(texts: AsyncIterator[bytes]) -> bytes:
     """Only the last chunk is shorter than `CHUNK_CHARACTERS`. After it, the result is empty."""
     parts, size = [], 0
     async for text in texts:
@@ -145,7 +168,7 @@ async def _collect_chunk(texts: AsyncIterator[str]) -> str:
         size += len(text)
         if size >= CHUNK_CHARACTERS:
             break
-    return "".join(parts)
+    return b"".join(parts)
 
 
 # --- Refusals

@@ -1,22 +1,21 @@
 """InfluxDB's line protocol: ``cpu,host=a load=0.5,cores=8i 1767225600000000000``.
 
-A line whose series is already a series key becomes a `KeyedPoint`. Otherwise its measurement and tags lose their
-escapes, and the node builds the key from them. The names and values of fields stay as they were written, so
-`format_rows` needs to know nothing about types or escapes.
+This is the plain parser, which reads one line at a time. It decides what is valid, and words all errors.
+
+A measurement and its tags lose their escapes. The names and values of fields stay as they were written, so a read needs
+to know nothing about types or escapes.
 """
 
 import codecs
 import math
 import re
-from collections.abc import AsyncGenerator, AsyncIterable, Iterator
+from collections.abc import Iterator
 from time import monotonic, sleep
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from etcdmeta.errors import PointsRefused
-from etcdmeta.model.routing import is_series_key
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node import DataPoint, KeyedPoint, Row
-from etcdmeta.node.rows import AnyPoint
+from etcdmeta.node import DataPoint
 
 PRECISIONS = {"n": 1, "ns": 1, "u": 10**3, "us": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
 """The nanoseconds in each unit of time."""
@@ -25,9 +24,7 @@ MAX_SERIES_BYTES = 1_000_000
 MAX_POINT_FIELDS = 5000
 """A line with more fields becomes several points, so that its fields are never all in memory."""
 
-_MAX_PLAIN_LINE_BYTES = 10_000
-"""So short a line cannot reach the two limits above."""
-_LARGE_BODY_BYTES = 1_000_000
+_BYTES_WITHOUT_PAUSE = 1_000_000
 _PAUSE_SECONDS = 0.02
 _PAUSE_INTERVAL_SECONDS = 0.1
 _EXCERPT_BYTES = 40
@@ -54,11 +51,7 @@ _COMMENT = rb"#[^\r\n]*+[ \t\r]*+(?:\n|\Z)"
 _BYTE_ORDER_MARK = rb"\xef\xbb\xbf"  # files that were joined with `cat` have it at the start of any line
 _BETWEEN_POINTS = re.compile(rb"(?:[ \t\r\n\0]++|%b|%b){1,10000}" % (_COMMENT, _BYTE_ORDER_MARK))
 _SEVERAL_POINTS_IN_A_COMMENT = re.compile(rb"#(?>.*? \w++=){2}")
-# Nearly all lines are plain: they have no escape in their series, single spaces, and LF at their end.
-_PLAIN_SERIES = rb"(?!#)[^\\, \n]++(?:,[^\\,= \n]++=[^\\,= \n]++)*+"
-_PLAIN_LINE = re.compile(
-    rb"(?P<series>%b) (?!\t)(?P<fields>%b)(?: (?P<time>%b))?\n" % (_PLAIN_SERIES, _FIELDS.pattern, _INTEGER)
-)
+_IMPORT_STATEMENT = re.compile(rb"CREATE (?:DATABASE|RETENTION POLICY) ", re.IGNORECASE)
 
 
 class _SeriesGrammar(NamedTuple):
@@ -83,50 +76,54 @@ _SERIES_GRAMMARS = (
 )
 
 
-def parse(body: bytes, precision: str, now: int) -> Iterator[AnyPoint]:
+class TimeScale(NamedTuple):
+    """``unit``: of a request's times, in nanoseconds. ``default``: the time of lines without one, in that unit."""
+
+    unit: int
+    default: int
+
+    @classmethod
+    def from_precision(cls, precision: str, now: int) -> Self:
+        """``now`` is in nanoseconds. Raises `PointsRefused`."""
+        unit = PRECISIONS.get(precision)
+        if unit is None:
+            remedy = f"use {', '.join(PRECISIONS)}"
+            raise PointsRefused(f"invalid precision {precision!r}", value=precision, remedy=remedy)
+        return cls(unit, now // unit)
+
+
+def parse(body: bytes, precision: str, now: int) -> Iterator[DataPoint]:
     """Yields the points of a body, in little memory. Lines without a time get ``now``, in nanoseconds.
 
     The iteration blocks, so run it in a thread. It raises `PointsRefused` with the number of the first malformed line.
     """
-    if precision not in PRECISIONS:
-        raise PointsRefused(f"invalid precision {precision!r}", value=precision, remedy=f"use {', '.join(PRECISIONS)}")
-    return _Parser(body, PRECISIONS[precision], now).read_points()
+    return PlainParser(body, TimeScale.from_precision(precision, now)).read_points(0, len(body))
 
 
-async def format_rows(rows: AsyncIterable[Row]) -> AsyncGenerator[str, None]:
-    """Yields the lines for rows that are ordered by their keys. It yields parts, because a line can have any length."""
-    previous = None
-    async for row in rows:
-        if previous is None:
-            yield f"{row.series} {row.field}={row.value}"
-        elif (row.time, row.series) == (previous.time, previous.series):
-            yield f",{row.field}={row.value}"
-        else:
-            yield f" {previous.time}\n{row.series} {row.field}={row.value}"
-        previous = row
-    if previous is not None:
-        yield f" {previous.time}\n"
+class PlainParser:
+    """Reads ranges of lines from one body. Raises `PointsRefused` at once if the body is not a text with lines."""
 
-
-class _Parser:
-    """Reads a body from its start to its end."""
-
-    def __init__(self, body: bytes, unit: int, now: int) -> None:
+    def __init__(self, body: bytes, scale: TimeScale) -> None:
         self._body = body
-        self._unit = unit
-        self._now = now
+        self._scale = scale
         self._position = 0
         self._line_start = 0
-
-    def read_points(self) -> Iterator[AnyPoint]:
+        self._skipped_bytes = 0
         self._check_encoding()
         self._check_line_ends_exist()
-        while self._find_next_line():
+
+    @property
+    def position(self) -> int:
+        """The end of the last line that was read."""
+        return self._position
+
+    def read_points(self, start: int, end: int) -> Iterator[DataPoint]:
+        """Reads a range of whole lines. If a string is still open at ``end``, it reads the rest of that point, too."""
+        self._skipped_bytes += start - self._position
+        self._position = start
+        while self._find_next_line(end):
             try:
-                if line := _PLAIN_LINE.match(self._body, self._position, self._position + _MAX_PLAIN_LINE_BYTES):
-                    yield self._read_plain_line(line)
-                else:
-                    yield from self._read_line()
+                yield from self._read_line()
             except UnicodeDecodeError:
                 raise self._refusal("the text must be UTF-8", "convert it, for example with iconv") from None
 
@@ -146,25 +143,13 @@ class _Parser:
                 "send its line ends too: curl keeps them with --data-binary, and removes them with -d",
             )
 
-    def _find_next_line(self) -> bool:
-        """Skips empty lines, comments and indentation. Returns False at the end of the body."""
-        while self._take(_BETWEEN_POINTS):
+    def _find_next_line(self, end: int) -> bool:
+        """Skips empty lines, comments and indentation. Returns False at ``end``."""
+        while skipped := _BETWEEN_POINTS.match(self._body, self._position, end):
+            self._position = skipped.end()
             self._let_other_threads_run()
         self._line_start = self._position
-        return self._position < len(self._body)
-
-    def _read_plain_line(self, line: re.Match[bytes]) -> AnyPoint:
-        """Gives the same rows and errors as `_read_line`, in a fraction of its time."""
-        self._position = line.end()
-        self._let_other_threads_run()
-        series = line["series"].decode()
-        if is_series_key(series):
-            return KeyedPoint(self._convert_time(line["time"]), series, self._decode_fields(*line.span("fields")))
-        measurement, *pairs = series.split(",")
-        tags = dict(pair.split("=") for pair in pairs)
-        self._check_tags_differ(tags, len(pairs))
-        time = self._convert_time(line["time"])
-        return DataPoint(time, measurement, tags, self._decode_fields(*line.span("fields")))
+        return self._position < end
 
     def _read_line(self) -> Iterator[DataPoint]:
         if self._body.startswith(b"#", self._position):  # a comment that ends properly was skipped
@@ -192,6 +177,11 @@ class _Parser:
 
     def _explain_bad_series(self) -> PointsRefused:
         start = self._body[self._position : self._position + MAX_SERIES_BYTES + 1]
+        if _IMPORT_STATEMENT.match(start):
+            return self._refusal(
+                "a write has only points, but this is a statement, as in a file for `influx -import`",
+                "run `influx -import -path FILE -port PORT` with the port of --metrics",
+            )
         if len(start) > MAX_SERIES_BYTES and not re.search(rb"\n|(?<!\\) ", start):
             return self._refusal(
                 f"a measurement with its tags has at most {MAX_SERIES_BYTES:,} bytes", "put long texts into fields"
@@ -203,12 +193,9 @@ class _Parser:
 
     def _decode_tags(self, pairs: list[tuple[bytes, bytes]]) -> dict[str, str]:
         tags = {_unescape_tag(key): _unescape_tag(value) for key, value in pairs}
-        self._check_tags_differ(tags, len(pairs))
-        return tags
-
-    def _check_tags_differ(self, tags: dict[str, str], written: int) -> None:
-        if len(tags) < written:
+        if len(tags) < len(pairs):
             raise self._refusal("a tag may appear only once", "remove or rename the second one")
+        return tags
 
     def _find_fields(self) -> list[tuple[int, int]]:
         """Returns where the fields of each point begin and end. They are decoded later, when the time is known."""
@@ -231,11 +218,8 @@ class _Parser:
 
     def _read_time(self) -> int:
         given = self._take(_TIME)
-        return self._convert_time(given[1] if given else None)
-
-    def _convert_time(self, text: bytes | None) -> int:
-        units = self._now // self._unit if text is None else int(text)
-        time = units * self._unit
+        units = int(given[1]) if given else self._scale.default
+        time = units * self._scale.unit
         if not MIN_TIME <= time < MAX_TIME:
             raise self._refusal("a time must be between the years 1677 and 2262", "check the parameter precision")
         return time
@@ -267,7 +251,7 @@ class _Parser:
         The reference storage avoids that, but `main` also runs others. Without pauses, their writes would time out
         while a large body is checked.
         """
-        if len(self._body) >= _LARGE_BODY_BYTES:
+        if self._position - self._skipped_bytes >= _BYTES_WITHOUT_PAUSE:
             remaining = _PAUSE_SECONDS - monotonic() % _PAUSE_INTERVAL_SECONDS
             if remaining > 0:
                 sleep(remaining)

@@ -1,30 +1,29 @@
 import asyncio
 
 import pytest
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
 
 from etcdmeta.errors import PointsRefused
-from etcdmeta.node import KeyedPoint
-from etcdmeta.node.writing import make_batches, make_rows
-from etcdmeta.reference.line_protocol import MAX_POINT_FIELDS, MAX_SERIES_BYTES, format_rows, parse
-from tests.sizes import examples
+from etcdmeta.model.routing import series_key
+from etcdmeta.node import Row
+from etcdmeta.node.batches import from_rows
+from etcdmeta.reference.formatting import format_batches
+from etcdmeta.reference.line_protocol import MAX_POINT_FIELDS, MAX_SERIES_BYTES, parse
 
 
-def list_rows(points):
-    return [row for batch in make_batches(points, 0) for row in make_rows(batch)]
-
-
-def format_points(points):
+def format_points(points, batch_rows=100):
     """The lines that a read would return for these points, in their order."""
+    rows = [
+        Row(point.time, series_key(point.measurement, point.tags).decode(), field, 0, value)
+        for point in points
+        for field, value in sorted(point.fields.items())
+    ]
 
-    async def yield_rows():
-        for point in points:
-            for row in sorted(list_rows([point])):
-                yield row
+    async def yield_batches():
+        for start in range(0, len(rows), batch_rows):
+            yield from_rows(rows).slice(start, batch_rows)
 
     async def join():
-        return "".join([text async for text in format_rows(yield_rows())])
+        return b"".join([text async for text in format_batches(yield_batches())]).decode()
 
     return asyncio.run(join())
 
@@ -60,31 +59,10 @@ def test_series_and_field_keep_their_text(start):
     assert format_points(parse(f"{start}=1 5".encode(), "ns", 0)) == f"{start}=1 5\n"
 
 
-NAMES = st.sampled_from([b"a", b"b", b"a0", b"a-", "ü".encode(), b"#", b"\t", b"a\r", b"\xff", rb"a\ ", b"a=", b'"'])
-VALUES = st.sampled_from([b"1", b"-2i", b"t", b'"a b,c=\\"\n"', b"1e999", b"x"])
-TIMES = st.sampled_from([b"", b" 5", b" -0", b" " + b"9" * 19, b" 1.0"])
-
-
-@settings(max_examples=examples(150))
-@given(NAMES, st.lists(st.tuples(NAMES, NAMES), max_size=3), st.lists(st.tuples(NAMES, VALUES), max_size=2), TIMES)
-@example(b"m", [(b"b", b"1"), (b"a", b"2")], [(b"v", b"1")], b" 5")
-@example(b"m", [(b"a", b"1"), (b"a", b"2")], [(b"v", b"1")], b" 5")
-@example(b"m", [], [(b"\tv", b"1")], b"")
-def test_plain_line_gives_the_rows_or_the_error_of_any_other(measurement, tags, fields, time):
-    """A space at its end changes nothing about a line, except that it is not plain."""
-
-    def read(end):
-        line = b",".join([measurement, *map(b"=".join, tags)]) + b" " + b",".join(map(b"=".join, fields)) + time
-        try:
-            return list_rows(list(parse(b"m v=1 1\n" + line + end, "ns", 7)))
-        except PointsRefused as error:
-            return error.value, error.remedy
-
-    assert read(b"\n") == read(b" \n")
-
-
-def test_line_with_sorted_tags_brings_its_key():
-    assert list(parse(b"m,a=1,b=2 v=1 5\n", "ns", 0)) == [KeyedPoint(5, "m,a=1,b=2", {"v": "1"})]
+@pytest.mark.parametrize("batch_rows", [1, 2, 3, 7])
+def test_a_line_continues_in_the_next_batch(batch_rows):
+    lines = 'm a=1,b=" 1",c=3 1\nü a=1 1\nü a=1,b=2,c=3 2\n'
+    assert format_points(parse(lines.encode(), "ns", 0), batch_rows) == lines
 
 
 def test_second_backslash_escapes_a_comma():
@@ -118,6 +96,7 @@ def test_longest_series():
         (b'm v="\xe4"', "iconv"),
         (b"m,city=New York v=1", "at 'm,city=New York v=1'; .* backslash before each space"),
         (b"m v=1,w=on 5", "at 'w=on 5'; write values like"),
+        (b"# DDL\nCREATE DATABASE d WITH NAME autogen\n# DML\nm v=1 1\n", "run `influx -import"),
         (b"m v=1 w=2", "separate fields with commas"),
         (b"m v=1 " + b"9" * 30, "precision"),
         (b"m v=18446744073709551616u", "as a float"),

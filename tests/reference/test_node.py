@@ -13,8 +13,10 @@ from gzip import compress
 from http.client import HTTPConnection, IncompleteRead
 from pathlib import Path
 
+import influxdb_client
 import pytest
 from influxdb import InfluxDBClient
+from influxdb_client.client.write_api import SYNCHRONOUS
 
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
@@ -68,6 +70,19 @@ def test_python_client(cluster, gzip):
     assert request(f"{two}/read?db=python{gzip}&start=101000000000&end=103000000000") == (200, "".join(lines))
 
 
+def test_client_of_influxdb_2_at_both_ports(cluster):
+    one, two, port = cluster
+    request(
+        f"127.0.0.1:{port}/query", b"q=CREATE DATABASE v2; CREATE RETENTION POLICY p ON v2 DURATION INF REPLICATION 1"
+    )
+    for host, bucket, precision in [(f"127.0.0.1:{port}", "v2/p", "us"), (one, "v2", "ms")]:
+        point = influxdb_client.Point("cpu").tag("host", "h 1").field("cores", 8).time(5, precision)
+        with influxdb_client.InfluxDBClient(f"http://{host}", ":", org="-", enable_gzip=True, timeout=60_000) as client:
+            client.write_api(SYNCHRONOUS).write(bucket, record=point)
+    assert request(f"{two}/read?db=v2&rp=p") == (200, "cpu,host=h\\ 1 cores=8i 5000\n")
+    assert request(f"{two}/read?db=v2") == (200, "cpu,host=h\\ 1 cores=8i 5000000\n")
+
+
 @pytest.mark.long
 @pytest.mark.usefixtures("influxd")
 def test_influx_import(cluster, tmp_path):
@@ -98,6 +113,8 @@ def test_refusals_store_nothing(cluster):
         ("write?db=strict", None, 405, "use POST /write"),
         ("read?db=strict", b"", 405, "GET /read"),
         ("", None, 404, "--metrics"),
+        ("api/v2/write?bucket=strict&precision=h", b"m v=1 1", 400, "use ns, us, ms, s"),
+        ("api/v2/write?bucket=/autogen&db=strict", b"m v=1 1", 404, "DATABASE/POLICY"),
         ("api/v2/write%0A", b"m v=1 1", 404, "use POST /write"),
         ("shard/write", None, 404, "use POST /write"),
         ("write", b"m v=1 1", 400, "database is required"),

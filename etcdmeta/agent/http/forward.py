@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import logging
 import re
 import ssl
@@ -14,6 +15,7 @@ import aiohttp
 from aiohttp import web
 
 from etcdmeta.agent.http.body import CHUNK_BYTES
+from etcdmeta.agent.http.write_v2 import WRITE_V2_PATH
 from etcdmeta.errors import Unavailable
 
 log = logging.getLogger("etcdmeta.agent")
@@ -24,7 +26,15 @@ SILENCE_TIMEOUT_SECONDS = 600.0
 _VIA = "1.1 etcdmeta"
 _REQUEST_HEADERS = ("Accept", "Accept-Encoding", "Authorization", "User-Agent")
 """Without Content-Encoding, because the agent has decompressed the body."""
-_RESPONSE_HEADERS = ("Content-Type", "Content-Encoding", "Request-Id", "WWW-Authenticate", "X-Influxdb-Error")
+_RESPONSE_HEADERS = (
+    "Content-Type",
+    "Content-Encoding",
+    "Request-Id",
+    "WWW-Authenticate",
+    "X-Influxdb-Error",
+    "Retry-After",
+    "X-Reason",
+)
 _NO_DATABASE = re.compile(rb'{\s*("results":\s*\[\s*{\s*"statement_id":\s*0,\s*)?"error":\s*"database not found')
 _START_BYTES = 256
 
@@ -44,9 +54,9 @@ class DataForwarder:
             await self._session.close()
 
     async def forward(
-        self, request: web.Request, parameters: Mapping[str, str], body: IO[bytes] | Mapping[str, str]
+        self, request: web.Request, path: str, parameters: Mapping[str, str], body: IO[bytes] | Mapping[str, str]
     ) -> web.StreamResponse:
-        """Posts to the same path at the database, with the client's credentials. Raises `Unavailable`.
+        """Posts to a path of the database, with the client's credentials. Raises `Unavailable`.
 
         The metadata has the databases of the request. A file is sent from its start up to its position.
         """
@@ -60,13 +70,15 @@ class DataForwarder:
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
         headers = {"Via": _VIA, **_select(request.headers, _REQUEST_HEADERS)}
+        if request.path == WRITE_V2_PATH and "Authorization" in headers:
+            headers["Authorization"] = _replace_token(headers["Authorization"])
         data = body if isinstance(body, Mapping) else _read_file(body)
         if not isinstance(body, Mapping):
             headers["Content-Length"] = str(body.tell())
         response = web.StreamResponse(headers=self._headers)
         try:
             async with self._session.post(
-                self._url + request.path,
+                self._url + path,
                 params=parameters,
                 data=data,
                 headers=headers,
@@ -84,7 +96,7 @@ class DataForwarder:
             # Only the name of the error, because its text may contain the URL with a password.
             problem = f"no complete answer from the database at {self._url}: {type(error).__name__}"
             if not response.prepared:
-                raise Unavailable(problem, value=self._url, remedy="check the database and --data-url") from None
+                raise Unavailable(problem, value=self._url, remedy=_find_remedy(error)) from None
             if request.transport is not None and not request.transport.is_closing():
                 log.warning("%s", problem)
                 request.transport.abort()  # so that the client does not take a part for the whole
@@ -105,6 +117,23 @@ class DataForwarder:
                 remedy="use a database that is built on etcdmeta, or send the request to influxd itself",
             )
         return start
+
+
+def _replace_token(authorization: str) -> str:
+    """A database that has only ``/write`` knows basic authentication, but perhaps not ``Token USER:PASSWORD``."""
+    scheme, _, credentials = authorization.partition(" ")
+    if scheme.lower() != "token" or ":" not in credentials:
+        return authorization
+    return f"Basic {base64.b64encode(credentials.encode(errors='surrogateescape')).decode()}"
+
+
+def _find_remedy(error: Exception) -> str:
+    if isinstance(error, aiohttp.SocketTimeoutError):
+        return (
+            f"check the database; if the request needs more than {SILENCE_TIMEOUT_SECONDS:g} s, "
+            "split it into shorter ranges of time, or send it to the database itself"
+        )
+    return "check the database and --data-url"
 
 
 async def _read_file(file: IO[bytes]) -> AsyncIterator[bytes]:

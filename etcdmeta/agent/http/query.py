@@ -1,4 +1,4 @@
-"""The HTTP API of InfluxDB 1.x: ``/ping``, ``/query`` and ``/write``.
+"""The HTTP API of InfluxDB 1.x: ``/ping``, ``/query``, ``/write`` and ``/api/v2/write``.
 
 The agent executes statements about metadata. It passes the others, and points, to the database at ``--data-url``. It
 checks the user's privileges for those too, because the database may trust everything that comes from its own machine.
@@ -25,6 +25,7 @@ from etcdmeta.agent.http.auth import Authenticator
 from etcdmeta.agent.http.body import decompress_request, read_body
 from etcdmeta.agent.http.forward import DataForwarder
 from etcdmeta.agent.http.server import IDLE_TIMEOUT_SECONDS, Handler, error_response
+from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.commands.base import Command
@@ -91,7 +92,8 @@ class InfluxApi:
             web.get("/ping", _as_influxdb(self._ping)),
             web.get("/query", _as_influxdb(self._query), allow_head=False),
             web.post("/query", _as_influxdb(self._query)),
-            web.post("/write", _as_influxdb(self._write)),
+            web.post(WRITE_PATH, _as_influxdb(self._write)),
+            web.post(WRITE_V2_PATH, _as_influxdb(self._write)),
         ]
 
     async def close(self) -> None:
@@ -109,7 +111,7 @@ class InfluxApi:
             error = "etcdmeta keeps only the metadata; write to a database node, or start the agent with --data-url"
             # Not a status of 4xx, after which clients discard their points.
             return _respond(format_json({"error": error}), status=HTTPStatus.NOT_IMPLEMENTED)
-        parameters = dict(request.query)  # one value for each name, so that the database gets the one that is checked
+        parameters = get_write_parameters(request)
         database = parameters.get("db")
         if not database:
             raise InvalidInput("database is required")
@@ -119,7 +121,7 @@ class InfluxApi:
             raise PermissionDenied(f'"{user.name}" user is not authorized to write to database "{database}"')
         with SpooledTemporaryFile(_IN_MEMORY_BYTES) as body:
             await read_body(request, body, MAX_WRITE_BYTES)
-            return await self._forwarder.forward(request, parameters, body)
+            return await self._forwarder.forward(request, WRITE_PATH, parameters, body)
 
     async def _find_missing(self, databases: Collection[str]) -> str:
         """One of these that does not exist, or "". Clients discard their points then, so the cache cannot decide."""
@@ -148,7 +150,7 @@ class InfluxApi:
                 return _encode(request, form, [error if each is failed else "not executed" for each in statements])
         parameters = {name: value for name, value in form.items() if name not in ("q", "params")}
         text = "; ".join(statement.text for statement in statements)
-        return await self._forwarder.forward(request, parameters, {"q": text})
+        return await self._forwarder.forward(request, request.path, parameters, {"q": text})
 
     async def _run_in_thread(self, work: Callable[[], T]) -> T:
         async def run() -> T:
@@ -260,7 +262,7 @@ def _as_influxdb(handler: Handler) -> Handler:
             # After any other status of 4xx, Telegraf discards its batch.
             if isinstance(error, LimitReached):
                 response.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
-            elif isinstance(error, MessageTooLarge) and request.path == "/write":
+            elif isinstance(error, MessageTooLarge) and request.path in (WRITE_PATH, WRITE_V2_PATH):
                 response.set_status(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
             response.body = text.encode(errors="replace")
             response.headers["Content-Type"] = "text/csv" if is_csv else "application/json"

@@ -53,6 +53,10 @@ IDLE_TIMEOUT_SECONDS = 10.0
 MAX_URL_BYTES = 2**16
 """Dashboards send long queries in the URL."""
 _SHUTDOWN_TIMEOUT_SECONDS = 0.5
+_USAGE = (
+    "use POST /write?db=NAME or /api/v2/write?bucket=NAME for points, /query for InfluxQL such as CREATE DATABASE, "
+    "and /health or /metrics for monitoring; a node's own routes, such as /read, are at the port of --host"
+)
 
 _STATUSES = (
     (Unauthenticated, HTTPStatus.UNAUTHORIZED),
@@ -138,6 +142,8 @@ class HttpServer:
                 text=f"unknown host {host!r}: use the agent's IP address, or a name that is configured with --metrics, "
                 "--advertise or --host\n"
             )
+        if (refusal := request.match_info.http_exception) is not None:
+            return _explain_missing_route(request, refusal)
         try:
             return await handler(request)
         except EtcdMetaError as error:
@@ -149,6 +155,17 @@ class HttpServer:
             return name in self._host_names or bool(ipaddress.ip_address(name))
         except ValueError:
             return False
+
+
+def _explain_missing_route(request: web.Request, refusal: web.HTTPException) -> web.Response:
+    """aiohttp's own answer has only the status."""
+    methods = refusal.headers.get("Allow")
+    problem = f"the agent does not serve {request.method} {request.path!r}"
+    response = error_response(NotFound(problem, remedy=_USAGE if methods is None else f"use {methods}"))
+    response.set_status(refusal.status)
+    if methods is not None:
+        response.headers["Allow"] = methods
+    return response
 
 
 def error_response(error: EtcdMetaError) -> web.Response:

@@ -11,6 +11,9 @@ from unittest.mock import Mock
 import bcrypt
 import pytest
 from aiohttp import web
+from influxdb_client import InfluxDBClient
+from influxdb_client.client.write_api import SYNCHRONOUS
+from influxdb_client.rest import ApiException
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.page import page_routes
@@ -30,7 +33,9 @@ def database():
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):
             server.bodies.append(self.rfile.read(int(self.headers["Content-Length"])))
-            self.send_response(204)
+            server.last_request = self
+            self.send_response(server.status)
+            self.send_header("Retry-After", "1")
             self.end_headers()
 
     class Server(ThreadingHTTPServer):
@@ -38,6 +43,7 @@ def database():
 
     with Server(("127.0.0.1", 0), Handler) as server:
         server.bodies, server.url = [], f"http://127.0.0.1:{server.server_port}"
+        server.status = 204
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
         server.shutdown()
@@ -62,6 +68,49 @@ def test_only_whole_bodies_reach_the_database(http_agent, database, monkeypatch)
     for encoding, body in (("gzip", whole * 2), ("deflate", zlib.compress(line * 20_000)), ("identity", line)):
         assert ask(port, "POST /write", db="d", headers={"Content-Encoding": encoding}, body=body).status == 204
     assert database.bodies == [line * 2, line * 20_000, line]
+
+
+def test_client_of_influxdb_2_writes_to_a_database_that_has_only_the_old_path(http_agent, database):
+    store, port = http_agent(data_url=database.url, http_auth=True)
+    store.query(f"{SETUP}; CREATE DATABASE e; CREATE USER ann WITH PASSWORD 'p:w'; GRANT WRITE ON d TO ann")
+
+    def write(token, bucket):
+        with InfluxDBClient(f"http://127.0.0.1:{port}", token, org="-", timeout=SECONDS * 1000) as client:
+            client.write_api(SYNCHRONOUS).write(bucket, record="m v=1 5", write_precision="us")
+
+    for token, bucket, status in [
+        ("ann:no", "d", 401),
+        ("ann", "d", 401),
+        ("ann:p:w", "e", 403),
+        ("ann:p:w", "f", 404),
+    ]:
+        with pytest.raises(ApiException) as refusal:
+            write(token, bucket)
+        assert refusal.value.status == status
+    assert ask(port, "POST /api/v2/write", bucket="e", db="d", u="ann", p="p:w", body=b"m v=1").status == 403
+    write("ann:p:w", "d/autogen")
+    assert database.bodies == [b"m v=1 5"]
+    assert database.last_request.path == "/write?org=-&precision=u&db=d&rp=autogen"
+    assert database.last_request.headers["Authorization"] == "Basic YW5uOnA6dw=="
+
+    database.status = 503
+    with pytest.raises(ApiException) as refusal:
+        write("ann:p:w", "d")
+    assert refusal.value.retry_after == "1"
+
+
+def test_refusals_name_the_way(http_agent, monkeypatch):
+    monkeypatch.setattr("etcdmeta.agent.http.forward.SILENCE_TIMEOUT_SECONDS", 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        store, port = http_agent(data_url=f"http://127.0.0.1:{silent.getsockname()[1]}")
+        store.create_database("d")
+        for request, status, way in [
+            ("POST /api/v2/buckets", 404, "CREATE DATABASE"),
+            ("GET /write", 405, "use POST"),
+            ("POST /write", 503, "split it into shorter ranges of time"),
+        ]:
+            answer = ask(port, request, db="d")
+            assert (answer.status, way in answer.text) == (status, True), answer
 
 
 def test_files_with_statements_as_editors_save_them(http_agent):

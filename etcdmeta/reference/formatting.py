@@ -1,0 +1,56 @@
+"""Turns the rows of a read into line protocol. Names and values are stored with their escapes, and need none here."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterable
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from etcdmeta.node.batches import TRUE, key_at, last_key, renumber_names
+from etcdmeta.node.pages import split_batch
+from etcdmeta.node.rows import RowKey
+
+_SPACE, _COMMA, _EQUALS, _LINE_END = (pa.scalar(text, pa.string()) for text in " ,=\n")
+
+
+async def format_batches(batches: AsyncIterable[pa.RecordBatch]) -> AsyncGenerator[bytes, None]:
+    """Yields the lines for rows that are ordered by their keys. It yields parts, because a line can have any length."""
+    previous: RowKey | None = None
+    async for batch in batches:
+        for rows in split_batch(batch, as_rows=True):
+            first, last = key_at(rows, 0), last_key(rows)
+            # The last line stays open, because the next rows may have more of its fields.
+            text = _format_lines(rows).removesuffix(f" {last.time}".encode())
+            if previous is None:
+                yield text
+            elif (first.time, first.series) == (previous.time, previous.series):
+                yield b"," + text.removeprefix(f"{first.series} ".encode())
+            else:
+                yield _end_line(previous) + text
+            previous = last
+            await asyncio.sleep(0)  # The event loop must keep answering other nodes.
+    if previous is not None:
+        yield _end_line(previous)
+
+
+def _end_line(key: RowKey) -> bytes:
+    return f" {key.time}\n".encode()
+
+
+def _format_lines(rows: pa.RecordBatch) -> bytes:
+    """Without the last line end."""
+    times, series = rows["time"], renumber_names(rows["series"])
+    differs = pc.or_(pc.not_equal(times[1:], times[:-1]), pc.not_equal(series.indices[1:], series.indices[:-1]))
+    edge = pa.repeat(TRUE, 1)
+    offsets = pc.indices_nonzero(pa.concat_arrays([edge, differs, edge])).cast(pa.int32())
+    first_rows = offsets[:-1]
+
+    fields = pc.binary_join_element_wise(rows["field"].dictionary_decode(), rows["value"], _EQUALS)
+    lines = pc.binary_join_element_wise(
+        series.take(first_rows).dictionary_decode(),
+        pc.binary_join(pa.ListArray.from_arrays(offsets, fields), _COMMA),
+        times.take(first_rows).cast(pa.string()),
+        _SPACE,
+    )
+    (text,) = pc.binary_join(pa.ListArray.from_arrays(pa.array([0, len(lines)], pa.int32()), lines), _LINE_END)
+    return bytes(text.as_buffer())
