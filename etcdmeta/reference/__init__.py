@@ -2,10 +2,12 @@
 
 `etcdmeta.node.DatabaseNode` does everything between nodes. This package adds what a database must bring itself:
 
-- `storage` keeps one SQLite file for each shard, by the `schema`. `statements` moves its rows, `digests` speeds up
-  copies, and `damage` and `sqlite_pages` deal with damaged files.
-- `front` serves ``/write`` and ``/read`` to clients. It uses `line_protocol`, and writes in `batches`, which
-  wait in a `parser_queue`.
+- The package `parquet` keeps a folder of Parquet files for each shard.
+- `storage` keeps the shards of earlier releases, one SQLite file for each, by the `schema`. `statements` moves its
+  rows, `digests` speeds up copies, and `damage` and `sqlite_pages` deal with damaged files. `to_sqlite` converts
+  Parquet shards to such files.
+- `front` serves ``/write`` and ``/read`` to clients, and receives `bodies`. `parsing` combines the fast `simple_lines`
+  with the plain `line_protocol`. `formatting` writes the lines of a read.
 
 `main` runs the same program on another storage.
 """
@@ -16,21 +18,22 @@ from typing import NoReturn
 
 from aiohttp import web
 
-from etcdmeta.node import DatabaseNode, ShardStorage
+from etcdmeta.node import ColumnStorage, DatabaseNode, ShardStorage
 from etcdmeta.reference.front import make_routes
-from etcdmeta.reference.storage import Storage
+from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.reference.storage import Storage as Storage  # noqa: PLC0414 - releases had this name here
 
 __all__ = ["main"]
 
 
 def main(
-    storage: Callable[[Path], ShardStorage] = Storage,
+    storage: Callable[[Path], ColumnStorage | ShardStorage] = ParquetStorage,
     *,
     routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]] = lambda _: (),
 ) -> NoReturn:
     """Runs a node with the options of this process until SIGINT or SIGTERM, and ends the process.
 
-    ``storage``: a subclass of `ShardStorage`, or another function that gets the folder for the shards.
+    ``storage``: a subclass of `ColumnStorage` or `ShardStorage`, or another function that gets the folder for the shards.
     ``routes``: returns more routes, as for `DatabaseNode`.
     """
     from etcdmeta.cli.node_program import run_node_program  # noqa: PLC0415 - importers of the parts need no typer

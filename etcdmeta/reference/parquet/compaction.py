@@ -13,11 +13,11 @@ from operator import attrgetter
 
 from etcdmeta.agent.disk_space import read_space
 from etcdmeta.node.batches import Batch, join_batches
+from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
 
-_GROUP_ROWS = 32_768
 _FILES_PER_TIER = 8
 _ROOM_FACTOR = 4
 """The disk must have this many times the size of the old files free, so that writes to other shards still fit."""
@@ -31,7 +31,7 @@ def compact(folder: ShardFolder, file_bytes: int) -> None:
     disk = read_space(folder.path)
     if disk is not None and disk.free_bytes < _ROOM_FACTOR * sum(file.disk_bytes for file in chosen):
         return
-    folder.add(_merge_files(folder, chosen, file_bytes), _GROUP_ROWS, replaced=chosen)
+    folder.add(_merge_files(folder, chosen, file_bytes), COMPACTED, replaced=chosen)
 
 
 def _merge_files(folder: ShardFolder, files: Sequence[ListedFile], file_bytes: int) -> Iterator[Batch]:

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from etcdmeta.errors import ShardDamaged
@@ -33,11 +34,25 @@ _MAX_DICTIONARY_BYTES = 1 << 30
 _SAMPLED_VALUES = 2000
 
 
+class FileStyle(NamedTuple):
+    """How a file is written. Readers need not know it."""
+
+    group_rows: int
+    series_codec: str
+    version_encoding: str
+
+
+FRESH = FileStyle(group_rows=131_072, series_codec="lz4", version_encoding="PLAIN")
+"""Saves time, because the file of one write is soon replaced."""
+COMPACTED = FileStyle(group_rows=32_768, series_codec="zstd", version_encoding="DELTA_BINARY_PACKED")
+
+
 class EncodedFile(NamedTuple):
-    """The bytes of a file, and the checksum for its name."""
+    """The bytes of a file, the checksum for its name, and the size of its rows when they are read."""
 
     content: bytes
     checksum: int
+    memory_bytes: int
 
 
 class _RowGroup(NamedTuple):
@@ -46,48 +61,62 @@ class _RowGroup(NamedTuple):
     checksum: int
 
 
-def encode_file(shard_id: int, rows: Batch, group_rows: int) -> EncodedFile:
-    """Keeps the order of the rows, and cuts them into row groups of ``group_rows``."""
+def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
+    """Keeps the order of the rows."""
     sink = io.BytesIO()
     groups: list[_RowGroup] = []
-    repeating = _find_repeating_columns(rows)
+    memory_bytes = 0
     with pq.ParquetWriter(
         sink,
         _FILE_SCHEMA,
-        compression="zstd",
-        use_dictionary=repeating,
+        compression=dict.fromkeys(ROW_SCHEMA.names, "zstd") | {"series": style.series_codec},
+        use_dictionary=_choose_dictionary_columns(rows),
         dictionary_pagesize_limit=_MAX_DICTIONARY_BYTES,
-        column_encoding={"time": "DELTA_BINARY_PACKED", "version": "DELTA_BINARY_PACKED"},
+        column_encoding={"time": "DELTA_BINARY_PACKED", "version": style.version_encoding},
         write_statistics=["time"],
+        write_batch_size=8192,
         store_schema=False,
     ) as writer:
         start = 0
-        for offset in range(0, len(rows), group_rows):
-            writer.write_batch(_prepare_group(rows.slice(offset, group_rows), repeating))
+        for offset in range(0, len(rows), style.group_rows):
+            group = _prepare_group(rows.slice(offset, style.group_rows))
+            writer.write_batch(group)
+            memory_bytes += group.nbytes
             groups.append(_RowGroup(start, sink.tell(), zlib.crc32(sink.getvalue()[start:])))
             start = sink.tell()
         writer.add_key_value_metadata({_METADATA_KEY: json.dumps({"shard": shard_id, "row_groups": groups})})
     content = sink.getvalue()
     if _find_footer(content) != start:  # such a file would be acknowledged, and then count as damaged
         raise RuntimeError(f"pyarrow {pa.__version__} does not write a row group at once: install another version")
-    return EncodedFile(content, zlib.crc32(content[start:]))
+    return EncodedFile(content, zlib.crc32(content[start:]), memory_bytes)
 
 
-def _find_repeating_columns(rows: Batch) -> list[str]:
-    """For the other columns, a dictionary would only cost time and space."""
-    columns = [name for name in _NAME_COLUMNS if len(rows[name].indices.unique()) < len(rows)]
+def _choose_dictionary_columns(rows: Batch) -> list[str]:
+    """For values that seldom repeat, a dictionary would only cost time and space."""
     sample = rows["value"][:_SAMPLED_VALUES]
-    if 2 * len(sample.unique()) <= len(sample):
-        columns.append("value")
-    return columns
+    do_values_repeat = 2 * len(sample.unique()) <= len(sample)
+    return [*_NAME_COLUMNS, "value"] if do_values_repeat else [*_NAME_COLUMNS]
 
 
-def _prepare_group(rows: Batch, repeating: Sequence[str]) -> Batch:
-    """The writer stores unused names, too. And it spells out all names if a dictionary has one of them twice."""
+def _prepare_group(rows: Batch) -> Batch:
     for name in _NAME_COLUMNS:
-        if name in repeating and len(rows[name].dictionary) > 1:
-            rows = replace_column(rows, name, renumber_names(rows[name]))
+        rows = replace_column(rows, name, _minimize_dictionary(rows[name]))
     return pa.RecordBatch.from_arrays(rows.columns, schema=_FILE_SCHEMA)
+
+
+def _minimize_dictionary(column: pa.DictionaryArray) -> pa.DictionaryArray:
+    """The writer stores unused names, too. And it spells out all names if the dictionary has one of them twice."""
+    names = column.dictionary
+    if len(names) == 1:
+        return column
+    has_unused_names = pc.inverse_permutation(column.indices, max_index=len(names) - 1).null_count > 0
+    if has_unused_names:
+        used = column.indices.dictionary_encode()
+        names = names.take(used.dictionary)
+        column = pa.DictionaryArray.from_arrays(used.indices, names, safe=False)
+    if len(names) < len(column) and len(names.unique()) < len(names):
+        return renumber_names(column)
+    return column
 
 
 def _find_footer(content: bytes | memoryview) -> int:

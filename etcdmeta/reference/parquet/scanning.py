@@ -36,6 +36,9 @@ class _Window:
     last: RowKey
     files: list[ListedFile]
     rows: Batch
+    rest: Batch
+    """Later rows that were read along with these. With them, the next window need not decode ``finished`` again."""
+    finished: frozenset[ListedFile]
 
 
 class Scanner:
@@ -51,17 +54,23 @@ class Scanner:
         """See `ColumnStorage.scan`."""
         if after.time >= end or limit <= 0:
             return NO_ROWS
-        if window := self._find_window(folder, after):
-            page = _cut_page(window.rows[count_until(window.rows, after) :], end, limit)
-            # A window saves the decoding, but it must not hide damage from a verification.
-            for file in _select_files(window.files, after.time, last_key(page).time if page else end - 1):
-                folder.check(file)
-            return page
-        rows = _WindowReader(folder, after, self._file_bytes).read(end, limit)
-        if rows:
-            last = last_key(rows)
-            self._keep(_Window(folder.shard_id, after, last, _select_files(folder.files, after.time, last.time), rows))
-        return _cut_page(rows, end, limit)
+        page = _cut_page(self._read_next_rows(folder, after, end, limit), end, limit)
+        # A window saves the decoding, but it must not hide damage from a verification.
+        for file in _select_files(folder.files, after.time, last_key(page).time if page else end - 1):
+            folder.check(file)
+        return page
+
+    def _read_next_rows(self, folder: ShardFolder, after: RowKey, end: int, limit: int) -> Batch:
+        previous = None
+        while window := self._find_window(folder, after):
+            rows = window.rows[count_until(window.rows, after) :]
+            if rows or window.last.time >= end:
+                return rows
+            previous, after = window, window.last
+        window = _WindowReader(folder, after, previous, self._file_bytes).read(end, limit)
+        if window.rows:
+            self._keep(window)
+        return window.rows
 
     def forget(self, shard_id: int) -> None:
         with self._lock:
@@ -87,27 +96,39 @@ class Scanner:
 class _WindowReader:
     """Collects the rows of one window, file by file. Whenever they become too many, the window ends earlier."""
 
-    def __init__(self, folder: ShardFolder, after: RowKey, file_bytes: int) -> None:
+    def __init__(self, folder: ShardFolder, after: RowKey, previous: _Window | None, file_bytes: int) -> None:
         self._folder = folder
         self._after = after
         self._last = key_before(MAX_TIME + 1)
         self._file_bytes = file_bytes
-        self._parts: list[Batch] = []
+        self._parts: list[Batch] = [_copy(previous.rest)] if previous and previous.rest else []
+        self._finished = set(previous.finished if previous else ())
+        self._has_dropped_rows = False
 
-    def read(self, end: int, limit: int) -> Batch:
-        """The next rows, sorted and without a gap. They may go beyond ``end`` and ``limit``."""
+    def read(self, end: int, limit: int) -> _Window:
+        """The window may go beyond ``end`` and ``limit``."""
+        self._collect(end, limit)
+        rows = self._take_sorted_rows()
+        count = count_until(rows, self._last)
+        files = _select_files(self._folder.files, self._after.time, self._last.time)
+        rest, finished = rows[count:], frozenset(self._finished.intersection(files))
+        if self._has_dropped_rows:
+            rest, finished = NO_ROWS, frozenset()
+        return _Window(self._folder.shard_id, self._after, self._last, files, rows[:count], rest, finished)
+
+    def _collect(self, end: int, limit: int) -> None:
         files = _select_files(self._folder.files, self._after.time, MAX_TIME)
         for file in sorted(files, key=attrgetter("first_time")):
+            if file in self._finished:
+                continue
             if file.first_time > self._last.time:
                 break
             is_needed = file.first_time < end and not self._has_page_before(file.first_time, limit)
             if not is_needed or not self._try_to_add(file):
                 self._last = key_before(file.first_time)
                 break
-            if _count_bytes(self._parts) > 2.5 * self._file_bytes:
+            if _count_bytes(self._parts) > 3 * self._file_bytes:
                 self._shrink()
-        rows = self._take_sorted_rows()
-        return rows[: count_until(rows, self._last)]
 
     def _has_page_before(self, time: int, limit: int) -> bool:
         collected = sum(map(len, self._parts))
@@ -126,10 +147,11 @@ class _WindowReader:
             if self._count_before(file.first_time):
                 return False
             raise
-        if self._after.time < file.first_time and file.last_time < self._last.time:
+        if self._after <= key_before(file.first_time) and file.last_time < self._last.time:
             self._parts += batches
         else:
             self._parts += filter(None, map(self._trim, batches))
+        self._finished.add(file)
         return True
 
     def _trim(self, rows: Batch) -> Batch:
@@ -138,8 +160,9 @@ class _WindowReader:
 
     def _shrink(self) -> None:
         rows = self._take_sorted_rows()
-        while len(rows) > 1 and rows.nbytes > 1.75 * self._file_bytes:
-            rows = drop_unused_names(rows.take(pa.arange(0, len(rows) // 2)))  # a slice would keep all in memory
+        while len(rows) > 1 and rows.nbytes > 2 * self._file_bytes:
+            rows = _copy(rows[: len(rows) // 2])
+            self._has_dropped_rows = True
             self._last = last_key(rows)
         self._parts = [rows]
 
@@ -151,6 +174,11 @@ class _WindowReader:
 
 def _select_files(files: Iterable[ListedFile], first_time: int, last_time: int) -> list[ListedFile]:
     return [file for file in files if file.last_time >= first_time and file.first_time <= last_time]
+
+
+def _copy(rows: Batch) -> Batch:
+    """A slice would keep the whole batch in memory."""
+    return drop_unused_names(pa.concat_batches([rows]))
 
 
 def _count_bytes(batches: Iterable[Batch]) -> int:

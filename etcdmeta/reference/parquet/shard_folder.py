@@ -17,8 +17,8 @@ from pathlib import Path
 
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.batches import Batch, drop_unused_names, time_range
-from etcdmeta.reference.parquet.data_file import DataFile, encode_file, noticing_damage
+from etcdmeta.node.batches import Batch, time_range
+from etcdmeta.reference.parquet.data_file import DataFile, FileStyle, encode_file, noticing_damage
 from etcdmeta.reference.parquet.file_list import LIST_NAME, FileList, FileName, ListedFile, decode_list, encode_list
 
 _NEW = ".new"
@@ -70,13 +70,13 @@ class ShardFolder:
             self._finish(self._absent, leftovers)
         self._absent, self._unlisted = set(), set()
 
-    def add(self, batches: Iterable[Batch], group_rows: int, replaced: Collection[ListedFile] = ()) -> None:
+    def add(self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()) -> None:
         """Durably adds a file for each batch, and deletes ``replaced``. After an error, open the folder again."""
         added: list[ListedFile] = []
         new_list = self.path / (LIST_NAME + _NEW)
         try:
             for number, rows in enumerate(batches, self._list.next_number):
-                added.append(self._write_data_file(number, rows, group_rows))
+                added.append(self._write_data_file(number, rows, style))
             kept = [file for file in self.files if file not in replaced]
             changed = FileList(self._list.next_number + len(added), (*kept, *added))
             _write_durably(new_list, encode_list(self.shard_id, changed))
@@ -91,12 +91,11 @@ class ShardFolder:
         self._list = changed
         self._finish([file.name for file in added], [file.name for file in replaced])
 
-    def _write_data_file(self, number: int, rows: Batch, group_rows: int) -> ListedFile:
-        rows = drop_unused_names(rows)
-        encoded = encode_file(self.shard_id, rows, group_rows)
+    def _write_data_file(self, number: int, rows: Batch, style: FileStyle) -> ListedFile:
+        encoded = encode_file(self.shard_id, rows, style)
         name = str(FileName(number, encoded.checksum))
         _write_durably(self.path / (name + _NEW), encoded.content)
-        return ListedFile(name, len(encoded.content), rows.nbytes, *time_range(rows))
+        return ListedFile(name, len(encoded.content), encoded.memory_bytes, *time_range(rows))
 
     def _finish(self, added: Iterable[str], obsolete: Iterable[str]) -> None:
         sync_folder(self.path)  # the list must be durable before anything that follows from it

@@ -20,6 +20,7 @@ from etcdmeta.node.batches import from_rows, to_batch
 from etcdmeta.node.pages import split_pages
 from etcdmeta.node.rows import is_intact
 from etcdmeta.reference.parquet.compaction import compact
+from etcdmeta.reference.parquet.data_file import FRESH
 from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, make_empty_folder, read_intact_rows
 from etcdmeta.reference.storage import Storage
@@ -27,7 +28,6 @@ from etcdmeta.reference.storage import Storage
 log = logging.getLogger("etcdmeta.node")
 
 _FOLDER_NAME = re.compile(r"(?P<id>0|[1-9][0-9]*)(\.tmp)?")
-_MAX_NEW_FILE_ROWS = 131_072
 _RECOVERED_PAGE_ROWS = 10_000
 
 
@@ -78,8 +78,8 @@ class ParquetStorage(ColumnStorage):
             level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
             log.log(level, "cannot compact shard %d, and its next write tries again: %r", shard_id, error)
             folder = self._open_for_writing(shard_id)
-        starts = range(0, len(rows), _MAX_NEW_FILE_ROWS)
-        folder.add([rows.slice(start, _MAX_NEW_FILE_ROWS) for start in starts], _MAX_NEW_FILE_ROWS)
+        starts = range(0, len(rows), FRESH.group_rows)
+        folder.add([rows.slice(start, FRESH.group_rows) for start in starts], FRESH)
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> pa.RecordBatch:
         return self._scanner.scan(self._open(shard_id), after, end, limit)
