@@ -49,8 +49,8 @@ def find_inconvertible(values: pa.Array, convert: Conversion) -> int:
 def trim_map(maps: pa.MapArray) -> pa.MapArray:
     """A slice still has the keys and items of the whole. The result has only its own."""
     start, end = maps.offsets[0], maps.offsets[-1]
-    own = slice(start.as_py(), end.as_py())
-    return pa.MapArray.from_arrays(pc.subtract(maps.offsets, start), maps.keys[own], maps.items[own])
+    keys, items = maps.values[start.as_py() : end.as_py()].flatten()
+    return pa.MapArray.from_arrays(pc.subtract(maps.offsets, start), keys, items)
 
 
 @dataclass(frozen=True)

@@ -98,25 +98,25 @@ def _read_table(table: pa.Table, layout: TableLayout | None, first_number: int) 
 
 
 def _as_one_piece(table: pa.Table) -> pa.RecordBatch | None:
-    """The short way for a request from a parser. None if the table must be converted, joined, cut or refused."""
+    """The short way for a request from a parser. None if the table must be converted, cut or refused."""
     if table.schema == _WITHOUT_VERSION:
         table = table.append_column(_VERSION, pa.nulls(len(table), _VERSION.type))
     if table.schema != POINT_SCHEMA or table.get_total_buffer_size() > PIECE_BYTES:
         return None
     batches = table.to_batches()
-    if len(batches) != 1:
+    if not batches:
         return None
-    [piece] = batches
+    try:
+        table.validate(full=True)
+        piece = batches[0] if len(batches) == 1 else pa.concat_batches(batches)
+    except pa.ArrowInvalid:
+        return None
     times, series, fields, _ = piece.columns
     if any(part.null_count for part in (times, series, series.dictionary, fields, fields.items)):
         return None
     value_count = fields.offsets[-1].as_py() - fields.offsets[0].as_py()
     is_slice = value_count < len(fields.items)
     if is_slice or value_count > PIECE_VALUES:
-        return None
-    try:
-        piece.validate(full=True)
-    except pa.ArrowInvalid:
         return None
     return piece
 
@@ -140,9 +140,8 @@ def _choose_columns(schema: pa.Schema, layout: TableLayout | None) -> dict[str, 
 def _find_pieces(columns: Sequence[TableColumn], point_count: int) -> Iterator[tuple[int, int]]:
     """Yields the start and the end of each piece."""
     running_totals = [(pc.cumulative_sum(_measure_points(columns, point_count)), PIECE_BYTES)]
-    for column in columns:
-        if is_text_map(column.values.type):
-            running_totals.append((column.values.offsets[1:], PIECE_VALUES))
+    maps = [column.values for column in columns if is_text_map(column.values.type)]
+    running_totals += [(fields.offsets[1:], PIECE_VALUES) for fields in maps]
     start = 0
     while start < point_count:
         end = min(_find_end(totals, start, limit) for totals, limit in running_totals)
