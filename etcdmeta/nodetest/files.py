@@ -48,14 +48,17 @@ class ShardFiles:
         """Call this before another shard gets files."""
         sizes = list_files(self._folder)
         new = sorted(path for path, size in sizes.items() if path not in self._before and size >= _MIN_DATA_BYTES)
-        self._paths = [path for path in new if self._id_pattern.search(self._name(path))] or new
+        self._paths = list(filter(self._has_id, new)) or new
 
     def exist(self) -> bool:
         return any(path.exists() for path in self._paths)
 
     def save_as_older_version(self) -> None:
+        """Also saves the shard's small files beside them. Without its own list of files, a version is just damaged."""
         self.look()
-        self._older = self._read()
+        folders = {path.parent for path in self._paths}
+        beside = [path for path in list_files(self._folder) if path.parent in folders and path not in self._before]
+        self._older = _read_files({*self._paths, *filter(self._has_id, beside)})
 
     def __str__(self) -> str:
         return ", ".join(map(self._name, self._paths))
@@ -68,7 +71,7 @@ class ShardFiles:
         return f"delete {self}"
 
     def empty(self) -> str:
-        for path in self._read():
+        for path in _read_files(self._paths):
             path.write_bytes(b"")
         return f"empty {self}"
 
@@ -86,7 +89,7 @@ class ShardFiles:
     def change_a_value(self) -> str:
         """Changes each occurrence, because a file may also have outdated ones. Safe under a running node."""
         has_changed = False
-        for path, content in self._read().items():
+        for path, content in _read_files(self._paths).items():
             for marked, changed in zip(_encode(MARKED_VALUE), _encode(_CHANGED_VALUE), strict=True):
                 for match in re.finditer(re.escape(marked), content):
                     _overwrite(path, match.start(), changed)
@@ -105,16 +108,11 @@ class ShardFiles:
             path.write_bytes(content)
         return f"put back an older version of {self}"
 
-    def _read(self) -> dict[Path, bytes]:
-        """A storage may delete a file at any time, such as a log that it no longer needs."""
-        contents = {}
-        for path in self._paths:
-            with suppress(FileNotFoundError):
-                contents[path] = path.read_bytes()
-        return contents
+    def _has_id(self, path: Path) -> bool:
+        return self._id_pattern.search(self._name(path)) is not None
 
     def _read_largest(self) -> tuple[Path, bytes]:
-        contents = self._read()
+        contents = _read_files(self._paths)
         if not contents:
             raise NotTestable(f"the node has replaced the files of a shard by itself: {self}")
         largest = max(contents, key=lambda path: len(contents[path]))
@@ -122,6 +120,15 @@ class ShardFiles:
 
     def _name(self, path: Path) -> str:
         return str(path.relative_to(self._folder))
+
+
+def _read_files(paths: Collection[Path]) -> dict[Path, bytes]:
+    """A storage may delete a file at any time, such as a log that it no longer needs."""
+    contents = {}
+    for path in paths:
+        with suppress(FileNotFoundError):
+            contents[path] = path.read_bytes()
+    return contents
 
 
 def _encode(value: int) -> tuple[bytes, ...]:

@@ -26,6 +26,7 @@ from etcdmeta.cli.runtime.settings import CliSettings
 from etcdmeta.copies import copying
 from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
+from etcdmeta.reference import parquet, storage
 from etcdmeta.report.printed_commands import has_command
 from etcdmeta.rpc import commands as rpc_commands
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
@@ -286,7 +287,18 @@ def test_named_parts_of_the_library_exist() -> None:
         for name in re.findall(r"`((?:etcd|meta|proxy|local)_\w+)`", text):
             assert hasattr(plugin, name) or hasattr(testing, name), name
         for name in re.findall(r"`([A-Z][a-z]\w+)`", text):
-            places = (errors, etcdmeta, agent, embedded, copying, node, replication, error_details_pb2)
+            places = (
+                errors,
+                etcdmeta,
+                agent,
+                embedded,
+                copying,
+                node,
+                replication,
+                parquet,
+                storage,
+                error_details_pb2,
+            )
             assert name in calls | ALERTS or any(hasattr(place, name) for place in places), f"{path.name}: {name}"
 
 

@@ -12,6 +12,7 @@ import pytest
 from etcdmeta.embedded.ports import PortLease
 from tests.docs.pages import ROOT, matches, normalize, read_blocks
 from tests.docs.shell import PATIENCE_SECONDS, Shell
+from tests.sizes import soak
 
 PAGE = ROOT / "etcdmeta" / "docs" / "tutorial.md"
 PORT = re.compile(r"\b1(?:2379|80\d\d)\b")
@@ -122,6 +123,11 @@ def test_a_reader_can_start_over(follow):
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.xdist_group("tutorial")  # slow, so it must start early
-def test_part_2_builds_a_node(follow):
+@pytest.mark.parametrize("with_all_rules", [False, soak(True)])
+def test_part_2_builds_a_node(follow, with_all_rules):
+    """CI runs all rules of `node test` on the node of storage.md instead."""
+    steps = read_steps("## Part 2: build a node", "## Start over")
+    if not with_all_rules:
+        steps.remove(next(step for step in steps if step.text.startswith("etcdmeta node test -- ")))
     install = read_steps("### Install", "### Start etcd")
-    follow([*install, *read_steps("## Part 2: build a node", "## Start over")])
+    follow([*install, *steps])

@@ -1,6 +1,6 @@
 """`etcdmeta node test` passes correct nodes, and names the rule that a mistake breaks.
 
-tests/docs/test_tutorial.py runs all its rules on a `DatabaseNode`, and test_mistakes.py has a mistake for each rule.
+test_mistakes.py has a mistake for each rule.
 """
 
 import re
@@ -42,7 +42,7 @@ def test_the_foreign_node_passes():
 
 
 @pytest.mark.long
-@pytest.mark.soak
+@pytest.mark.xdist_group("manual-node")
 def test_the_node_of_the_manual_passes(tmp_path):
     (tmp_path / "my_node.py").write_text(next(read_blocks(DOCS / "storage.md")).text)
     assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], ALL_RULES)
@@ -96,7 +96,7 @@ def test_the_node_of_the_readme_loses_points_if_all_owners_crash(node_of_the_rea
 @pytest.mark.soak
 def test_a_scan_that_continues_without_the_field_breaks_its_rule(tmp_path):
     correct = next(read_blocks(DOCS / "storage.md")).text
-    wrong = correct.replace("(time, series, field) > (?, ?, ?)", "(time, series, '') > (?, ?, ?)")
+    wrong = correct.replace("(time, series, field) > ($1, $2, $3)", "(time, series, '') > ($1, $2, $3)")
     (tmp_path / "my_node.py").write_text(wrong)
     result = run_node_test([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], only="storage", timeout=TIMEOUT)
     assert not result.passed
