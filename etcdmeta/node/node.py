@@ -298,9 +298,13 @@ class DatabaseNode(Agent):
         """`read_columns` for asyncio: ``async for batch in node.read_columns_async(…)``."""
         wanted = TimeRange(database, policy, to_time(start), to_time(end))
         shaper = make_shaper(layout)
+
+        def shape(page: Batch) -> list[pa.RecordBatch]:
+            return list(shaper.add(page))
+
         async with aclosing(self._read_pages_async(wanted, consistent=consistent)) as pages:
             async for page in pages:
-                for batch in shaper.add(page):
+                for batch in await run_in_daemon_thread(shape, page):
                     yield batch
         for batch in shaper.finish():
             yield batch

@@ -60,11 +60,11 @@ def accepted(monkeypatch):
     events, original = SimpleQueue(), WriteQueue._store
 
     async def store(queue, ticket, rows, *arguments):
-        events.put(("entered", rows[0].time - NOW))
+        events.put(("entered", rows["time"][0].as_py() - NOW))
         try:
             await original(queue, ticket, rows, *arguments)
         finally:
-            events.put(("left", rows[0].time - NOW))
+            events.put(("left", rows["time"][0].as_py() - NOW))
 
     def wait_for(*event):
         while events.get(timeout=TIMEOUT) != event:

@@ -139,6 +139,13 @@ class ColumnStorage(BaseStorage):
         """
         return ()
 
+    def check_files(self, shard_id: int) -> None:
+        """Raise `ShardDamaged` if one of the shard's files is missing or has a wrong size. Do not read them.
+
+        At its start, and for ``etcdmeta node ok-to-stop``, the node scans only the first row of a shard, and calls
+        this. Override it if a shard has several files.
+        """
+
     def row_storage(self, shard_id: int) -> ShardStorage | None:  # noqa: ARG002 - overrides use it
         """Return the storage that has this shard as rows, if it is from before you changed to columns.
 

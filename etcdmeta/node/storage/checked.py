@@ -106,6 +106,9 @@ class CheckedStorage:
         if self._recorded.has(shard_id):
             self._has_rows.pop(shard_id, None)
             self.open(shard_id)
+            if isinstance(form := self.form(shard_id), ColumnShard):
+                with self._noticing_damage(shard_id, is_reading=True):
+                    form.storage.check_files(shard_id)
         elif shard_id not in self._has_rows:
             self._adopt(shard_id)
 

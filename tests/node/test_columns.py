@@ -1,0 +1,185 @@
+"""Storages of columns and of rows share a cluster, and so do nodes that do and do not know columns on the wire."""
+
+from unittest.mock import Mock
+
+import pyarrow as pa
+import pytest
+
+from etcdmeta import admin, errors
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node import ROW_SCHEMA, ColumnStorage, KeyedPoint, Row, row_arrow, row_json
+from etcdmeta.node.batches import from_rows, replace_column, to_checked_rows
+from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.salvage import salvage
+from etcdmeta.node.wire import encoding
+from etcdmeta.node.wire.server import NodeServer
+from tests.rigs.memory_storage import MemoryStorage
+from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
+from tests.rigs.times import patient_times
+
+pytestmark = pytest.mark.xdist_group("node-columns")
+
+WEEK = 7 * 24 * HOUR
+
+
+class Columns(ColumnStorage):
+    """Its scans are streams of small batches with plain strings. ``as_rows``: the shards from before."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.memory = MemoryStorage(folder)
+        self.memory.merge = Mock(wraps=self.memory.merge)
+        self.rows = self.memory.rows
+        self.as_rows = set()
+
+    def create(self, shard_id):
+        self.memory.create(shard_id)
+
+    def merge(self, shard_id, rows):
+        assert rows.schema == ROW_SCHEMA
+        keys = [row.key for row in to_checked_rows(rows)]
+        assert keys == sorted(set(keys))
+        self.memory.merge(shard_id, to_checked_rows(rows))
+
+    def scan(self, *arguments):
+        page = from_rows(self.memory.scan(*arguments))
+        return pa.table(replace_column(page, "series", page["series"].cast("large_string"))).to_reader(300)
+
+    def shards(self):
+        return self.memory.shards()
+
+    def drop(self, shard_id):
+        self.memory.drop(shard_id)
+
+    def row_storage(self, shard_id):
+        return self.memory if shard_id in self.as_rows else None
+
+    def take_merged_sizes(self):
+        sizes = [len(rows) for (_, rows), _ in self.memory.merge.call_args_list]
+        self.memory.merge.reset_mock()
+        return sizes
+
+
+@pytest.fixture(scope="module")
+def site(etcd_cluster, tmp_path_factory):
+    with shared_rig(etcd_cluster, tmp_path_factory, page_rows=300, times=patient_times(settle=0)) as site:
+        site.start_nodes(2, storage=Columns, verify_every=None)
+        yield site
+
+
+@pytest.fixture
+def own_site(etcd_cluster, etcd_prefix, tmp_path):
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as site:
+        yield site
+
+
+@pytest.mark.parametrize("with_rows", ["neither", "source", "target"])
+def test_a_catch_up_and_a_verification_send_only_what_differs(site, with_rows):
+    shard = site.create_shard(replicas=2)
+    source, target = shard.owners
+    if with_rows != "neither":
+        (source if with_rows == "source" else target).storage.as_rows.add(shard.id)
+    target.write(shard.database, make_points(1500)[::-1] + make_points(1, value="0"), timeout=TIMEOUT)
+    complete, lacking = source.storage.rows[shard.id], target.storage.rows[shard.id]
+
+    site.store.fail_owner(shard.id, target.node_id, "away")
+    source.write(shard.database, make_points(1, first=700, value="2"), timeout=TIMEOUT)
+    unchecked = Row(NOW + 2000, "cpu,host=a", "load", 1, "1")
+    complete[unchecked.key] = unchecked
+    target.storage.take_merged_sizes()
+    site.store.begin_copy(shard.id, source.node_id, target.node_id)
+    shard.wait_until_all_serve()
+    assert lacking == complete
+    assert sum(target.storage.take_merged_sizes()) <= 257
+
+    del lacking[min(lacking)]
+    assert admin.verify_shards(site.store, [shard.id], timeout=TIMEOUT).is_complete
+    assert (lacking, target.storage.take_merged_sizes()) == (complete, [1])
+    assert next(target.read(shard.database)).value == "0"
+
+
+@pytest.mark.parametrize("refusal", ["answers", "hangs up"])
+def test_a_peer_that_goes_back_and_is_upgraded_again_is_not_marked(own_site, monkeypatch, refusal):
+    announce, write, bodies, is_old = NodeServer._announce_columns, NodeServer._write, [], False
+
+    async def announce_if_new(*arguments):
+        if not is_old:
+            await announce(*arguments)
+
+    async def write_as_release(server, request):
+        bodies.append("columns" if request.content_type == encoding.COLUMNS_TYPE else "json")
+        if is_old and bodies[-1] == "columns":
+            if refusal == "hangs up":
+                request.transport.abort()
+            row_json.decode_rows(row_arrow.encode_batch(from_rows([])))
+        return await write(server, request)
+
+    monkeypatch.setattr(NodeServer, "_announce_columns", announce_if_new)
+    monkeypatch.setattr(NodeServer, "_write", write_as_release)
+    router, peer = own_site.start_nodes(2, verify_every=None)
+    shard = own_site.create_shard(replicas=2)
+    owners = shard.record().owners
+    for number in range(6):
+        is_old = number in (2, 3)
+        router.write(shard.database, make_points(1, first=number), timeout=TIMEOUT)
+    assert bodies == ["json", "columns", "columns", "json", "json", "json", "columns"]
+    assert (peer.storage.times(shard.id), shard.record().owners) == (times(make_points(6)), owners)
+
+
+def test_batches_are_large_only_while_all_owners_keep_columns(own_site, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.pages.PAGE_BYTES", 750)
+    router, peer = own_site.start_nodes(2, storage=Columns, verify_every=None)
+    shard = own_site.create_shard(replicas=2)
+    router.write(shard.database, make_points(40), timeout=TIMEOUT)
+    assert peer.storage.take_merged_sizes() == [10, 30]
+    peer.storage.as_rows.add(shard.id)
+    for count in (1, 20):
+        router.write(shard.database, make_points(count), timeout=TIMEOUT)
+    assert peer.storage.take_merged_sizes() == [1, 10, 10]
+
+
+def test_a_write_over_many_groups_finishes_or_says_how_to_split_it(site, monkeypatch):
+    # Like the timeout on a busy machine, these calls are enough for one batch, but not for the whole write.
+    monkeypatch.setattr("etcdmeta.replication.write.MAX_ETCD_CALLS", 2)
+    monkeypatch.setattr("etcdmeta.node.writing.MAX_NEW_GROUPS", 96)
+    node, database = site.nodes[0], site.create_database(replicas=2)
+    node.store.read_consistent()
+    points = [make_points(1)[0]._replace(time=NOW - number * WEEK) for number in range(100)]
+    with pytest.raises(errors.NotAcknowledged, match=r"4 of 100 points .* split the write by time") as caught:
+        node.write(database, points, timeout=TIMEOUT)
+    assert caught.value.points == points[:4]
+    node.write(database, points, timeout=TIMEOUT)
+    assert times(node.read(database)) == sorted(times(points))
+
+
+def test_an_invalid_point_in_a_later_piece_stores_nothing(site, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.points._PIECE_BYTES", 1)
+    node, database = site.nodes[0], site.create_database(replicas=2)
+    with pytest.raises(errors.PointsRefused, match="point 3 "):
+        node.write(database, [*make_points(2), KeyedPoint(NOW, "m,b=1,a=2", {"v": "1"})])
+    assert list(node.read(database)) == []
+
+
+# --- One storage
+
+ROWS = [Row(NOW + number, "m", "v", 1, "9") for number in range(5)]
+
+
+@pytest.mark.parametrize(
+    "page", [from_rows(ROWS[::-1]), replace_column(from_rows(ROWS), "value", pa.nulls(5))], ids=["order", "null"]
+)
+def test_a_wrong_page_is_damage(tmp_path, page):
+    checked = CheckedStorage(Columns(tmp_path), on_damage := Mock())
+    checked.storage.scan = lambda *_: page
+    with pytest.raises(errors.ShardDamaged):
+        checked.scan(1, FIRST_KEY, MAX_TIME, 9)
+    assert on_damage.called
+
+
+def test_a_salvage_keeps_recovered_blocks_and_leaves_unchecked_rows_unchecked(tmp_path):
+    checked = CheckedStorage(Columns(tmp_path), Mock())
+    checked.merge(1, from_rows(ROWS[:2]))
+    checked.storage.recover = lambda _: [from_rows(ROWS[::-1])]
+    list(salvage(checked, 1, 2))
+    assert sorted(checked.storage.rows[1].values()) == ROWS
