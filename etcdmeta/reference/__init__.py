@@ -21,7 +21,7 @@ from aiohttp import web
 from etcdmeta.node import ColumnStorage, DatabaseNode, ShardStorage
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
-from etcdmeta.reference.storage import Storage as Storage  # noqa: PLC0414 - releases had this name here
+from etcdmeta.reference.storage import Storage as Storage  # releases had this name here
 
 __all__ = ["main"]
 
@@ -33,7 +33,7 @@ def main(
 ) -> NoReturn:
     """Runs a node with the options of this process until SIGINT or SIGTERM, and ends the process.
 
-    ``storage``: a subclass of `ColumnStorage` or `ShardStorage`, or another function that gets the folder for the shards.
+    ``storage``: a subclass of `ColumnStorage` or `ShardStorage`, or a function that gets the folder for the shards.
     ``routes``: returns more routes, as for `DatabaseNode`.
     """
     from etcdmeta.cli.node_program import run_node_program  # noqa: PLC0415 - importers of the parts need no typer

@@ -12,7 +12,7 @@ from itertools import pairwise
 from operator import attrgetter
 
 from etcdmeta.agent.disk_space import read_space
-from etcdmeta.node.batches import Batch, join_batches
+from etcdmeta.node.batches import Batch
 from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
@@ -36,14 +36,14 @@ def compact(folder: ShardFolder, file_bytes: int) -> None:
 
 def _merge_files(folder: ShardFolder, files: Sequence[ListedFile], file_bytes: int) -> Iterator[Batch]:
     """Yields the rows of one file. If they are too many, it yields the earlier and the later half."""
-    rows = join_batches([batch for file in files for batch in folder.read(file)])
-    if rows.nbytes > file_bytes:
-        rows = sort_newest(rows, BY_TIME)  # this also removes overwritten rows
-    if rows.nbytes > file_bytes and len(rows) > 1:
-        middle = len(rows) // 2
-        yield sort_newest(rows[:middle], BY_SERIES)
-        rows = rows[middle:]
-    yield sort_newest(rows, BY_SERIES)
+    batches = [batch for file in files for batch in folder.read(file)]
+    if sum(file.memory_bytes for file in files) > file_bytes:
+        rows = sort_newest(batches, BY_TIME)  # without the overwritten rows, they may fit after all
+        split = len(rows) // 2 if rows.nbytes > file_bytes else 0
+        batches = [rows[split:]]
+        if split:
+            yield sort_newest([rows[:split]], BY_SERIES)
+    yield sort_newest(batches, BY_SERIES)
 
 
 def _choose_files(files: Sequence[ListedFile], file_bytes: int) -> list[ListedFile]:

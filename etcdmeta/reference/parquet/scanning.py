@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.batches import NO_ROWS, Batch, count_until, drop_unused_names, int64, join_batches, last_key
+from etcdmeta.node.batches import NO_ROWS, Batch, count_until, drop_unused_names, int64, last_key
 from etcdmeta.node.rows import RowKey, key_before
 from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
@@ -167,9 +167,8 @@ class _WindowReader:
         self._parts = [rows]
 
     def _take_sorted_rows(self) -> Batch:
-        rows = join_batches(self._parts)
-        self._parts = []
-        return sort_newest(rows, BY_TIME)
+        parts, self._parts = self._parts, []
+        return sort_newest(parts, BY_TIME)
 
 
 def _select_files(files: Iterable[ListedFile], first_time: int, last_time: int) -> list[ListedFile]:

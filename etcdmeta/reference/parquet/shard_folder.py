@@ -4,7 +4,7 @@ A change takes effect when the list is replaced. Until then, the names of its fi
 never matches an incomplete file, and each file that the list lacks can be explained:
 
 - with ``.new``, it is left from a change that did not take effect,
-- with a number that the list has passed, a compaction has replaced it,
+- with a number that the list has passed, and with all listed files there, a compaction has replaced it,
 - otherwise an older list was put back, which is damage.
 """
 
@@ -40,8 +40,10 @@ class ShardFolder:
         listed = {file.name for file in self.files}
         self._absent = listed - present
         self._unlisted = present - listed
-        for name in map(FileName.parse, self._unlisted):
-            if name is not None and name.number >= self._list.next_number:
+        self._missing = {name for name in self._absent if name + _NEW not in self._unlisted}
+        for name in filter(None, map(FileName.parse, self._unlisted)):
+            # The numbers begin anew when a shard is created again, so a list from before that can have greater ones.
+            if name.number >= self._list.next_number or self._missing:
                 raise ShardDamaged(f"its file {LIST_NAME} is older than its file {name}", value=shard_id)
 
     @property
@@ -56,18 +58,30 @@ class ShardFolder:
         with _open_data_file(self._locate(file), self.shard_id) as opened:
             opened.check()
 
+    def check_sizes(self) -> None:
+        """Finds files that are missing or were cut, without reading any."""
+        for file in self.files:
+            with noticing_damage(self.shard_id, f"its file {file.name}"):
+                size = self._locate(file).stat().st_size
+            if size != file.disk_bytes:
+                reason = f"its file {file.name} has {size} bytes instead of {file.disk_bytes}"
+                raise ShardDamaged(reason, value=self.shard_id)
+
     def _locate(self, file: ListedFile) -> Path:
-        unfinished = file.name + _NEW
-        return self.path / (unfinished if unfinished in self._unlisted else file.name)
+        return self.path / (file.name + _NEW if file.name in self._absent else file.name)
 
     def clean_up(self) -> None:
         """Finishes or undoes a change that was interrupted. Call it before `add`."""
-        for name in self._absent:
-            if name + _NEW not in self._unlisted:
-                raise ShardDamaged(f"its file {name} is missing", value=self.shard_id)
-        leftovers = [name for name in self._unlisted if _is_data_file(name)]
-        if leftovers:
-            self._finish(self._absent, leftovers)
+        if self._missing:
+            raise ShardDamaged(f"its file {min(self._missing)} is missing", value=self.shard_id)
+        replaced = []
+        for name in filter(_is_data_file, self._unlisted):
+            if not name.endswith(_NEW):
+                replaced.append(name)
+            elif name.removesuffix(_NEW) not in self._absent:
+                (self.path / name).unlink()
+        if self._absent or replaced:
+            self._finish(self._absent, replaced)
         self._absent, self._unlisted = set(), set()
 
     def add(self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.batches import KEY_COLUMNS, Batch, int64, keep_newest
+from etcdmeta.node.batches import KEY_COLUMNS, NAMES, NO_ROWS, ROW_SCHEMA, Batch, int64, keep_newest
 
 BY_TIME = KEY_COLUMNS
 BY_SERIES = ("series", "field", "time")
@@ -15,31 +16,51 @@ BY_SERIES = ("series", "field", "time")
 _MAX_CELLS_PER_ROW = 8
 
 
-def sort_newest(rows: Batch, columns: Sequence[str]) -> Batch:
-    """Like `keep_newest`, in the order `BY_TIME` or `BY_SERIES`."""
-    if len(rows) <= 1:
-        return rows
+def sort_newest(batches: Sequence[Batch], columns: Sequence[str]) -> Batch:
+    """Like `keep_newest` for all their rows, in the order `BY_TIME` or `BY_SERIES`."""
+    if not any(batches):
+        return NO_ROWS
+    rows = pa.RecordBatch.from_arrays(
+        [_join_column([batch[name] for batch in batches]) for name in ROW_SCHEMA.names], schema=ROW_SCHEMA
+    )
     order = _find_order(rows, columns)
     if order is None:
-        rows = keep_newest(rows)
-        order = _find_order(rows, columns)
+        return sort_newest([keep_newest(rows)], columns)
     return rows.take(order)
 
 
+def _join_column(parts: Sequence[pa.Array]) -> pa.Array:
+    return _join_dictionaries(parts) if parts[0].type == NAMES else pa.concat_arrays(parts)
+
+
+def _join_dictionaries(parts: Sequence[pa.DictionaryArray]) -> pa.DictionaryArray:
+    """The new dictionary is sorted, and has each entry once. Sorting finds the equal entries, which saves hashing."""
+    entries = pa.concat_arrays([part.dictionary for part in parts])
+    ranks = pc.subtract(pc.rank(entries, tiebreaker="dense").view(pa.int64()), int64(1)).cast(pa.int32())
+    indices, offset = [], 0
+    for part in parts:
+        indices.append(ranks[offset:].take(part.indices))
+        offset += len(part.dictionary)
+    dictionary = entries.take(pc.inverse_permutation(ranks).drop_null())
+    return pa.DictionaryArray.from_arrays(pa.concat_arrays(indices), dictionary, safe=False)
+
+
 def _find_order(rows: Batch, columns: Sequence[str]) -> pa.Array | None:
-    """The indexes of the rows in sorted order. None if a key occurs twice.
+    """The indexes of the rows in sorted order. None if a key occurs twice. The dictionaries must be sorted.
 
     Each key is a cell in the grid of all times, series and fields. Regular measurements fill most of that grid. Their
     rows are then sorted by putting each into its cell, without any comparison.
     """
-    cells, cell_count = int64(0), 1
-    for name in reversed(columns):
-        column = rows[name].dictionary_encode()
-        ranks = pc.subtract(pc.rank(column.dictionary, tiebreaker="dense").view(pa.int64()), int64(1))
-        cells = pc.add(cells, pc.multiply(ranks, int64(cell_count)).take(column.indices))
-        cell_count *= len(column.dictionary)
-    if cell_count <= _MAX_CELLS_PER_ROW * len(rows):
-        order = pc.inverse_permutation(cells.cast(pa.int32()), max_index=cell_count - 1).drop_null()
+    keys = {name: rows[name] for name in columns} | {"time": _join_dictionaries([rows["time"].dictionary_encode()])}
+    cell_count = math.prod(len(column.dictionary) for column in keys.values())
+    is_dense = cell_count <= _MAX_CELLS_PER_ROW * len(rows)
+    cell_type = pa.int32() if is_dense else pa.int64()
+    first, *others = keys.values()
+    cells = first.indices
+    for column in others:
+        cells = pc.add(pc.multiply_checked(cells, pa.scalar(len(column.dictionary), cell_type)), column.indices)
+    if is_dense:
+        order = pc.inverse_permutation(cells, max_index=cell_count - 1).drop_null()
         return order if len(order) == len(rows) else None
     order = pc.sort_indices(cells)
     ordered = cells.take(order)
