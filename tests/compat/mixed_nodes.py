@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from operator import itemgetter
+
+import pyarrow.parquet as pq
 
 from etcdmeta.demo.writer import ask_node
 from tests.compat.versions import SECONDS
@@ -26,6 +29,25 @@ def make_lines(times, note):
     }
 
 
+def open_sqlite(node, shard_id):
+    return closing(sqlite3.connect(f"file:{node.shards}/{shard_id}.sqlite?mode=rw", SECONDS, uri=True))
+
+
+def read_parquet(node, shard_id):
+    """The row that wins for each key, as a dictionary. The node must not be storing rows."""
+    files = node.shards.glob(f"{shard_id}/*.parquet")
+    rows = [row for file in files for row in pq.ParquetFile(file).read().to_pylist()]
+    rows.sort(key=itemgetter("version", "value", "checked"))
+    return list({(row["time"], row["series"], row["field"]): row for row in rows}.values())
+
+
+def _read_rows(node, shard_id):
+    if (node.shards / str(shard_id)).is_dir():
+        return set(map(itemgetter("time", "series", "field", "version", "value"), read_parquet(node, shard_id)))
+    with open_sqlite(node, shard_id) as file:
+        return set(file.execute("SELECT time, series, field, received, value FROM points"))
+
+
 class MixedNodes:
     """The nodes of a database, and the lines that they have acknowledged."""
 
@@ -44,6 +66,9 @@ class MixedNodes:
             return answer.status == 204
 
         wait_until(is_acknowledged, f"node {node.id} acknowledges the write", SECONDS)
+        self.expect(lines)
+
+    def expect(self, lines):
         self._lines |= lines
 
     def shards(self):
@@ -60,13 +85,8 @@ class MixedNodes:
 
     def read_files(self):
         """The rows of each owner, with their versions, by the ids of the shard and the node."""
-        folders, rows = {node.id: node.shards for node in self._nodes}, {}
-        for shard in self.shards():
-            for owner in shard.owners:
-                with closing(sqlite3.connect(folders[owner.node_id] / f"{shard.id}.sqlite", SECONDS)) as file:
-                    query = "SELECT time, series, field, received, value FROM points"
-                    rows[shard.id, owner.node_id] = set(file.execute(query))
-        return rows
+        copies = [(shard.id, node) for shard in self.shards() for node in self._nodes if shard.owner(node.id)]
+        return {(shard_id, node.id): _read_rows(node, shard_id) for shard_id, node in copies}
 
     def check_files(self):
         """Waits until all nodes serve all shards. Then their files and their answers must be equal."""

@@ -1,4 +1,4 @@
-"""Examples, data, agents and nodes of each release work with today's code.
+"""Examples, data and agents of each release work with today's code.
 
 ``scripts/compat`` runs this file. ``scripts/test`` does not, because it needs the history of the repository.
 """
@@ -10,7 +10,6 @@ import os
 import re
 import shlex
 import shutil
-import sqlite3
 import subprocess
 import sys
 import time
@@ -21,7 +20,7 @@ from pathlib import Path
 import pytest
 
 import etcdmeta
-from etcdmeta import MetaStore, admin, new_operation_id
+from etcdmeta import MetaStore, new_operation_id
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.backup.file import EPHEMERAL_PREFIXES
 from etcdmeta.commands.group_maintenance import ExpireShardGroups
@@ -39,7 +38,7 @@ from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
-from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3
+from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2
 from tests.docs.pages import read_blocks, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
@@ -490,73 +489,6 @@ def test_old_agents_that_delegate(release, old, new):
 
 
 # --- Reference nodes
-
-
-@only(V0_2, V0_3)
-def test_reference_nodes_side_by_side(release, old, new):
-    """Each step builds on the points of the earlier ones. Earlier releases have no reference node."""
-    options = "--endpoints", new.endpoints[0], "--cluster", new.cluster, "--ttl", "60", "--grace", "3600"
-    with ExitStack() as stack:
-        older, newer = nodes = stack.enter_context(reference_nodes(2, new.directory))
-        versions = {older: old, newer: new}
-        for node in nodes:
-            versions[node].start_node(node, *options)
-        for node in nodes:
-            node.wait_until_ready()
-        store = stack.enter_context(MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS))
-        store.wait_for(lambda snapshot: all(snapshot.is_live(node.id) for node in nodes), SECONDS)
-        _, listed = new.run("db create mixed --replicas 1", "node list")
-        assert len({node["version"] for node in listed.json["items"]}) == 2
-        cluster = MixedNodes(store, "mixed", nodes)
-
-        # Each node owns one shard, so half of every write and read crosses the wire. The ranges overlap.
-        cluster.write(older, make_lines(range(1800), "first"))
-        cluster.write(newer, make_lines(range(1500, 3300), "second"))
-        cluster.write(older, make_lines(range(3200, 3400), "third"))
-        cluster.check_reads()
-        shards = cluster.shards()
-        assert sorted(owner.node_id for shard in shards for owner in shard.owners) == [1, 2]
-        assert min(len(rows) for rows in cluster.read_files().values()) > 5000, "more than one page of either version"
-
-        sources = {shard.id: shard.owners[0].node_id for shard in shards}
-        new.run(*(f"shard copy {shard} --from n{source} --to n{3 - source}" for shard, source in sources.items()))
-        cluster.check_files()
-
-        for number, (absent, present) in enumerate(((newer, older), (older, newer))):
-            absent.stop()
-            cluster.write(present, make_lines(range(3350, 3450 + 50 * number), f"missed {number}"))
-            assert all(len(shard.serving_owners()) == 1 for shard in cluster.shards())
-            versions[absent].start_node(absent, *options)
-            absent.wait_until_ready()
-            cluster.check_files()
-
-        # A node of 0.2.0 cannot share. The new one compares through its reads, and nothing counts as verified.
-        lost = "DELETE FROM points WHERE time < 100 AND field = 'count'"
-        with closing(sqlite3.connect(older.shards / f"{shards[0].id}.sqlite", SECONDS)) as file, file:
-            missing = file.execute(lost).rowcount
-        result = admin.verify_shards(store, [shards[0].id], timeout=SECONDS)
-        assert [(each.node_id, each.sent_rows) for each in result.differences] == [(older.id, missing)]
-        assert list(result.problems) == ([shards[0].id] if release == V0_2 else [])
-        cluster.check_files()
-
-        identity = older.id
-        newer.stop()  # so that all points come from the old node's files
-        new.start_node(older, *options)
-        older.wait_until_ready()
-        assert older.id == identity
-        cluster.check_reads([older])
-        cluster.write(older, make_lines(range(10), "upgraded"))
-        cluster.check_reads([older])
-
-        older.stop()
-        if release == V0_2:
-            [go_back] = [b.text for b in read_blocks(ROOT / "etcdmeta/docs/changes.md") if "DROP COLUMN" in b.text]
-            command = go_back.replace("python", shlex.quote(sys.executable), 1)
-            subprocess.run(["bash", "-ec", command], cwd=older.shards.parent, check=True)
-        old.start_node(older, *options)
-        older.wait_until_ready()
-        cluster.write(older, make_lines(range(5), "back"))
-        cluster.check_reads([older])
 
 
 @only(V0_2)

@@ -20,6 +20,7 @@ from etcdmeta.embedded.ports import PortLease
 ROOT = Path(__file__).parents[2]
 SURFACES = Path(__file__).parent / "surfaces"
 SECONDS = 120
+REFERENCE_PROGRAM = ("-m", "etcdmeta.reference")
 
 
 def _read_number(file):
@@ -143,11 +144,11 @@ class Version:
         command = [sys.executable, "-P", Path(__file__).with_name("run_commands.py")]
         return subprocess.Popen(command, env=self.environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
-    def start_node(self, node, *options):
+    def start_node(self, node, *options, program=REFERENCE_PROGRAM):
         """Starts this version's reference node in the place of a `ReferenceNode`. Does not wait."""
         node.stop()
         addresses = "--host", node.host, "--listen", node.agent
-        command = [sys.executable, "-m", "etcdmeta.reference", "--data-dir", node.folder.name, *addresses, *options]
+        command = [sys.executable, *program, "--data-dir", node.folder.name, *addresses, *options]
         node.launch(command, node.folder.parent, PYTHONPATH=str(self.path))
 
     @contextmanager

@@ -1,0 +1,28 @@
+"""The reference node of today or of 0.3.0, which also prints how many rows its default storage gets.
+
+A catch-up stores each row that it is sent.
+"""
+
+import inspect
+import re
+
+from etcdmeta.reference import main
+
+COUNTING_PROGRAM = ("-P", __file__)
+"""Python's arguments."""
+DefaultStorage = inspect.signature(main).parameters["storage"].default
+
+
+class CountingStorage(DefaultStorage):
+    def merge(self, shard_id, rows):
+        super().merge(shard_id, rows)
+        print(f"stored {len(rows)} rows", flush=True)
+
+
+def count_stored_rows(node):
+    """Since the last start of that node."""
+    return sum(map(int, re.findall(r"stored (\d+) rows", node.output())))
+
+
+if __name__ == "__main__":
+    main(CountingStorage)

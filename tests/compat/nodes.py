@@ -1,0 +1,171 @@
+"""Today's reference node, with Parquet files, shares a cluster with that of a release. ``scripts/compat`` runs this."""
+
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from etcdmeta import MetaStore, admin
+from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.node.rows import Row, compute_checksum
+from etcdmeta.reference.schema import TIME_CHECK
+from tests.compat.counting_node import COUNTING_PROGRAM, count_stored_rows
+from tests.compat.mixed_nodes import MixedNodes, make_lines, open_sqlite, read_parquet
+from tests.compat.versions import REFERENCE_PROGRAM, ROOT, SECONDS, V0_2, V0_3
+from tests.docs.pages import read_blocks
+
+
+@pytest.mark.parametrize("release", [V0_2, V0_3])
+def test_reference_nodes_side_by_side(release, old, new):
+    """Each step builds on the points of the earlier ones. Earlier releases have no reference node."""
+    with (
+        reference_nodes(2, new.directory) as nodes,
+        MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store,
+    ):
+        steps = Steps(release, old, new, store, nodes)
+        steps.start_both()
+        steps.write_and_read_through_both()
+        steps.copy_both_ways()
+        steps.catch_up_both_ways()
+        steps.verify()
+        steps.upgrade_and_go_back()
+        steps.finish_the_moves()
+        if release != V0_2:
+            steps.go_back_from_parquet()
+
+
+class Steps:
+    """The node ``older`` begins with the version ``old``, and ``newer`` with ``new``."""
+
+    def __init__(self, release, old, new, store, nodes):
+        self.old, self.new, self.store, self.nodes = old, new, store, nodes
+        self.older, self.newer = nodes
+        self.has_checksums = release != V0_2
+        """A release without them also has no digests, and cannot share rows."""
+        self.cluster = MixedNodes(store, "mixed", nodes)
+        self.first_shards = {}
+        """For each node, the id of the shard that it owns first."""
+
+    def launch(self, node, version):
+        options = "--endpoints", version.endpoints[0], "--cluster", version.cluster, "--ttl", "60", "--grace", "3600"
+        version.start_node(node, *options, program=COUNTING_PROGRAM if self.has_checksums else REFERENCE_PROGRAM)
+
+    def restart(self, node, version):
+        identity = node.id
+        self.launch(node, version)
+        node.wait_until_ready()
+        assert node.id == identity
+
+    def count_marks(self):
+        return len(self.store.history(commands=["mark missed writes"]))
+
+    def start_both(self):
+        self.launch(self.older, self.old)
+        self.launch(self.newer, self.new)
+        for node in self.nodes:
+            node.wait_until_ready()
+        self.store.wait_for(lambda snapshot: all(snapshot.is_live(node.id) for node in self.nodes))
+        _, listed = self.new.run("db create mixed --replicas 1", "node list")
+        assert len({node["version"] for node in listed.json["items"]}) == 2
+
+    def write_and_read_through_both(self):
+        """Each node owns one shard, so half of every write and read crosses the wire. The ranges overlap."""
+        self.cluster.write(self.older, make_lines(range(1800), "first"))
+        self.cluster.write(self.newer, make_lines(range(1500, 3300), "second"))
+        self.cluster.write(self.older, make_lines(range(3200, 3400), "third"))
+        self.cluster.check_reads()
+        for node in self.nodes:
+            (self.first_shards[node],) = (shard.id for shard in self.cluster.shards() if shard.owner(node.id))
+        assert min(map(len, self.cluster.read_files().values())) > 5000, "more than one page of the release"
+
+    def copy_both_ways(self):
+        for source, target in (self.nodes, reversed(self.nodes)):
+            self.new.run(f"shard copy {self.first_shards[source]} --from n{source.id} --to n{target.id}")
+        self.cluster.check_files()
+        self.check_which_rows_are_checked()
+        if self.has_checksums:
+            with open_sqlite(self.older, self.first_shards[self.newer]) as file:
+                assert not file.execute("SELECT time FROM points WHERE checksum IS NULL").fetchall()
+
+    def check_which_rows_are_checked(self):
+        """A copy proves nothing about rows without a checksum. Nor does it spoil equal rows that were checked."""
+        for first_owner, expected in ((self.older, self.has_checksums), (self.newer, True)):
+            rows = read_parquet(self.newer, self.first_shards[first_owner])
+            assert {row["checked"] for row in rows if row["time"] < 3000} == {expected}
+
+    def catch_up_both_ways(self):
+        absences = (self.newer, self.new, self.older), (self.older, self.old, self.newer)
+        for number, (absent, version, present) in enumerate(absences):
+            absent.stop()
+            marks = self.count_marks()
+            missed = make_lines(range(3350, 3450 + 50 * number), f"missed {number}")
+            self.cluster.write(present, missed)
+            assert self.count_marks() > marks
+            assert all(len(shard.serving_owners()) == 1 for shard in self.cluster.shards())
+            self.restart(absent, version)
+            self.cluster.check_files()
+            if self.has_checksums:
+                assert len(missed) < count_stored_rows(absent) < 2000, "of more than 13,000 rows"
+        self.check_which_rows_are_checked()
+
+    def verify(self):
+        """With a node that cannot share, the new one compares through its reads, and nothing counts as verified."""
+        shard_id = self.first_shards[self.newer]
+        with open_sqlite(self.older, shard_id) as file, file:
+            lacking = {self.older.id: file.execute("DELETE FROM points WHERE time < 100 AND field = 'count'").rowcount}
+            if self.has_checksums:
+                self.add_row(file)
+                lacking[self.newer.id] = 1
+        result = admin.verify_shards(self.store, [shard_id], timeout=SECONDS)
+        assert {each.node_id: each.sent_rows for each in result.differences} == lacking
+        assert list(result.problems) == ([] if self.has_checksums else [shard_id])
+        self.cluster.check_files()
+
+    def add_row(self, file):
+        row = Row(9000, "rare", "v", 1, "1")
+        checked = row._replace(checksum=compute_checksum(row))
+        file.execute("INSERT INTO points VALUES (?, ?, ?, ?, ?, ?, ?)", (*checked, row.time % TIME_CHECK))
+        self.cluster.expect({row.time: f"rare v=1 {row.time}"})
+
+    def upgrade_and_go_back(self):
+        """The other node keeps running, so each time it has a wrong idea of what its peer understands."""
+        marks = self.count_marks()
+        self.restart(self.older, self.new)
+        self.newer.pause()  # so that all points come from the files of the release
+        self.cluster.check_reads([self.older])
+        self.newer.resume()
+        self.write_through_both("upgraded")
+        assert not list(self.older.shards.rglob("*.parquet"))
+
+        self.older.stop()
+        if not self.has_checksums:
+            [go_back] = [b.text for b in read_blocks(ROOT / "etcdmeta/docs/changes.md") if "DROP COLUMN" in b.text]
+            command = go_back.replace("python", shlex.quote(sys.executable), 1)
+            subprocess.run(["bash", "-ec", command], cwd=self.older.folder, check=True)
+        self.restart(self.older, self.old)
+        self.write_through_both("back")
+        assert self.count_marks() == marks
+
+    def write_through_both(self, note):
+        """Twice, because a node learns the form of the wire from the first answer."""
+        for number, node in enumerate(2 * [self.newer, self.older]):
+            self.cluster.write(node, make_lines(range(10 * number, 10 * number + 15), f"{note} {number}"))
+        self.cluster.check_files()
+
+    def finish_the_moves(self):
+        for node, shard_id in self.first_shards.items():
+            self.store.remove_owner(shard_id, node.id)
+        self.cluster.check_reads()
+
+    def go_back_from_parquet(self):
+        """The node has the only copy of one shard, and leftover files of the other."""
+        self.newer.stop()
+        before = self.cluster.read_files()
+        self.new.python("-m", "etcdmeta.reference.to_sqlite", self.newer.folder)
+        assert not list(self.newer.shards.rglob("*.parquet"))
+        assert self.cluster.read_files() == before
+        self.restart(self.newer, self.old)
+        self.cluster.write(self.newer, make_lines(range(3490, 3520), "converted"))
+        self.cluster.check_reads()
+        assert admin.verify_shards(self.store, list(self.first_shards.values()), timeout=SECONDS).is_complete
