@@ -4,9 +4,6 @@ The time runs from the moment when the restarted node is live until it serves th
 two nodes, and the versions take turns. Nothing is verified in the background, which would disturb the next round.
 """
 
-import re
-import subprocess
-import sys
 import tempfile
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -17,7 +14,8 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.names import pluralize
 from tests.benchmarks.measure import Pair, Result, Spread, ratio, seconds
-from tests.compat.versions import ROOT, Version
+from tests.benchmarks.releases import unpack_release
+from tests.compat.counting_node import COUNTING_PROGRAM, count_stored_rows
 
 ROW_OF_ROWS, ROW_OF_TIME = 32, 33
 RELEASE = "db753f9"
@@ -37,7 +35,7 @@ def run(scale):
         etcd = stack.enter_context(Cluster(1, unsafe_no_fsync=True))
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="etcdmeta-bench-")))
         ours = stack.enter_context(two_owners(etcd, folder / "today", rows, start_today))
-        release = unpack_release(folder / "source")
+        release = unpack_release(RELEASE, folder / "source")
         start_release = release and (lambda node, options: release.start_node(node, *options))
         theirs = release and stack.enter_context(two_owners(etcd, folder / "release", rows, start_release))
         pairs, percents = [], []
@@ -56,24 +54,10 @@ def start_today(node, options):
     node.start(*options, "--verify-every", "never", wait=False)
 
 
-def unpack_release(folder):
-    """Returns the release as a `Version`. None if the repository lacks its history."""
-    archive = subprocess.run(["git", "archive", RELEASE, "etcdmeta"], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode != 0:
-        print(f"no baseline without commit {RELEASE}: git fetch --unshallow", file=sys.stderr)
-        return None
-    folder.mkdir()
-    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
-    release = Version(folder, folder.parent, (), "")
-    assert release.python("-c", "import etcdmeta; print(etcdmeta.__file__)").startswith(str(folder))
-    return release
-
-
 @contextmanager
 def two_owners(etcd, folder, rows, start):
-    program = "-P", str(Path(__file__).with_name("counting_node.py"))
     options = "--endpoints", etcd.endpoints[0], "--cluster", folder.name, "--ttl", "60"
-    with reference_nodes(2, folder, program=program) as nodes:
+    with reference_nodes(2, folder, program=COUNTING_PROGRAM) as nodes:
         for node in nodes:
             start(node, options)
             node.wait_until_ready()
@@ -111,7 +95,7 @@ class TwoOwners:
 
     def count_received_rows(self):
         """Since the target's last start."""
-        received = sum(map(int, re.findall(r"stored (\d+) rows", self._target.output())))
+        received = count_stored_rows(self._target)
         assert received >= MISSED_POINTS
         return received
 

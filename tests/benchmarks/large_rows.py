@@ -3,14 +3,13 @@
 The baseline is the peak of the same nodes after the same work on as many short strings.
 """
 
-import re
-from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 from etcdmeta import MetaStore, admin
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
 from tests.benchmarks.measure import Pair, ratio
+from tests.benchmarks.processes import read_peak_megabytes
 
 ROW = 36
 MAX_STRINGS = 2000
@@ -49,9 +48,4 @@ def verify_move_and_read(store, nodes, database, strings, text):
     store.remove_owner(shard.id, source.id)
     with http.open(f"http://{source.host}/read?db={database}", timeout=TIMEOUT) as lines:
         assert sum(1 for _ in lines) == strings
-    return max(map(peak_megabytes, nodes))
-
-
-def peak_megabytes(node):
-    status = Path(f"/proc/{node._process.pid}/status").read_text()
-    return int(re.search(r"VmHWM:\s*(\d+) kB", status)[1]) / 1000
+    return max(map(read_peak_megabytes, nodes))

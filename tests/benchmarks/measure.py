@@ -47,12 +47,13 @@ class Result:
     """A row of the table. Without a ``goal`` it is only informative; with ``at_least`` higher values are better.
 
     ``row`` is the number of the goal. ``ours`` and ``baseline`` are the two values of the ratio, as text.
+    ``measured`` is None if the baseline is not available.
     """
 
     row: int
     what: str
     setting: str
-    measured: Spread
+    measured: Spread | None
     unit: str
     goal: float | None = None
     at_least: bool = False
@@ -61,7 +62,7 @@ class Result:
 
     @property
     def goal_reached(self) -> bool | None:
-        if self.goal is None:
+        if self.goal is None or self.measured is None:
             return None
         return self.measured.median >= self.goal if self.at_least else self.measured.median <= self.goal
 
@@ -85,9 +86,13 @@ def ratio(
         "×",
         goal,
         at_least,
-        f"{statistics.median([pair.ours for pair in pairs]):,.3g} {unit}",
-        f"{statistics.median([pair.baseline for pair in pairs]):,.3g} {unit}",
+        format_amount(statistics.median([pair.ours for pair in pairs]), unit),
+        format_amount(statistics.median([pair.baseline for pair in pairs]), unit),
     )
+
+
+def format_amount(value: float, unit: str) -> str:
+    return f"{value:,.0f} {unit}" if value >= 100 else f"{value:.3g} {unit}"
 
 
 def alternate(baseline: Callable[[], float], ours: Callable[[], float], operations: int, *, block: int = 1) -> Pair:

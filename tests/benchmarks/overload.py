@@ -8,10 +8,8 @@ Afterwards an owner is frozen or killed, in an idle cluster and in an overloaded
 """
 
 import asyncio
-import re
 import statistics
 import time
-from pathlib import Path
 from typing import NamedTuple
 
 from etcdmeta import MetaStore
@@ -20,6 +18,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.replication.sends import DEFAULT_SEND_TIMEOUT_SECONDS
 from tests.benchmarks.load import START, Answer, Clients, Target
 from tests.benchmarks.measure import Result, Spread
+from tests.benchmarks.processes import read_megabytes
 
 ROW_OF_LOAD, ROW_OF_DEAD_OWNER = 34, 35
 NODES = 3
@@ -211,11 +210,6 @@ class Bench:
 
 def do_all_owners_serve(snapshot):
     return all(owner.serves for group in snapshot.groups() for shard in group.shards for owner in shard.owners)
-
-
-def read_megabytes(node):
-    status = Path(f"/proc/{node._process.pid}/status").read_text()
-    return int(re.search(r"VmRSS:\s*(\d+) kB", status)[1]) / 1000
 
 
 def report_steps(steps, capacity, marks):

@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from etcdmeta.embedded import Cluster
-from tests.benchmarks.catching_up import RELEASE, unpack_release
+from tests.benchmarks.catching_up import RELEASE
 from tests.benchmarks.measure import Pair, Result, Scale, ratio
+from tests.benchmarks.releases import unpack_release
 from tests.benchmarks.shards import DATABASES, LargeCluster
 from tests.compat.versions import ROOT, Version
 
@@ -24,7 +25,7 @@ _PROGRAM = Path(__file__).with_name("repeated_reads.py")
 
 def run(scale: Scale) -> Iterator[Result]:
     with Cluster(1, unsafe_no_fsync=True) as etcd, tempfile.TemporaryDirectory(prefix="etcdmeta-bench-") as directory:
-        release = unpack_release(Path(directory) / "source")
+        release = unpack_release(RELEASE, Path(directory) / "source")
         if release is None:
             return
         today = Version(ROOT, Path(directory), (), "")

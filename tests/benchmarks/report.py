@@ -13,6 +13,7 @@ from pathlib import Path
 from etcdmeta.embedded.binaries import find_binaries
 from tests.benchmarks.measure import Result, Scale
 
+_NOT_MEASURED = "not measured"
 _HEAD = ("what", "where", "measured (min–max of rounds)", "etcdmeta", "baseline", "goal", "reached")
 
 
@@ -24,7 +25,7 @@ def machine() -> dict[str, str]:
         "system": f"{platform.system()} {platform.release()}",
         "python": platform.python_version(),
         "etcd": _etcd(),
-        **{name: version(name) for name in ("grpcio", "protobuf", "pydantic", "rpds-py")},
+        **{name: version(name) for name in ("grpcio", "protobuf", "pyarrow", "pydantic", "rpds-py")},
     }
 
 
@@ -55,16 +56,32 @@ def as_markdown(results: Sequence[Result], scale: Scale) -> str:
     versions = ", ".join(f"{name} {number}" for name, number in about.items())
     rows = [_HEAD, tuple("---" for _ in _HEAD), *map(_row, results)]
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
-    return f"{table}\n\nMedians of {scale.rounds} interleaved rounds. {line}; {versions}.\n"
+    rounds = f"Medians of {scale.rounds} interleaved rounds, unless a row has its own number"
+    return f"{table}\n\n{rounds}. {line}; {versions}.\n"
+
+
+def as_line(result: Result) -> str:
+    """For the progress of a run."""
+    measured = _NOT_MEASURED if result.measured is None else _number(result.measured.median, result.unit)
+    details = {"etcdmeta": result.ours, "baseline": result.baseline, "goal": _goal(result)}
+    parts = [measured, *(f"{name} {text}" for name, text in details.items() if text)]
+    return f"{result.what} [{result.setting}]: {'; '.join(parts)}"
 
 
 def _row(result: Result) -> tuple[str, ...]:
-    goal = "" if result.goal is None else f"{'≥' if result.at_least else '≤'} {_number(result.goal, result.unit)}"
-    spread = result.measured
-    ends = f"({_number(spread.low)}–{_number(spread.high)})"
     reached = {True: "yes", False: "**no**", None: "—"}[result.goal_reached]
-    measured = f"{_number(spread.median, result.unit)} {ends}"
-    return result.what, result.setting, measured, result.ours, result.baseline, goal, reached
+    return result.what, result.setting, _measured(result), result.ours, result.baseline, _goal(result), reached
+
+
+def _goal(result: Result) -> str:
+    return "" if result.goal is None else f"{'≥' if result.at_least else '≤'} {_number(result.goal, result.unit)}"
+
+
+def _measured(result: Result) -> str:
+    spread = result.measured
+    if spread is None:
+        return _NOT_MEASURED
+    return f"{_number(spread.median, result.unit)} ({_number(spread.low)}–{_number(spread.high)})"
 
 
 def _number(value: float, unit: str = "") -> str:

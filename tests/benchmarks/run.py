@@ -19,7 +19,6 @@ from tests.benchmarks import (
     delivery,
     importing,
     influxdb,
-    ingest,
     large_rows,
     many_agents,
     memory_gc,
@@ -33,8 +32,9 @@ from tests.benchmarks import (
     startup,
     writes,
 )
+from tests.benchmarks.ingest import goals as ingest
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
-from tests.benchmarks.report import as_json, as_markdown
+from tests.benchmarks.report import as_json, as_line, as_markdown
 
 BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "commands": commands.run,
@@ -89,7 +89,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "--size",
         type=int,
         metavar="N",
-        help="number of groups; for shards and scattered, of shards; for catching_up, a tenth of the rows",
+        help="number of groups; for shards and scattered, of shards; for catching_up, a tenth of the rows; "
+        "for ingest, a twentieth of the points",
     )
     options = parser.parse_args(arguments)
     scale = QUICK if options.quick else FULL
@@ -100,7 +101,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     results = []
     for result in measure(scale, options.only or ()):
         results.append(result)
-        print(f"{result.what} [{result.setting}]: {result.measured.median:.3g} {result.unit}", file=sys.stderr)
+        print(as_line(result), file=sys.stderr)
     if options.json:
         options.json.write_text(json.dumps(as_json(results, scale), indent=2, ensure_ascii=False) + "\n")
     print(as_markdown(results, scale), end="")

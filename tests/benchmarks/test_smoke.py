@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
+from itertools import pairwise
 
 import jsonschema
 import pytest
 
+from tests.benchmarks.ingest import goals
+from tests.benchmarks.ingest.baselines import VictoriaMetrics
+from tests.benchmarks.ingest.runs import Runs
+from tests.benchmarks.ingest.tsbs import INTERVAL, START, Load, make_bodies
 from tests.benchmarks.measure import Result, Scale
 from tests.benchmarks.report import as_json, as_markdown
 from tests.benchmarks.run import measure
@@ -15,13 +21,13 @@ TINY = Scale(groups=100, rounds=1, operations=4)
 ROWS = {row: (1 if row in {3, 4, 7, 8} else 2) for row in range(2, 11)} | {9: 3, 13: 1, 14: 7, 15: 2, 30: 4, 31: 6}
 """Number of a goal → number of results for it."""
 ROWS[32] = 1  # the time of a catch-up, row 33, needs the history of the repository
-ROWS |= {34: 8, 35: 4, 36: 1, 40: 5}
+ROWS |= {34: 8, 35: 4, 36: 1, 40: 5, 41: 15, 42: 4}
 ROWS[50] = 3
 ROWS[70] = 9
 ROWS[45] = 1  # `shards_between`, row 46, needs the history too
 
 _SPREAD = {
-    "type": "object",
+    "type": ["object", "null"],
     "required": ["median", "low", "high"],
     "additionalProperties": {"type": "number"},
 }
@@ -61,6 +67,33 @@ def assert_reported(results: list[Result]) -> None:
 def test_a_short_benchmark_is_measured_and_reported(name: str) -> None:
     results = list(measure(TINY, [name]))
     assert {result.row for result in results} == SHORT[name]
+    assert_reported(results)
+
+
+def test_the_load_has_unsorted_tags_and_values_that_walk() -> None:
+    load = Load(points=1050, hosts=10, has_strings=True)
+    bodies = make_bodies(load, lines_per_request=500)
+    assert [body.count(b"\n") for body in bodies] == [500, 500, 50]
+    text = b"".join(bodies).decode()
+    assert text.count("usage_") + text.count('note="') == load.values == 10_552
+    keys, fields, times = zip(*(line.split() for line in text.splitlines()[:: load.hosts]), strict=True)
+    (key,) = set(keys)
+    _, *tags = key.split(",")
+    assert len(tags) == 10
+    assert tags != sorted(tags)
+    assert list(map(int, times)) == [START + report * INTERVAL for report in range(105)]
+    walk = [int(re.match(r"usage_user=(\d+)i,", each)[1]) for each in fields]
+    assert {0, 1, 2} <= {abs(after - before) for before, after in pairwise(walk)} <= {0, 1, 2, 3}
+    assert {int(value) for value in re.findall(r"=(-?\d+)i", text)} == set(range(101))
+
+
+@pytest.mark.long
+def test_a_node_is_measured_although_a_baseline_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(VictoriaMetrics, "PROGRAM", "no-such-program")
+    results = list(goals.one_node(Runs(TINY)))
+    lacking = [result for result in results if "no-such-program" in result.what]
+    assert [result.goal_reached for result in lacking] == [None] * 3
+    assert all(f"| not measured | {result.ours} |" in as_markdown(results, TINY) for result in lacking)
     assert_reported(results)
 
 

@@ -1,0 +1,45 @@
+"""Runs single cases of `scripts/bench --only ingest`, for profiling."""
+
+import argparse
+import shlex
+import signal
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+
+from tests.benchmarks.ingest.goals import CASES
+from tests.benchmarks.ingest.runs import POINTS_PER_GROUP, Runs
+from tests.benchmarks.measure import FULL
+from tests.benchmarks.report import as_line
+
+
+@contextmanager
+def attach(command: str, pids: Sequence[int]) -> Iterator[None]:
+    with ExitStack() as stack:
+        for pid in pids:
+            profiler = stack.enter_context(subprocess.Popen(shlex.split(command.replace("{pid}", str(pid)))))
+            stack.callback(profiler.send_signal, signal.SIGINT)
+        yield
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.ingest", description=__doc__)
+    parser.add_argument("cases", nargs="+", choices=CASES)
+    parser.add_argument("--points", type=int, default=200_000, metavar="N", help="default: %(default)s")
+    parser.add_argument("--alone", action="store_true", help="start neither influxd nor VictoriaMetrics")
+    parser.add_argument("--attach", metavar="COMMAND", help="runs for each node's {pid}; SIGINT ends it after the work")
+    options = parser.parse_args()
+    if options.points < POINTS_PER_GROUP:
+        parser.error(f"--points must be at least {POINTS_PER_GROUP}")
+    scale = replace(FULL, groups=options.points // POINTS_PER_GROUP, rounds=1)
+    observe = partial(attach, options.attach) if options.attach else nullcontext
+    runs = Runs(scale, alone=options.alone, observe=observe)
+    for name in options.cases:
+        for result in CASES[name](runs):
+            print(as_line(result), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,161 @@
+"""Debian's influxd and VictoriaMetrics. They listen only on the loopback interface, and report to nobody."""
+
+import json
+import re
+import shutil
+import tempfile
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from urllib.parse import urlencode
+
+from etcdmeta.demo.nodes import NodeProcess
+from etcdmeta.embedded.ports import PortLease
+from etcdmeta.embedded.reaper import Reaper
+from tests.benchmarks.ingest.client import DATABASE, TIMEOUT, WRITE, Cost, ask, wait_until_idle, write_all
+from tests.benchmarks.ingest.tsbs import START, Load
+from tests.benchmarks.processes import pid_of, read_cpu_seconds, read_peak_megabytes
+from tests.store.worlds import wait_until
+
+
+class Baseline(ABC):
+    """A server on an empty folder. Both end with ``stack``."""
+
+    PROGRAM: str
+
+    def __init__(self, stack: ExitStack) -> None:
+        reaper = stack.enter_context(closing(Reaper()))
+        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="etcdmeta-bench-")))
+        reaper.add_directory(self._folder)
+        lease = PortLease("127.0.0.1", 2)
+        stack.callback(lease.release)
+        self._address, self._second_address = (f"127.0.0.1:{port}" for port in lease.ports)
+        self._server = NodeProcess(self._folder / "log", reaper)
+        stack.callback(self._server.kill)
+
+    def measure(self, load: Load, bodies: Sequence[bytes]) -> Cost:
+        self._start()
+        cpu_before = read_cpu_seconds(pid_of(self._server))
+        seconds = write_all([self._address], bodies)
+        self._finish_writes()
+        cpu_seconds = wait_until_idle(pid_of(self._server)) - cpu_before
+        megabytes = read_peak_megabytes(self._server)
+        disk_bytes = self._compact()
+        stored = self._count_values()
+        assert stored == load.values, f"{self.PROGRAM} has {stored:,} of {load.values:,} values"
+        return Cost(load.values, seconds, cpu_seconds, megabytes, disk_bytes)
+
+    def _launch(self, *arguments: str) -> None:
+        # The user's variables would override the configuration.
+        self._server.launch(["env", "-i", f"HOME={self._folder}", shutil.which(self.PROGRAM), *arguments], self._folder)
+        wait_until(self._answers, f"{self.PROGRAM} answers", TIMEOUT)
+
+    def _answers(self) -> bool:
+        assert self._server.is_running, self._server.last_output()
+        try:
+            ask(self._address, "/ping")
+        except ConnectionError:
+            return False
+        return True
+
+    @abstractmethod
+    def _start(self) -> None: ...
+
+    @abstractmethod
+    def _finish_writes(self) -> None:
+        """Stores what the server has only acknowledged."""
+
+    @abstractmethod
+    def _compact(self) -> int:
+        """Makes the files as small as the server can, and returns their bytes."""
+
+    @abstractmethod
+    def _count_values(self) -> int: ...
+
+
+_INFLUXD_CONFIGURATION = """
+reporting-disabled = true
+reporting-enabled = false  # Debian's name
+bind-address = "{backup_address}"
+[meta]
+  dir = "{folder}/meta"
+[http]
+  bind-address = "{address}"
+  log-enabled = false
+[monitor]
+  store-enabled = false
+[data]
+  dir = "{folder}/data"
+  wal-dir = "{folder}/wal"
+  max-values-per-tag = 0
+"""
+_COMPACT_AT_ONCE = """
+  cache-snapshot-write-cold-duration = "1s"
+  compact-full-write-cold-duration = "1s"
+"""
+
+
+class Influxd(Baseline):
+    PROGRAM = "influxd"
+
+    def _start(self, data_settings: str = "") -> None:
+        places = {"folder": self._folder, "address": self._address, "backup_address": self._second_address}
+        file = self._folder / "influxdb.conf"
+        file.write_text(_INFLUXD_CONFIGURATION.format(**places) + data_settings)
+        self._launch("run", "-config", str(file))
+        self._query(f"CREATE DATABASE {DATABASE}")
+
+    def _finish_writes(self) -> None:
+        """influxd acknowledges after fsync."""
+
+    def _compact(self) -> int:
+        """It has no command for this, and by default does it after four hours without writes."""
+        self._server.stop()
+        self._start(_COMPACT_AT_ONCE)
+        # It keeps the log that it has found at its start, unless it has written to that log again.
+        ask(self._address, WRITE, b"other value=1 %d" % START)
+        wait_until(self._is_compacted, "influxd has compacted its shard", TIMEOUT)
+        return sum(file.stat().st_size for file in self._folder.rglob("*.tsm"))
+
+    def _is_compacted(self) -> bool:
+        try:
+            if any(file.stat().st_size for file in self._folder.rglob("*.wal")):
+                return False
+        except FileNotFoundError:  # it is just deleting its log
+            return False
+        # A file that is being written ends in .tsm.tmp.
+        return [file.suffix for file in self._folder.rglob("*.tsm*")] == [".tsm"]
+
+    def _count_values(self) -> int:
+        (series,) = self._query("SELECT count(*) FROM cpu")["series"]
+        ((_time, *counts),) = series["values"]
+        return sum(counts)
+
+    def _query(self, statement: str) -> dict:
+        answer = ask(self._address, "/query?" + urlencode({"db": DATABASE, "q": statement}), b"")
+        (result,) = json.loads(answer)["results"]
+        assert "error" not in result, result
+        return result
+
+
+class VictoriaMetrics(Baseline):
+    PROGRAM = "victoria-metrics"
+
+    def _start(self) -> None:
+        self._launch(f"-httpListenAddr={self._address}", "-storageDataPath=data", "-retentionPeriod=100y")
+
+    def _finish_writes(self) -> None:
+        ask(self._address, "/internal/force_flush")
+
+    def _compact(self) -> int:
+        ask(self._address, "/internal/force_merge")
+        wait_until_idle(pid_of(self._server))
+        return self._sum_metric("vm_data_size_bytes{")
+
+    def _count_values(self) -> int:
+        return self._sum_metric('vm_rows{type="storage/')
+
+    def _sum_metric(self, prefix: str) -> int:
+        metrics = ask(self._address, "/metrics").decode()
+        return round(sum(map(float, re.findall(rf"^{re.escape(prefix)}.* (\S+)$", metrics, re.MULTILINE))))

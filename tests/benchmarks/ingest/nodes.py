@@ -1,0 +1,126 @@
+"""A new cluster of reference nodes, with one database and its only shard."""
+
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import pyarrow.parquet as pq
+
+from etcdmeta import MetaStore, admin
+from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
+from etcdmeta.embedded import Cluster
+from tests.benchmarks.ingest.client import DATABASE, TIMEOUT, Cost, ask, wait_until_idle, write_all
+from tests.benchmarks.ingest.tsbs import START, Load
+from tests.benchmarks.measure import seconds
+from tests.benchmarks.processes import pid_of, read_cpu_seconds, read_peak_megabytes
+from tests.compat.versions import REFERENCE_PROGRAM, ROOT
+
+
+@contextmanager
+def start_nodes(count: int = 1, source: Path = ROOT, program: Sequence[str] = REFERENCE_PROGRAM) -> Iterator["Nodes"]:
+    """Several nodes keep two replicas. ``source``: the folder with the package. ``program``: Python's arguments."""
+    with (
+        Cluster(1, unsafe_no_fsync=True) as etcd,
+        reference_nodes(count + 1) as unstarted,
+        MetaStore.open(etcd.endpoints, timeout=TIMEOUT) as store,
+    ):
+        command = [sys.executable, *program, "--endpoints", etcd.endpoints[0], "--verify-every", "never"]
+        nodes = Nodes(store, unstarted, command, source)
+        nodes.prepare(count)
+        yield nodes
+        marks = store.history(commands=["mark missed writes"])
+        assert not marks, f"an owner was marked, and so did less work: {marks}"
+
+
+class Nodes:
+    def __init__(self, store: MetaStore, unstarted: list[ReferenceNode], command: list[str], source: Path) -> None:
+        self.running: list[ReferenceNode] = []
+        self._store = store
+        self._unstarted = unstarted
+        self._command = command
+        self._source = source
+        self._shard_id = 0
+
+    @property
+    def address(self) -> str:
+        return self.running[0].host
+
+    @property
+    def pids(self) -> list[int]:
+        return list(map(pid_of, self.running))
+
+    @property
+    def peak_megabytes(self) -> float:
+        return max(map(read_peak_megabytes, self.running))
+
+    def prepare(self, count: int) -> None:
+        for _ in range(count):
+            self.add_node()
+        for database in (DATABASE, "warmup"):
+            self._store.create_database(database, replicas=min(count, 2))
+        (shard,) = self._store.create_shard_group(DATABASE, "", START).shards
+        self._shard_id = shard.id
+        # The first write imports modules. That would slow down a short run, and so hide the growth to a long one.
+        for node in self.running:
+            ask(node.host, "/write?db=warmup", b"cpu usage=1")
+
+    def add_node(self) -> ReferenceNode:
+        node = self._unstarted.pop(0)
+        places = "--data-dir", node.folder.name, "--host", node.host, "--listen", node.agent
+        node.launch([*self._command, *places], node.folder.parent, PYTHONPATH=str(self._source))
+        node.wait_until_ready()
+        self._store.wait_for(lambda snapshot: snapshot.is_live(node.id))
+        self.running.append(node)
+        return node
+
+    def measure(self, load: Load, bodies: Sequence[bytes]) -> Cost:
+        cpu_before = read_cpu_seconds(*self.pids)
+        elapsed = write_all([node.host for node in self.running], bodies)
+        cpu_seconds = wait_until_idle(*self.pids) - cpu_before
+        disk_bytes = sum(file.stat().st_size for folder in self._find_copies() for file in folder.iterdir())
+        return Cost(load.values, elapsed, cpu_seconds, self.peak_megabytes, disk_bytes)
+
+    def time_copy(self) -> float:
+        """Returns the seconds from the command until the second node serves the shard."""
+        source, target = self.running
+
+        def has_ended(snapshot) -> bool:
+            owner = snapshot.shard(self._shard_id).owner(target.id)
+            assert owner.serves or owner.status == "copying", owner
+            return owner.serves
+
+        def copy() -> None:
+            self._store.begin_copy(self._shard_id, source.id, target.id)
+            self._store.wait_for(has_ended)
+
+        return seconds(copy)
+
+    def time_verification(self) -> float:
+        def verify() -> None:
+            result = admin.verify_shards(self._store, [self._shard_id], timeout=TIMEOUT)
+            assert result.is_complete, result
+            assert not result.differences, result
+
+        return seconds(verify)
+
+    def check_values(self, load: Load, bodies: Sequence[bytes]) -> None:
+        """Each owner has a row for each value, and a read has the lines of the request in the middle."""
+        for folder in self._find_copies():
+            stored = sum(pq.read_metadata(file).num_rows for file in folder.glob("*.parquet"))
+            assert stored == load.values, f"{folder} has {stored:,} of {load.values:,} values"
+        sent = bodies[len(bodies) // 2].splitlines()
+        times = [int(line.rpartition(b" ")[-1]) for line in sent]
+        found = ask(self.address, f"/read?db={DATABASE}&start={min(times)}&end={max(times) + 1}").splitlines()
+        missing = set(map(_split_line, sent)).difference(map(_split_line, found))
+        assert not missing, f"a read lacks {len(missing):,} of {len(sent):,} points"
+
+    def _find_copies(self) -> list[Path]:
+        shard = self._store.read_consistent().shard(self._shard_id)
+        return [node.shards / str(shard.id) for node in self.running if shard.owner(node.id)]
+
+
+def _split_line(line: bytes) -> frozenset[bytes]:
+    """A read returns tags and fields in another order."""
+    return frozenset(re.split(b"[ ,]", line))

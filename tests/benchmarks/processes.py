@@ -1,0 +1,41 @@
+"""The CPU time and the memory of other processes, as Linux counts them."""
+
+import ctypes
+import re
+import time
+from pathlib import Path
+
+from etcdmeta.demo.nodes import NodeProcess
+
+_LIBC = ctypes.CDLL(None)
+
+
+def pid_of(process: NodeProcess) -> int:
+    return process._process.pid
+
+
+def read_cpu_seconds(*pids: int) -> float:
+    """User and system time of all their threads. ``/proc`` has it only in ticks, of which a short run can have none."""
+    return sum(time.clock_gettime(_find_cpu_clock(pid)) for pid in pids)
+
+
+def _find_cpu_clock(pid: int) -> int:
+    clock = ctypes.c_int()
+    if error := _LIBC.clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise OSError(error, f"cannot read the CPU time of process {pid}")
+    return clock.value
+
+
+def read_megabytes(process: NodeProcess) -> float:
+    """Its resident memory."""
+    return _read_status(process, "VmRSS")
+
+
+def read_peak_megabytes(process: NodeProcess) -> float:
+    """The peak of its resident memory since its start."""
+    return _read_status(process, "VmHWM")
+
+
+def _read_status(process: NodeProcess, name: str) -> float:
+    status = Path(f"/proc/{pid_of(process)}/status").read_text()
+    return int(re.search(rf"{name}:\s*(\d+) kB", status)[1]) * 1024 / 1e6
