@@ -89,10 +89,11 @@ def test_a_damaged_file_costs_only_its_rows(storage, fault, rng):
 
 
 @pytest.mark.parametrize("fault", ["deleted", "cut in half"])
-def test_the_look_at_the_first_row_notices_the_loss_of_any_file(storage, fault, rng):
+def test_the_check_of_files_notices_the_loss_of_any_file(storage, fault, rng):
+    storage.check_files(SHARD)
     inflict(fault, data_files(storage)[-1], rng)
     with pytest.raises(ShardDamaged):
-        storage.scan(SHARD, FIRST_KEY, MAX_TIME, 1)
+        storage.check_files(SHARD)
 
 
 def test_each_changed_byte_is_noticed_and_other_row_groups_are_recovered(tmp_path, rng):

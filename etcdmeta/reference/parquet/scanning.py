@@ -89,7 +89,7 @@ class Scanner:
     def _keep(self, window: _Window) -> None:
         with self._lock:
             self._windows = [*self._windows, window][-_MAX_WINDOWS:]
-            while _count_bytes(kept.rows for kept in self._windows) > _CACHED_FILES * self._file_bytes:
+            while sum(kept.rows.get_total_buffer_size() for kept in self._windows) > _CACHED_FILES * self._file_bytes:
                 del self._windows[0]
 
 
@@ -102,6 +102,7 @@ class _WindowReader:
         self._last = key_before(MAX_TIME + 1)
         self._file_bytes = file_bytes
         self._parts: list[Batch] = [_copy(previous.rest)] if previous and previous.rest else []
+        self._bytes = sum(part.nbytes for part in self._parts)
         self._finished = set(previous.finished if previous else ())
         self._has_dropped_rows = False
 
@@ -127,12 +128,12 @@ class _WindowReader:
             if not is_needed or not self._try_to_add(file):
                 self._last = key_before(file.first_time)
                 break
-            if _count_bytes(self._parts) > 3 * self._file_bytes:
+            if self._bytes > 3 * self._file_bytes:
                 self._shrink()
 
     def _has_page_before(self, time: int, limit: int) -> bool:
         collected = sum(map(len, self._parts))
-        if _count_bytes(self._parts) > self._file_bytes // 2:
+        if self._bytes > self._file_bytes // 2:
             limit = min(limit, collected // 2 + 1)  # a page of large rows is shorter
         return collected >= limit and self._count_before(time) >= limit
 
@@ -148,15 +149,17 @@ class _WindowReader:
                 return False
             raise
         if self._after <= key_before(file.first_time) and file.last_time < self._last.time:
-            self._parts += batches
+            self._bytes += file.memory_bytes
         else:
-            self._parts += filter(None, map(self._trim, batches))
+            batches = [part for part in map(self._trim, batches) if part]
+            self._bytes += sum(part.nbytes for part in batches)
+        self._parts += batches
         self._finished.add(file)
         return True
 
     def _trim(self, rows: Batch) -> Batch:
         is_inside = pc.and_not(_is_after(rows, self._after), _is_after(rows, self._last))
-        return drop_unused_names(rows.filter(is_inside)) if is_inside.false_count else rows
+        return drop_unused_names(rows.filter(is_inside))
 
     def _shrink(self) -> None:
         rows = self._take_sorted_rows()
@@ -164,7 +167,7 @@ class _WindowReader:
             rows = _copy(rows[: len(rows) // 2])
             self._has_dropped_rows = True
             self._last = last_key(rows)
-        self._parts = [rows]
+        self._parts, self._bytes = [rows], rows.nbytes
 
     def _take_sorted_rows(self) -> Batch:
         parts, self._parts = self._parts, []
@@ -178,10 +181,6 @@ def _select_files(files: Iterable[ListedFile], first_time: int, last_time: int) 
 def _copy(rows: Batch) -> Batch:
     """A slice would keep the whole batch in memory."""
     return drop_unused_names(pa.concat_batches([rows]))
-
-
-def _count_bytes(batches: Iterable[Batch]) -> int:
-    return sum(batch.get_total_buffer_size() for batch in batches)
 
 
 def _is_after(rows: Batch, key: RowKey) -> pa.BooleanArray:

@@ -18,7 +18,7 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import ColumnStorage, RowKey, ShardStorage
 from etcdmeta.node.batches import from_rows, to_batch
 from etcdmeta.node.pages import split_pages
-from etcdmeta.node.rows import FIRST_KEY, is_intact
+from etcdmeta.node.rows import is_intact
 from etcdmeta.reference.parquet.compaction import compact
 from etcdmeta.reference.parquet.data_file import FRESH
 from etcdmeta.reference.parquet.scanning import Scanner
@@ -82,11 +82,10 @@ class ParquetStorage(ColumnStorage):
         folder.add([rows.slice(start, FRESH.group_rows) for start in starts], FRESH)
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> pa.RecordBatch:
-        folder = self._open(shard_id)
-        if after == FIRST_KEY and limit == 1:
-            # The node asks for the first row to learn whether the shard is still there, which concerns all its files.
-            folder.check_sizes()
-        return self._scanner.scan(folder, after, end, limit)
+        return self._scanner.scan(self._open(shard_id), after, end, limit)
+
+    def check_files(self, shard_id: int) -> None:
+        self._open(shard_id).check_sizes()
 
     def shards(self) -> list[int]:
         return list(self.parquet_shards().union(self._sqlite.shards()))
