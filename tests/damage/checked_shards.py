@@ -1,8 +1,12 @@
 """A shard on reference nodes that knows every point that they have acknowledged, and checks reads and disks."""
 
+from hashlib import shake_128
+from itertools import pairwise
+
+from etcdmeta.demo.shard_files import is_sqlite
 from etcdmeta.node import DataPoint
 from tests.damage import faults
-from tests.damage.reference_node import read_file
+from tests.damage.reference_node import read_remaining_values
 from tests.rigs.nodes import NOW
 from tests.rigs.waiting import TIMEOUT, wait_until
 
@@ -37,18 +41,25 @@ class CheckedShard:
     def write(self, node, numbers, *, value_bytes=VALUE_BYTES, timeout=TIMEOUT):
         """Each value is unique, also among the writes of one point."""
         self._writes += 1
-        values = {
-            time_of(number): f"point {number} of write {self._writes}".center(value_bytes, ".") for number in numbers
-        }
+        values = {time_of(number): _pad(f".point {number} of write {self._writes}.", value_bytes) for number in numbers}
         points = [DataPoint(at, "cpu", {"host": "a"}, {"load": value}) for at, value in values.items()]
         rows = {_key(at): value for at, value in values.items()}
         self._written |= rows.items()
         node.database.write(self.database, points, timeout=timeout)
         self.acknowledged |= rows
 
+    def write_parts(self, node, bounds):
+        """The points from the first bound up to the last. A Parquet shard gets a file for each of up to eight parts."""
+        for first, end in pairwise(bounds):
+            self.write(node, range(first, end))
+
     def change_value(self, node, number, rng):
-        """Changes one byte of a point's value in the node's file."""
-        path, value = node.file(self), self.acknowledged[_key(time_of(number))]
+        """Changes one byte of a point's value in the node's SQLite file, or any byte of the Parquet file with it."""
+        value = self.acknowledged[_key(time_of(number))]
+        path = node.file_with(self, value)
+        if not is_sqlite(path):
+            faults.change_byte(path, rng)
+            return
         while node.stored(self) == self.acknowledged:  # the unused space of a page can have the same text
             faults.change_byte(path, rng, within=value.encode())
 
@@ -84,10 +95,10 @@ class CheckedShard:
         def count_lost():
             lost = set(self.acknowledged.items())
             for node in self._cluster.nodes:
-                rows = read_file(node, self) or {}
+                rows = read_remaining_values(node, self)
                 if damaged is None or node.node_id != damaged.id:
-                    assert not self._find_invented(rows), f"damage of {self} has spread to n{node.node_id}"
-                lost -= rows.items()
+                    assert not rows - self._written, f"damage of {self} has spread to n{node.node_id}"
+                lost -= rows
             return len(lost)
 
         # A point can move from a disk that is read late to one that was read early.
@@ -115,6 +126,11 @@ class CheckedShard:
 
     def wait_until_deleted_on(self, node):
         wait_until(lambda: not node.has_files(self), lambda: f"{node} keeps its files of {self}; {self.explain()}")
+
+
+def _pad(text, size):
+    """With noise, so that the value also takes space in a compressed file."""
+    return text + shake_128(text.encode()).hexdigest(size)[len(text) : size]
 
 
 def _key(at):

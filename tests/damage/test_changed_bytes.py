@@ -1,23 +1,30 @@
-"""One changed byte anywhere in a shard's file. Each seed has other positions: ``scripts/soak tests tests/damage``."""
+"""One changed byte anywhere in a shard. Each seed has other positions: ``scripts/soak tests tests/damage``."""
 
 import pytest
 
 from etcdmeta.admin.verification import verify_shards
+from etcdmeta.demo.shard_files import is_sqlite
 from tests.damage import faults
 from tests.damage.checked_shards import CheckedShard
-from tests.damage.reference_node import ReferenceNode
+from tests.damage.reference_node import ReferenceNode, on_both_storages
 from tests.rigs.waiting import TIMEOUT
 
 pytestmark = pytest.mark.long
 
 SHARDS = 24
 HEADER_BYTES = 40
-"""Of a page: its header, and the first pointers to its rows. A byte anywhere in the file seldom hits them."""
+"""Of a page of SQLite: its header, and the first pointers to its rows. A byte anywhere in the file seldom hits them."""
 
 
 def change_byte_of_a_header(path, rng):
     page_at = rng.randrange(0, path.stat().st_size, faults.BLOCK_BYTES)
     return faults.change_byte_at(path, page_at + rng.randrange(HEADER_BYTES), rng)
+
+
+def change_any_byte(path, rng):
+    if is_sqlite(path):
+        return rng.choice((faults.change_byte, change_byte_of_a_header))(path, rng)
+    return faults.change_byte(rng.choice(sorted(path.iterdir())), rng)
 
 
 def has_only_lost_rows(shard, rows):
@@ -26,14 +33,17 @@ def has_only_lost_rows(shard, rows):
 
 
 @pytest.mark.soak
-def test_a_changed_byte_gives_no_wrong_value_and_heals(cluster, rng):
-    victim, intact = ReferenceNode(cluster), ReferenceNode(cluster)
+@on_both_storages
+def test_a_changed_byte_gives_no_wrong_value_and_heals(cluster, rng, storage):
+    victim, intact = ReferenceNode(cluster, storage), ReferenceNode(cluster, storage)
     shards = [CheckedShard(cluster, f"db{number}") for number in range(SHARDS)]
     for shard in shards:
-        shard.write(intact, range(40), value_bytes=rng.choice((0, 200)))
-        change = rng.choice((faults.change_byte, change_byte_of_a_header))
-        print(change(victim.file(shard), rng))
-        shard.check_reads(may_be_incomplete=has_only_lost_rows(shard, victim.stored(shard)))
+        value_bytes = rng.choice((0, 200))
+        for numbers in (range(20), range(15, 40)):
+            shard.write(intact, numbers, value_bytes=value_bytes)
+        path = victim.path(shard)
+        print(change_any_byte(path, rng))
+        shard.check_reads(may_be_incomplete=is_sqlite(path) and has_only_lost_rows(shard, victim.stored(shard)))
         shard.write(victim, range(0, 50, 7))
         shard.check_disks(damaged=victim)
 

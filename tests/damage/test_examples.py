@@ -12,12 +12,16 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.demo.shard_files import LIST_NAME, list_shards, read_shard_file
+from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults
 from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
-from tests.damage.reference_node import ReferenceNode
+from tests.damage.reference_node import ReferenceNode, on_both_storages
+from tests.damage.shard_faults import delete_shard, put_back_image, take_image
 from tests.damage.simulated_disk import SimulatedDisk
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
@@ -25,11 +29,11 @@ POINTS = 100
 DAMAGED_POINT = 50
 
 
-def make_shard(cluster, owners, **options):
-    """Returns the shard with its points, and then its owners."""
-    nodes = [ReferenceNode(cluster, **options) for _ in range(owners)]
+def make_shard(cluster, owners, storage=ParquetStorage, **options):
+    """Returns the shard with its points, and then its owners. `DAMAGED_POINT` has a Parquet file to itself."""
+    nodes = [ReferenceNode(cluster, storage, **options) for _ in range(owners)]
     shard = CheckedShard(cluster, "metrics")
-    shard.write(nodes[0], range(POINTS))
+    shard.write_parts(nodes[0], [0, DAMAGED_POINT, DAMAGED_POINT + 1, POINTS])
     return shard, *nodes
 
 
@@ -38,8 +42,7 @@ def wait_until_reported(shard, node):
 
 
 def count_rows(path):
-    with closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", TIMEOUT, uri=True)) as connection:
-        return connection.execute("SELECT count(*) FROM points").fetchone()[0]
+    return len(read_shard_file(path))
 
 
 def test_a_deleted_file_a_drain_and_a_repair_lose_no_point(cluster, tmp_path):
@@ -59,8 +62,8 @@ def test_a_deleted_file_a_drain_and_a_repair_lose_no_point(cluster, tmp_path):
         spare.start(*options)
 
         victim.stop()
-        (path,) = victim.shards.glob("*.sqlite")
-        faults.delete(path)
+        (path,) = list_shards(victim.shards).values()
+        delete_shard(path)
         victim.start()
         assert request(victim, "read") == lines
 
@@ -77,13 +80,13 @@ def test_a_deleted_file_a_drain_and_a_repair_lose_no_point(cluster, tmp_path):
 
 def test_it_is_not_ok_to_stop_the_only_intact_copy(cluster, monkeypatch):
     shard, victim, intact = make_shard(cluster, 2)
-    may_heal, set_aside = threading.Event(), Storage.set_aside
+    may_heal, set_aside = threading.Event(), ParquetStorage.set_aside
 
     def set_aside_later(storage, shard_id):
         may_heal.wait(2 * TIMEOUT)
         set_aside(storage, shard_id)
 
-    monkeypatch.setattr(Storage, "set_aside", set_aside_later)
+    monkeypatch.setattr(ParquetStorage, "set_aside", set_aside_later)
     faults.cut_in_half(victim.file(shard))
     try:
         shard.check_reads()
@@ -102,10 +105,11 @@ def test_it_is_not_ok_to_stop_the_only_intact_copy(cluster, monkeypatch):
 # --- No other owner can help
 
 
-def test_the_only_copy_refuses_only_reads_that_touch_the_damage(cluster, rng):
-    shard, node = make_shard(cluster, 1)
+@on_both_storages
+def test_the_only_copy_refuses_only_reads_that_touch_the_damage(cluster, storage, rng):
+    shard, node = make_shard(cluster, 1, storage)
     shard.change_value(node, DAMAGED_POINT, rng)
-    damaged_file = node.file(shard).read_bytes()
+    damaged_files = take_image(node.path(shard))
 
     def check_reads():
         with pytest.raises(errors.ShardUnavailable, match="damaged"):
@@ -118,19 +122,30 @@ def test_the_only_copy_refuses_only_reads_that_touch_the_damage(cluster, rng):
     node.restart()
     check_reads()
     assert cluster.run(f"shard repair {shard.id}").code != 0, "a loss needs consent"
-    assert node.file(shard).read_bytes() == damaged_file
-    shard.write(node, range(POINTS, POINTS + 10))
+    assert take_image(node.path(shard)) == damaged_files
+    for number in range(POINTS, POINTS + 10):  # enough files for a compaction
+        shard.write(node, [number])
     assert len(shard.read(node, time_of(POINTS))) == 10
 
 
 @pytest.mark.parametrize(
-    ("fault", "max_lost"),
-    [("changed byte", 1), ("block of zeros", faults.BLOCK_BYTES // VALUE_BYTES), ("cut in half", POINTS * 2 // 3)],
+    ("file", "fault", "max_lost"),
+    [
+        ("parquet", "changed byte", 1),
+        soak("parquet", "deleted", POINTS - DAMAGED_POINT - 1),
+        ("list", "deleted", 0),
+        soak("list", "read errors", 0),
+        soak("sqlite", "changed byte", 1),
+        ("sqlite", "block of zeros", faults.BLOCK_BYTES // VALUE_BYTES),
+        soak("sqlite", "cut in half", POINTS * 2 // 3),
+    ],
 )
-def test_a_repair_of_the_only_copy_keeps_all_that_is_readable(cluster, rng, fault, max_lost):
-    shard, node = make_shard(cluster, 1)
+def test_a_repair_of_the_only_copy_keeps_all_that_is_readable(cluster, rng, file, fault, max_lost):
+    shard, node = make_shard(cluster, 1, Storage if file == "sqlite" else ParquetStorage)
     if fault == "changed byte":
         shard.change_value(node, DAMAGED_POINT, rng)
+    elif file == "list":
+        faults.inflict(fault, node.path(shard) / LIST_NAME, rng)
     else:
         faults.inflict(fault, node.file(shard), rng)
     with pytest.raises(errors.ShardUnavailable):
@@ -145,8 +160,9 @@ def test_a_repair_of_the_only_copy_keeps_all_that_is_readable(cluster, rng, faul
     assert cluster.store.read_consistent().shard(shard.id).data_losses
 
 
-def test_a_damaged_copy_waits_for_the_intact_owner_that_is_down(cluster, rng):
-    shard, victim, intact = make_shard(cluster, 2)
+@on_both_storages
+def test_a_damaged_copy_waits_for_the_intact_owner_that_is_down(cluster, storage, rng):
+    shard, victim, intact = make_shard(cluster, 2, storage)
     intact.stop()
     shard.change_value(victim, DAMAGED_POINT, rng)
     with pytest.raises(errors.ShardUnavailable):
@@ -164,13 +180,14 @@ def test_a_damaged_copy_waits_for_the_intact_owner_that_is_down(cluster, rng):
     assert not cluster.store.read_consistent().shard(shard.id).data_losses
 
 
-def test_a_deleted_file_is_noticed_although_older_files_were_set_aside(cluster, rng, monkeypatch):
-    shard, victim, intact = make_shard(cluster, 2, times=replace(cluster.times, file_search=0.1))
+@on_both_storages
+def test_a_deleted_file_is_noticed_although_older_files_were_set_aside(cluster, storage, rng, monkeypatch):
+    shard, victim, intact = make_shard(cluster, 2, storage, times=replace(cluster.times, file_search=0.1))
     shard.change_value(victim, DAMAGED_POINT, rng)
     SimulatedDisk(monkeypatch, victim, used_part=0.1)
     shard.read(victim)
     shard.wait_until_complete_on(victim, intact)
-    assert list(victim.file(shard).parent.glob("*.damaged/*.sqlite"))
+    assert list(victim.folder.glob(f"shards/{shard.id}.damaged/*"))
 
     # Nothing reads or writes the shard, and without the intact owner the report stays.
     intact.stop()
@@ -181,9 +198,10 @@ def test_a_deleted_file_is_noticed_although_older_files_were_set_aside(cluster, 
     shard.wait_until_complete_on(victim, intact)
 
 
-def test_damage_that_the_catch_up_of_the_other_owner_finds(cluster, rng):
+@on_both_storages
+def test_damage_that_the_catch_up_of_the_other_owner_finds(cluster, storage, rng):
     """Each owner has points that the other lacks, and a repair brings them together."""
-    shard, victim, behind = make_shard(cluster, 2)
+    shard, victim, behind = make_shard(cluster, 2, storage)
     behind.stop()
     shard.write(victim, range(POINTS, POINTS + 10))
     shard.change_value(victim, POINTS - 1, rng)  # a catch-up reads only the rows near those that it lacks
@@ -201,11 +219,16 @@ def test_damage_that_the_catch_up_of_the_other_owner_finds(cluster, rng):
     shard.wait_until_complete_on(victim, behind)
 
 
-@pytest.mark.parametrize("column", ["value", "checksum"])
-def test_a_former_owner_keeps_its_files_for_a_changed_checksum_or_value(cluster, column):
-    shard, victim, former = make_shard(cluster, 2)
-    with closing(sqlite3.connect(victim.file(shard), TIMEOUT)) as connection, connection:
-        connection.execute(f"UPDATE points SET {column} = {column} + 1 WHERE time = ?", [time_of(DAMAGED_POINT)])
+@pytest.mark.parametrize(
+    ("storage", "column"), [(ParquetStorage, "value"), soak(Storage, "value"), (Storage, "checksum")]
+)
+def test_a_former_owner_keeps_its_files_for_a_changed_checksum_or_value(cluster, rng, storage, column):
+    shard, victim, former = make_shard(cluster, 2, storage)
+    if column == "value":
+        shard.change_value(victim, DAMAGED_POINT, rng)
+    else:
+        with closing(sqlite3.connect(victim.file(shard), TIMEOUT)) as connection, connection:
+            connection.execute("UPDATE points SET checksum = checksum + 1 WHERE time = ?", [time_of(DAMAGED_POINT)])
     cluster.store.alter_policy(shard.database, "autogen", replicas=1)
     cluster.store.remove_owner(shard.id, former.id)
     wait_until(lambda: shard.owners()[victim.id].damage or not former.has_files(shard), shard.explain)
@@ -220,11 +243,12 @@ def test_a_former_owner_keeps_its_files_for_a_changed_checksum_or_value(cluster,
 # --- Faults without a trace in the shard's file
 
 
-def test_a_verification_heals_an_older_version_of_a_file(cluster):
-    shard, victim, intact = make_shard(cluster, 2)
-    older = victim.file(shard).read_bytes()
+@on_both_storages
+def test_a_verification_heals_an_older_version_of_a_file(cluster, storage):
+    shard, victim, intact = make_shard(cluster, 2, storage)
+    older = take_image(victim.path(shard))
     shard.write(intact, range(POINTS - 10, POINTS + 10))
-    faults.put_back(victim.file(shard), older)
+    put_back_image(victim.path(shard), older)
     assert f"n{victim.id} lacked 20 rows" in cluster.do("shard verify")
     shard.check_reads()
     assert victim.stored(shard) == shard.acknowledged
@@ -260,13 +284,14 @@ def test_an_image_of_the_disk_from_before_the_last_start_never_answers(cluster, 
     shard.wait_until_complete_on(victim, intact)
 
 
-def test_an_image_of_the_disk_from_after_the_last_start_heals_by_itself(cluster):
+@on_both_storages
+def test_an_image_of_the_disk_from_after_the_last_start_heals_by_itself(cluster, storage):
     """Nothing on the node shows this fault. The verification of the newest shards after a start finds it."""
-    shard, victim, intact = make_shard(cluster, 2, verify_every=DEFAULT_VERIFY_EVERY_SECONDS)
-    older = victim.file(shard).read_bytes()
+    shard, victim, intact = make_shard(cluster, 2, storage, verify_every=DEFAULT_VERIFY_EVERY_SECONDS)
+    older = take_image(victim.path(shard))
     shard.write(intact, range(POINTS - 10, POINTS + 10))
     victim.stop()
-    faults.put_back(victim.file(shard), older)
+    put_back_image(victim.path(shard), older)
     victim.start(verify_every=DEFAULT_VERIFY_EVERY_SECONDS)
     shard.wait_until_complete_on(victim, intact)
 

@@ -11,6 +11,7 @@ from etcdmeta import MetaStore, admin
 from etcdmeta.commands.damage import CountStart
 from etcdmeta.commands.file_check import RequestFileCheck
 from etcdmeta.errors import InvalidInput, UnknownCommand, WaitTimedOut
+from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from etcdmeta.testing.stores import serve_agent
 from tests.cli.conftest import cli, environ  # noqa: F401
@@ -19,6 +20,7 @@ from tests.damage.checked_shards import CheckedShard
 from tests.damage.reference_node import ReferenceNode
 from tests.rigs.parts import sharing_rig
 from tests.rigs.waiting import TIMEOUT
+from tests.sizes import soak
 from tests.store.worlds import etcd_world
 
 POINTS = 100
@@ -26,26 +28,34 @@ POINTS = 100
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("fault", "is_before_upgrade"),
-    [(faults.empty, False), (faults.delete, False), (faults.cut_in_half, False), (faults.empty, True)],
+    ("storage", "fault", "is_before_upgrade"),
+    [
+        soak(ParquetStorage, faults.empty, False),
+        (ParquetStorage, faults.delete, False),
+        (ParquetStorage, faults.cut_in_half, False),
+        soak(Storage, faults.empty, False),
+        soak(Storage, faults.delete, False),
+        (Storage, faults.cut_in_half, False),
+        (Storage, faults.empty, True),
+    ],
 )
-def test_no_yes_if_the_partner_has_lost_a_file_unnoticed(cluster, monkeypatch, fault, is_before_upgrade):
-    victim, intact = ReferenceNode(cluster), ReferenceNode(cluster)
+def test_no_yes_if_the_partner_has_lost_a_file_unnoticed(cluster, monkeypatch, storage, fault, is_before_upgrade):
+    victim, intact = ReferenceNode(cluster, storage), ReferenceNode(cluster)
     shard = CheckedShard(cluster, "metrics")
-    shard.write(victim, range(POINTS))
-    may_heal, set_aside = threading.Event(), Storage.set_aside
+    shard.write_parts(victim, [0, POINTS // 2, POINTS])
+    may_heal, set_aside = threading.Event(), storage.set_aside
 
-    def set_aside_later(storage, shard_id):
+    def set_aside_later(files, shard_id):
         may_heal.wait(2 * TIMEOUT)
-        set_aside(storage, shard_id)
+        set_aside(files, shard_id)
 
-    monkeypatch.setattr(Storage, "set_aside", set_aside_later)
+    monkeypatch.setattr(storage, "set_aside", set_aside_later)
     if is_before_upgrade:
         victim.stop()
         shutil.rmtree(victim.folder / "shards" / "gate.stored")  # release 0.2.0 does not record its shards
     fault(victim.file(shard))
     if is_before_upgrade:
-        victim.start()
+        victim.start(ParquetStorage)
     try:
         refusal = cluster.run(f"node ok-to-stop {intact.id}")
     finally:

@@ -1,6 +1,7 @@
 """Healing spreads no foreign row, discards nothing that is still needed, and fills no disk."""
 
 import asyncio
+import shutil
 import sqlite3
 import threading
 from contextlib import closing, suppress
@@ -14,27 +15,32 @@ from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.node import DataPoint, ShardStorage
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.transfer import RowTransfer
+from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults
 from tests.damage.checked_shards import VALUE_BYTES, CheckedShard, time_of
-from tests.damage.reference_node import ReferenceNode
+from tests.damage.reference_node import ReferenceNode, on_both_storages
+from tests.damage.shard_faults import delete_shard, put_back_image, take_image
 from tests.damage.simulated_disk import SimulatedDisk
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
 POINTS = 300
+PARTS = 4
+"""A Parquet shard has so many files."""
 MANY_POINTS = 4000
 """With fewer, the journal of one write would be a large part of a simulated disk."""
 LEAF = 0x0A
 """The first byte of a block of SQLite that has only rows."""
 
 
-def make_shard(cluster, owners, points=POINTS):
+def make_shard(cluster, owners, storage=ParquetStorage, points=POINTS):
     """Returns the shard with its points, and then its owners."""
-    nodes = [ReferenceNode(cluster) for _ in range(owners)]
+    nodes = [ReferenceNode(cluster, storage) for _ in range(owners)]
     shard = CheckedShard(cluster, "metrics")
-    shard.write(nodes[0], range(points))
+    shard.write_parts(nodes[0], range(0, points + 1, points // PARTS))
     return shard, *nodes
 
 
@@ -92,9 +98,9 @@ def take_block_of_dropped_database(cluster, node, number, *, is_of_older_release
     return content[find_block(content, number) :][: faults.BLOCK_BYTES]
 
 
-@pytest.mark.parametrize(("taken_at", "is_of_older_release"), [(100, False), (200, True), (20, True)])
+@pytest.mark.parametrize(("taken_at", "is_of_older_release"), [(100, False), (200, True), soak(20, True)])
 def test_a_block_of_another_shard_is_neither_served_nor_sent(cluster, taken_at, is_of_older_release):
-    shard, victim, intact = make_shard(cluster, 2)
+    shard, victim, intact = make_shard(cluster, 2, Storage)
     block = take_block_of_dropped_database(cluster, victim, taken_at, is_of_older_release=is_of_older_release)
     replace_block(victim.file(shard), 100, block)
 
@@ -115,7 +121,7 @@ def test_a_verification_sends_no_foreign_row_that_it_has_read_before_the_copy_wa
             await asyncio.to_thread(wait_until, is_discarded, shard.explain)
         await repair(sharing)
 
-    shard, victim, intact = make_shard(cluster, 2)
+    shard, victim, intact = make_shard(cluster, 2, Storage)
     block = take_block_of_dropped_database(cluster, victim, 200, is_of_older_release=True)
     replace_block(victim.file(shard), 100, block)
     repair = RowSharing._repair_waiting_pages
@@ -126,9 +132,9 @@ def test_a_verification_sends_no_foreign_row_that_it_has_read_before_the_copy_wa
     assert intact.stored(shard) == shard.acknowledged
 
 
-@pytest.mark.parametrize("taken_at", [100, 200])
+@pytest.mark.parametrize("taken_at", [100, soak(200)])
 def test_the_repair_of_the_only_copy_leaves_out_a_block_of_another_shard(cluster, taken_at):
-    shard, node = make_shard(cluster, 1)
+    shard, node = make_shard(cluster, 1, Storage)
     replace_block(node.file(shard), 100, take_block_of_dropped_database(cluster, node, taken_at))
     with pytest.raises(errors.ShardUnavailable, match="damaged"):
         shard.read(node, time_of(100), time_of(110))
@@ -137,6 +143,25 @@ def test_the_repair_of_the_only_copy_leaves_out_a_block_of_another_shard(cluster
     cluster.do(f"shard repair {shard.id} --yes")
     shard.check_reads(may_be_incomplete=True)
     assert shard.count_lacking(shard.read(node)) <= faults.BLOCK_BYTES // VALUE_BYTES
+
+
+@pytest.mark.parametrize("owners", [1, soak(2)])
+def test_a_parquet_file_of_another_shard_is_neither_served_nor_salvaged(cluster, owners):
+    """One instance replaces the content of a file. Another keeps its name, which matches its checksum."""
+    shard, victim, *others = make_shard(cluster, owners)
+    foreign = CheckedShard(cluster, "foreign")
+    foreign.write(victim, range(2 * POINTS))
+    shutil.copyfile(victim.file(foreign), victim.file(shard))
+    shutil.copy(victim.file(foreign), victim.path(shard))
+
+    assert try_to_read(shard, victim) == (shard.acknowledged if others else {})
+    if others:
+        shard.wait_until_complete_on(victim, *others)
+    else:
+        wait_until(lambda: shard.owners()[victim.id].damage, shard.explain)
+        cluster.do(f"shard repair {shard.id} --yes")
+        shard.check_reads(may_be_incomplete=True)
+        assert shard.count_lacking(shard.read(victim)) == POINTS // PARTS
 
 
 def test_a_verification_names_a_copy_that_has_healed_meanwhile(cluster, rng):
@@ -157,7 +182,7 @@ def test_a_verification_names_a_copy_that_has_healed_meanwhile(cluster, rng):
 
 @pytest.mark.parametrize("other_lacks_a_row", [False, True], ids=["discarded", "salvaged"])
 def test_healing_keeps_no_row_whose_key_ends_in_a_sector_of_zeros(cluster, monkeypatch, other_lacks_a_row):
-    shard, victim, other = make_shard(cluster, 2)
+    shard, victim, other = make_shard(cluster, 2, Storage)
     SimulatedDisk(monkeypatch, victim, used_part=0.1)
     for node in victim, other:
         remove_checksums(node.file(shard))
@@ -177,7 +202,7 @@ def test_healing_keeps_no_row_whose_key_ends_in_a_sector_of_zeros(cluster, monke
 
 
 def test_two_copies_without_checksums_that_are_damaged_in_other_places_lose_nothing(cluster):
-    shard, first, second = make_shard(cluster, 2)
+    shard, first, second = make_shard(cluster, 2, Storage)
     for node, number in (first, 100), (second, 200):
         remove_checksums(node.file(shard))
         replace_block(node.file(shard), number, bytes(faults.BLOCK_BYTES))
@@ -189,7 +214,8 @@ def test_two_copies_without_checksums_that_are_damaged_in_other_places_lose_noth
     shard.wait_until_complete_on(first, second)
 
 
-def test_a_repair_of_two_damaged_copies_waits_until_the_second_has_caught_up(cluster, rng, monkeypatch):
+@on_both_storages
+def test_a_repair_of_two_damaged_copies_waits_until_the_second_has_caught_up(cluster, storage, rng, monkeypatch):
     async def copy_later(transfer, job):
         await asyncio.to_thread(may_copy.wait, TIMEOUT)
         await copy(transfer, job)
@@ -200,7 +226,7 @@ def test_a_repair_of_two_damaged_copies_waits_until_the_second_has_caught_up(clu
 
     may_copy, copy = threading.Event(), RowTransfer.copy
     monkeypatch.setattr(RowTransfer, "copy", copy_later)
-    shard, first, second = make_shard(cluster, 2)
+    shard, first, second = make_shard(cluster, 2, storage)
     shard.change_value(first, 100, rng)
     shard.change_value(second, 200, rng)
     try_to_read(shard, first, time_of(90), time_of(110))
@@ -218,7 +244,7 @@ def test_a_repair_of_two_damaged_copies_waits_until_the_second_has_caught_up(clu
 def test_a_file_of_which_no_row_can_be_read_stays_until_another_owner_has_checked_its_own(cluster, rng, monkeypatch):
     for method in ("recover", "set_aside"):  # a storage without the optional methods deletes its damaged files
         monkeypatch.setattr(Storage, method, getattr(ShardStorage, method))
-    shard, victim, other = make_shard(cluster, 2)
+    shard, victim, other = make_shard(cluster, 2, Storage)
     shard.change_value(other, 200, rng)
     faults.change_byte_at(victim.file(shard), 0, rng)
     content = victim.file(shard).read_bytes()
@@ -231,11 +257,12 @@ def test_a_file_of_which_no_row_can_be_read_stays_until_another_owner_has_checke
     shard.wait_until_served_by(victim, other)
 
 
-def test_a_damaged_copy_keeps_the_rows_that_the_other_owner_has_lost_without_a_trace(cluster, rng):
-    shard, victim, older = make_shard(cluster, 2)
-    image = older.file(shard).read_bytes()
+@on_both_storages
+def test_a_damaged_copy_keeps_the_rows_that_the_other_owner_has_lost_without_a_trace(cluster, storage, rng):
+    shard, victim, older = make_shard(cluster, 2, storage)
+    image = take_image(older.path(shard))
     shard.write(victim, range(POINTS, POINTS + 10))
-    faults.put_back(older.file(shard), image)
+    put_back_image(older.path(shard), image)
     shard.change_value(victim, 50, rng)
 
     try_to_read(shard, victim)
@@ -249,13 +276,14 @@ def test_a_damaged_copy_keeps_the_rows_that_the_other_owner_has_lost_without_a_t
 
 
 @pytest.fixture
-def small_pages(monkeypatch):
+def small_pages(monkeypatch, storage):
     """A page is then a small part of the disk, as on a real one."""
-    monkeypatch.setattr("etcdmeta.node.storage.shards.PAGE_ROWS", 20)
+    monkeypatch.setattr("etcdmeta.node.storage.shards.PAGE_ROWS", 20 if storage is Storage else 2)
 
 
-def test_a_shard_that_takes_more_than_half_of_its_disk_heals(cluster, rng, monkeypatch, small_pages):
-    shard, victim, intact = make_shard(cluster, 2, points=MANY_POINTS)
+@on_both_storages
+def test_a_shard_that_takes_more_than_half_of_its_disk_heals(cluster, storage, rng, monkeypatch, small_pages):
+    shard, victim, intact = make_shard(cluster, 2, storage, points=MANY_POINTS)
     disk = SimulatedDisk(monkeypatch, victim, used_part=0.57)
     shard.change_value(victim, 50, rng)
     try_to_read(shard, victim)
@@ -263,12 +291,14 @@ def test_a_shard_that_takes_more_than_half_of_its_disk_heals(cluster, rng, monke
     assert disk.fullest < 0.8
 
 
-def test_a_salvage_without_room_waits_and_says_so(cluster, rng, monkeypatch, small_pages):
-    shard, node = make_shard(cluster, 1)
+@on_both_storages
+def test_a_salvage_without_room_waits_and_says_so(cluster, storage, rng, monkeypatch, small_pages):
+    shard, node = make_shard(cluster, 1, storage)
+    shard.change_value(node, 50, rng)
+    lost = 1 if storage is Storage else POINTS // PARTS
     noise = {time_of(n): rng.randbytes(VALUE_BYTES // 2).hex() for n in range(POINTS, MANY_POINTS)}
     node.database.write(shard.database, [DataPoint(at, "noise", {}, {"v": text}) for at, text in noise.items()])
     disk = SimulatedDisk(monkeypatch, node, used_part=0.8)
-    change_file(node.file(shard), f"UPDATE points SET value = 'changed' WHERE time = {time_of(50)}")
     try_to_read(shard, node)
     wait_until(lambda: shard.owners()[node.id].damage, shard.explain)
 
@@ -280,14 +310,15 @@ def test_a_salvage_without_room_waits_and_says_so(cluster, rng, monkeypatch, sma
 
     disk.size *= 2
     assert repair.result(TIMEOUT).code == 0
-    assert len(shard.read(node)) == POINTS - 1 + len(noise)
+    assert len(shard.read(node)) == POINTS - lost + len(noise)
     assert "too little free space" not in shard.explain()
 
 
-def test_the_copy_of_a_lost_file_waits_for_room_and_says_so(cluster, monkeypatch, small_pages):
-    shard, victim, intact = make_shard(cluster, 2, points=MANY_POINTS)
+@on_both_storages
+def test_the_copy_of_a_lost_file_waits_for_room_and_says_so(cluster, storage, monkeypatch, small_pages):
+    shard, victim, intact = make_shard(cluster, 2, storage, points=MANY_POINTS)
     disk = SimulatedDisk(monkeypatch, victim, used_part=1.2)
-    faults.delete(victim.file(shard))
+    delete_shard(victim.path(shard))
     disk.fullest = 0.0
     try_to_read(shard, victim)
     wait_until(lambda: "too little free space" in cluster.run("shard status").text, shard.explain)
@@ -298,8 +329,9 @@ def test_the_copy_of_a_lost_file_waits_for_room_and_says_so(cluster, monkeypatch
     shard.wait_until_complete_on(victim, intact)
 
 
-def test_files_that_were_set_aside_go_when_the_copy_is_verified(cluster, rng, monkeypatch):
-    shard, victim, intact = make_shard(cluster, 2)
+@on_both_storages
+def test_files_that_were_set_aside_go_when_the_copy_is_verified(cluster, storage, rng, monkeypatch):
+    shard, victim, intact = make_shard(cluster, 2, storage)
     SimulatedDisk(monkeypatch, victim, used_part=0.1)
     shard.change_value(victim, 50, rng)
     try_to_read(shard, victim)
@@ -308,14 +340,14 @@ def test_files_that_were_set_aside_go_when_the_copy_is_verified(cluster, rng, mo
 
     cluster.do(f"shard verify {shard.id}")
     assert not list_set_aside(victim)
-    assert [path.name for path in victim.folder.glob(f"shards/{shard.id}.*")] == [f"{shard.id}.sqlite"]
+    assert victim.list_names(shard) == [victim.path(shard).name]
 
 
 def test_files_that_were_set_aside_and_cannot_be_deleted_fail_no_write(cluster, rng, monkeypatch):
     def refuse(_storage, _shard_id):
         raise PermissionError("the files belong to another user now")
 
-    monkeypatch.setattr(Storage, "drop_set_aside", refuse)
+    monkeypatch.setattr(ParquetStorage, "drop_set_aside", refuse)
     shard, victim, intact = make_shard(cluster, 2)
     disk = SimulatedDisk(monkeypatch, victim, used_part=0.1)
     shard.change_value(victim, 50, rng)
@@ -327,8 +359,9 @@ def test_files_that_were_set_aside_and_cannot_be_deleted_fail_no_write(cluster, 
     assert victim.stored(shard) == shard.acknowledged
 
 
-def test_files_that_were_set_aside_stay_if_points_were_given_up(cluster, rng, monkeypatch):
-    shard, node = make_shard(cluster, 1)
+@on_both_storages
+def test_files_that_were_set_aside_stay_if_points_were_given_up(cluster, storage, rng, monkeypatch):
+    shard, node = make_shard(cluster, 1, storage)
     SimulatedDisk(monkeypatch, node, used_part=0.1)
     shard.change_value(node, 50, rng)
     try_to_read(shard, node)

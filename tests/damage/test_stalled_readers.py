@@ -8,6 +8,7 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.node import Row
+from etcdmeta.node.batches import from_rows, key_at
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.rows import FIRST_KEY
@@ -41,12 +42,12 @@ def test_a_stream_outlives_its_owner_but_not_the_files(meta_store, tmp_path, kin
         async with AsyncExitStack() as stack:
             shards = stack.enter_context(closing(LocalShards(MemoryStorage(tmp_path), on_damage=Mock())))
             guarded = GuardedShards(gate, shards)
-            await guarded.write(ticket, rows)
+            await guarded.write(ticket, from_rows(rows))
             pages = await open_pages(guarded, stack)
             first_page = await anext(pages)
-            assert first_page[0].time == 0
+            assert key_at(first_page, 0).time == 0
             meta_store.drop_database("metrics")
-            assert (await anext(pages))[0].time == len(first_page)
+            assert key_at(await anext(pages), 0).time == len(first_page)
             async with gate.drop(ticket.shard_id):
                 await shards.drop(ticket.shard_id)
             with pytest.raises(errors.StaleRoute, match="removed"):

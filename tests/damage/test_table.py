@@ -3,6 +3,9 @@
 Each cell has the victim and the other owner. After the fault come reads and writes. If it has hit a shard or the gate,
 the victim is then drained to a spare node, and the other owner is away during a repair. So at the end, neither original
 file exists.
+
+All shards are Parquet files, except the victim's in the cells of SQLite. If that node is stopped for the fault, it
+starts again as after an upgrade, and so heals into Parquet files.
 """
 
 import json
@@ -10,15 +13,18 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.damage import faults
+from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.reference.storage import Storage
+from tests.damage import faults, shard_faults
 from tests.damage.checked_shards import CheckedShard
 from tests.damage.faults import FAULTS, OLDER_VERSION
 from tests.damage.reference_node import ReferenceNode
+from tests.damage.shard_faults import SHARD_FILES
 from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
-FILES = ("shard", "gate", "identity", "cache")
+FILES = (*SHARD_FILES, "gate", "identity", "cache")
 
 
 class Cell(NamedTuple):
@@ -27,9 +33,13 @@ class Cell(NamedTuple):
     is_running: bool
 
     @property
+    def is_in_shard(self):
+        return self.file in SHARD_FILES
+
+    @property
     def can_affect_moves(self):
         """Only the start of a node reads the identity and the cache."""
-        return self.file in ("shard", "gate")
+        return self.is_in_shard or self.file == "gate"
 
     def __str__(self):
         return f"{self.file}-{self.fault.replace(' ', '_')}-{'running' if self.is_running else 'stopped'}"
@@ -37,8 +47,14 @@ class Cell(NamedTuple):
 
 CELLS = [Cell(file, fault, is_running) for file in FILES for fault in FAULTS for is_running in (False, True)]
 CELLS_OF_CI = {
-    # Each fault in a shard, and each other file at both moments. The gate also with the one fault that lets it start.
-    *(Cell("shard", fault, is_running=number % 2 == 0) for number, fault in enumerate(FAULTS)),
+    # Each fault in a shard, and each file at both moments. The gate also with the one fault that lets it start.
+    Cell("parquet", "deleted", is_running=True),
+    Cell("parquet", "block of zeros", is_running=False),
+    Cell("parquet", "read errors", is_running=True),
+    Cell("list", "emptied", is_running=True),
+    Cell("list", OLDER_VERSION, is_running=False),
+    Cell("sqlite", "cut in half", is_running=False),
+    Cell("sqlite", "changed byte", is_running=True),
     Cell("gate", "deleted", is_running=False),
     Cell("gate", "changed byte", is_running=True),
     Cell("gate", OLDER_VERSION, is_running=False),
@@ -57,17 +73,18 @@ def test_cell(cell, cluster, rng):
 class Trial:
     """The steps of one cell.
 
-    It matters what touches a damaged shard first. So the row of the shard has three: one is read first, one is written
+    It matters what touches a damaged shard first. So a cell of a shard has three: one is read first, one is written
     first, and one is moved first.
     """
 
     def __init__(self, cell, cluster, rng):
         self.cell, self.cluster, self.rng = cell, cluster, rng
-        self.victim, self.other = ReferenceNode(cluster), ReferenceNode(cluster)
-        names = ("read_first", "written_first", "moved_first") if cell.file == "shard" else ("read_first",)
+        self.victim = ReferenceNode(cluster, Storage if cell.file == "sqlite" else ParquetStorage)
+        self.other = ReferenceNode(cluster)
+        names = ("read_first", "written_first", "moved_first") if cell.is_in_shard else ("read_first",)
         self.shards = [CheckedShard(cluster, name) for name in names]
         self.spare = ReferenceNode(cluster) if cell.can_affect_moves else None
-        self.leaves_no_trace = (cell.file, cell.fault) == ("shard", OLDER_VERSION)
+        self.leaves_no_trace = shard_faults.leaves_no_trace(cell.file, cell.fault)
         self.hit = []
         """The shards whose rows the fault has touched. Zeros can fall into an unused page."""
 
@@ -83,27 +100,26 @@ class Trial:
         if self.cell.can_affect_moves:
             self.move()
             self.repair()
-        if self.cell.is_running and self.cell.file != "shard":
+        if self.cell.is_running and not self.cell.is_in_shard:
             self.victim.restart()  # only a start reads these files
         self.check_end()
 
-    def paths(self):
+    def own_file(self):
+        """For a cell that is not in a shard."""
         victim = self.victim
-        own_files = {"gate": victim.gate_file, "identity": victim.identity_file, "cache": victim.cache_file}
-        return (
-            [victim.file(shard) for shard in self.shards] if self.cell.file == "shard" else [own_files[self.cell.file]]
-        )
+        return {"gate": victim.gate_file, "identity": victim.identity_file, "cache": victim.cache_file}[self.cell.file]
 
     def fill(self):
-        """Returns an older content for each of the `paths`. The shards have gained and replaced values since."""
+        """Returns what `inflict` may put back. The shards have gained and replaced values since."""
         for shard in self.shards:
             shard.write(self.victim, range(0, 100, 2))
-        if self.cell.fault == OLDER_VERSION and self.cell.file != "shard":
+        older = None
+        if self.cell.is_in_shard:
+            older = {shard: shard_faults.take_image(self.victim.path(shard)) for shard in self.shards}
+        elif self.cell.fault == OLDER_VERSION:
             self.victim.stop()
-            older = [self.read_older_version(path) for path in self.paths()]
+            older = self.read_older_version(self.own_file())
             self.victim.start()
-        else:
-            older = [path.read_bytes() for path in self.paths()]
         for shard in self.shards:
             shard.write(self.other, range(0, 100, 3))
         return older
@@ -115,16 +131,20 @@ class Trial:
         return json.dumps(json.loads(path.read_bytes()) | {"nodeId": "0", "clusterId": "0", "cluster": ""}).encode()
 
     def inflict(self, older):
-        for shard, path, content in zip(self.shards, self.paths(), older, strict=True):
-            if (self.cell.file, self.cell.fault) == ("shard", "changed byte"):
-                # Many bytes of a shard's file are unused. test_changed_bytes.py has random ones.
+        cell = self.cell
+        if not cell.is_in_shard:
+            faults.inflict(cell.fault, self.own_file(), self.rng, older)
+            return
+        for shard in self.shards:
+            if (cell.file, cell.fault) == ("sqlite", "changed byte"):
+                # Many bytes of a SQLite file are unused. test_changed_bytes.py has random ones.
                 shard.change_value(self.victim, 51, self.rng)
             else:
-                faults.inflict(self.cell.fault, path, self.rng, content)
+                shard_faults.inflict(cell.file, cell.fault, self.victim.path(shard), self.rng, older[shard])
 
     def start_victim(self):
         if self.cell.file != "gate" or self.cell.fault == OLDER_VERSION:
-            self.victim.start()
+            self.victim.start(ParquetStorage)
             return
         refusal = self.victim.fail_to_start()
         assert refusal.code != 0

@@ -1,7 +1,7 @@
-"""Write and read points on four reference nodes, through both routers, while shards move, files are damaged, the load
-surges, and disks, nodes, caches, clocks and etcd fail. Check all the time that every serving owner and every read has
-every acknowledged point and no wrong one, that each damage heals, and at the end that the cluster becomes OK by
-itself."""
+"""Write and read points on four reference nodes with Parquet and SQLite files, through both routers, while shards move,
+files are damaged, the load surges, and disks, nodes, caches, clocks and etcd fail. Check all the time that every
+serving owner and every read has every acknowledged point and no wrong one, that each damage heals, and at the end that
+the cluster becomes OK by itself."""
 
 import argparse
 import logging

@@ -4,9 +4,10 @@ import random
 from typing import NamedTuple
 
 from tests.damage.faults import FAULTS
+from tests.damage.shard_faults import SHARD_FILES
 from tests.points_campaign.foreign_block import FOREIGN_BLOCK
 
-FILES_BY_LANE = {"shard-file": ("shard",), "gate-file": ("gate",), "agent-file": ("identity", "cache")}
+FILES_BY_LANE = {"shard-file": SHARD_FILES, "gate-file": ("gate",), "agent-file": ("identity", "cache")}
 _UNDER_A_READER = ("deleted", "emptied", "cut in half", "block of zeros")
 
 
@@ -27,7 +28,7 @@ class Deck:
         self._left = []
 
     def top(self):
-        """The same cell until `discard`, so that none is skipped when a round ends."""
+        """The same cell until `discard` or `postpone`, so that none is skipped when a round ends."""
         if not self._left:
             self._left = self._dice.sample(self._all, len(self._all))
         return self._left[-1]
@@ -35,13 +36,17 @@ class Deck:
     def discard(self):
         self._left.pop()
 
+    def postpone(self):
+        """For a cell that has no victim now, for example while the node with SQLite files is drained."""
+        self._left.insert(0, self._left.pop())
+
 
 def make_decks(seed):
     """By the name of the lane."""
     cells = {lane: _combine(files, FAULTS) for lane, files in FILES_BY_LANE.items()}
-    cells["shard-file"] += 2 * _combine(["shard"], ["changed byte"])  # what it does depends most on its place
-    cells["foreign-block"] = _combine(["shard"], [FOREIGN_BLOCK])
-    cells["stalled-reader"] = [Cell("shard", fault, is_running=True) for fault in _UNDER_A_READER]
+    cells["shard-file"] += _combine(["sqlite"], ["changed byte"])  # what it does depends most on its place
+    cells["foreign-block"] = _combine(SHARD_FILES, [FOREIGN_BLOCK])
+    cells["stalled-reader"] = [cell for cell in _combine(SHARD_FILES, _UNDER_A_READER) if cell.is_running]
     return {lane: Deck(cells[lane], f"{seed} {lane}") for lane in cells}
 
 

@@ -1,13 +1,13 @@
-"""Judges a cluster by the writers' logs, etcd, the SQLite files, and the answers to reads."""
+"""Judges a cluster by the writers' logs, etcd, the shards' files, and the answers to reads."""
 
-import sqlite3
 import threading
 import time
 from collections import Counter
 from contextlib import suppress
 
 from etcdmeta import errors
-from etcdmeta.demo.census import count_points, read_logs, read_shard_file
+from etcdmeta.demo.census import count_points, read_logs
+from etcdmeta.demo.shard_files import UNREADABLE, list_shards, read_shard_file
 from etcdmeta.model.states import OwnerStatus
 from tests.points_campaign.availability import Availability
 from tests.points_campaign.clients import DATABASE, Outcome
@@ -68,9 +68,9 @@ class Checker:
         """Damage must not reach the target of a copy, a failed owner or a former one either."""
         stored = {}
         for node_id, folder in self.folders.items():
-            for path in folder.glob("*.sqlite"):
-                if (copy := (int(path.stem), node_id)) not in skipped:
-                    with suppress(sqlite3.Error):
+            for shard_id, path in list_shards(folder).items():
+                if (copy := (shard_id, node_id)) not in skipped:
+                    with suppress(*UNREADABLE):
                         stored[copy] = read_shard_file(path, lock_timeout)
         return stored
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from time import sleep
 from typing import NamedTuple
 
+from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 
 _POLL_SECONDS = 0.05
@@ -59,7 +60,7 @@ class Disk:
             return DiskFault()
 
 
-class StorageOnDisk(Storage):
+class SqliteOnDisk(Storage):
     """A call hangs before its work, so a write can reach the file long after its router has given it up."""
 
     def __init__(self, folder, disk):
@@ -78,3 +79,27 @@ class StorageOnDisk(Storage):
         """Each method for a shard asks for this before it touches the file."""
         self._disk.wait_while_hanging(shard_id)
         return super()._path(shard_id)
+
+
+class ParquetOnDisk(ParquetStorage):
+    """Like `SqliteOnDisk`, which it uses for its older shards. So the list of all shards hangs there."""
+
+    def __init__(self, folder, disk):
+        super().__init__(folder)
+        self._sqlite = SqliteOnDisk(folder, disk)
+        self._disk = disk
+
+    def merge(self, shard_id, rows):
+        self._disk.wait_for_write()
+        super().merge(shard_id, rows)
+
+    def shard_path(self, shard_id):
+        """Each method for a shard asks for this before it touches the folder."""
+        self._disk.wait_while_hanging(shard_id)
+        return super().shard_path(shard_id)
+
+
+class SmallParquetOnDisk(ParquetOnDisk):
+    """Even the small shards of a campaign go through each kind of compaction here."""
+
+    file_bytes = 30_000

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
 from etcdmeta import errors
+from etcdmeta.demo.shard_files import list_shards
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement.planners import plan_decommission
 from etcdmeta.placement.rebalance import plan_rebalance
@@ -214,8 +215,8 @@ class Faults:
         self._impair_disks("hanging disk", [dice.choice(self.nodes)], DiskFault(hangs=True), dice)
 
     def _hang_shard(self, dice):
-        """The file may be a leftover, or the target of a copy."""
-        copies = [(node, int(path.stem)) for node in self.nodes for path in sorted(node.shards.glob("*.sqlite"))]
+        """The copy may be a leftover, or the target of a copy."""
+        copies = [(node, shard_id) for node in self.nodes for shard_id in list_shards(node.shards)]
         node, shard_id = dice.choice(copies)
         self._impair_disks("hanging shard", [node], DiskFault(hanging_shard=shard_id), dice)
 

@@ -19,22 +19,26 @@ from etcdmeta import errors
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.model.routing import Route
-from etcdmeta.node import row_json
+from etcdmeta.node import pages, row_json
 from etcdmeta.node.healing import RowHealing
 from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.storage import base as storage
 from etcdmeta.node.storage import checked as checked_storage
-from etcdmeta.node.storage import salvage, shards
+from etcdmeta.node.storage import forms, shards
 from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.reference import damage, main, schema
 from etcdmeta.reference.front import Front
+from etcdmeta.reference.parquet import ParquetStorage, shard_folder
+from etcdmeta.reference.parquet.data_file import DataFile
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Destination, gate
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.write import Write
 from tests.points_campaign.clients import STALLED_BUFFER_BYTES
-from tests.points_campaign.disks import Disk, StorageOnDisk
+from tests.points_campaign.disks import Disk, ParquetOnDisk, SmallParquetOnDisk, SqliteOnDisk
+from tests.points_campaign.foreign_block import OTHER_SHARD
 from tests.rigs.wall_clock import obey_clock_error
 
 _ROOT = str(Path(__file__).parents[2])
@@ -89,6 +93,7 @@ def slow_down(disk):
     wrap(RowHealing, "_is_replaceable", judge_slowly)
     wrap(shards, "salvage", salvage_slowly)
     wrap(Storage, "set_aside", set_aside_slowly)
+    wrap(ParquetStorage, "set_aside", set_aside_slowly)
     wrap(os, "fsync", fsync)
     wrap(Front, "read", read_with_small_buffer)
 
@@ -116,10 +121,11 @@ def admit_old_tokens():
 def replace_the_file():
     async def copy(original, transfer, job):
         source = Destination(job.source.node_id, job.source.host, job.ticket)
-        rows = [row async for page in transfer._peers.export(source) for row in page]
+        exported = [page async for page in transfer._peers.export(source)]
         await asyncio.sleep(random.uniform(0, 2))
         await transfer._shards.drop(job.shard.id)
-        await transfer._shards.merge(job.shard.id, rows)
+        for page in exported:
+            await transfer._shards.merge(job.shard.id, page)
 
     wrap(RowTransfer, "_copy", copy)
 
@@ -137,16 +143,24 @@ def never_return():
 
 
 def trust_every_row():
-    for module in (checked_storage, damage, salvage, storage, row_json):
+    for module in (forms, damage, pages, storage, row_json):
         wrap(module, "is_intact", lambda *_: True)
+    wrap(DataFile, "_load_group", lambda _, file, group: file._load(group.start, group.end))
 
 
-def create_lost_files():
+def overlook_lost_files():
     def begin(original, files, shard_id):
         files.create(shard_id)
         return original(files, shard_id)
 
+    def open_folder(original, folder, path, shard_id):
+        original(folder, path, shard_id)
+        lost = {name for name in folder._absent if not any(path.glob(f"{name}*"))}
+        folder._absent -= lost
+        folder._list = folder._list._replace(files=tuple(file for file in folder.files if file.name not in lost))
+
     wrap(Storage, "_transaction", begin)
+    wrap(ShardFolder, "__init__", open_folder)
     wrap(checked_storage.CheckedStorage, "_require_rows", lambda *_: None)
 
 
@@ -163,7 +177,16 @@ def trust_every_disk():
 
 
 def trust_every_block():
+    def read_as_any_shard(read, shard_id, *arguments):
+        try:
+            return read(shard_id, *arguments)
+        except errors.ShardDamaged:
+            return read(OTHER_SHARD, *arguments)
+
     wrap(schema, "read_name", lambda *_: 0)
+    wrap(shard_folder, "decode_list", read_as_any_shard)
+    wrap(shard_folder, "DataFile", read_as_any_shard)
+    wrap(DataFile, "_load_footer", lambda _, file, _name: file._load(0, len(file._content)))
 
 
 def stay_inside_the_gate():
@@ -187,7 +210,7 @@ REMOVALS = {
     "return-by-copying": return_without_copy,
     "return": never_return,
     "checksums": trust_every_row,
-    "notice-loss": create_lost_files,
+    "notice-loss": overlook_lost_files,
     "salvage": never_salvage,
     "share": share_nothing,
     "notice-disk": trust_every_disk,
@@ -195,6 +218,14 @@ REMOVALS = {
     "leave-gate": stay_inside_the_gate,
     "cluster-time": trust_the_own_clock,
 }
+
+
+def choose_storage(folder):
+    """One node keeps SQLite. Another is upgraded at its first restart, so that it has shards of both kinds."""
+    is_first_start = not (folder / "agent").exists()
+    if folder.name == "db-1" or (folder.name == "db-2" and is_first_start):
+        return SqliteOnDisk
+    return SmallParquetOnDisk if folder.name == "db-3" else ParquetOnDisk
 
 
 def run():
@@ -206,4 +237,4 @@ def run():
     if sys.argv[1] == "--without":
         REMOVALS[sys.argv[2]]()
         del sys.argv[1:3]
-    main(partial(StorageOnDisk, disk=disk))
+    main(partial(choose_storage(folder), disk=disk))

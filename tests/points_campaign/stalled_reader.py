@@ -7,7 +7,7 @@ from etcdmeta.demo.census import assign_points, read_logs
 from etcdmeta.demo.writer import SERIES
 from etcdmeta.model.durations import DAY
 from tests.points_campaign.clients import DATABASE, NodeClient, Outcome
-from tests.points_campaign.shard_damage import has_files
+from tests.points_campaign.recovery import has_files
 from tests.points_campaign.stage import Finding
 
 _AGE = 7 * DAY

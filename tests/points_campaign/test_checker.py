@@ -7,8 +7,10 @@ from contextlib import closing
 import pytest
 
 from etcdmeta.commands.damage import ReportDamage
-from etcdmeta.demo import census
+from etcdmeta.demo import census, shard_files
 from etcdmeta.node import Row
+from etcdmeta.node.batches import from_rows
+from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.points_campaign.checker import Checker, find_unsettled
 from tests.points_campaign.clients import DATABASE
@@ -46,10 +48,11 @@ def take_findings(checker):
     return " ".join(findings)
 
 
-def put(checker, node, times, value="1i", shard=1):
-    storage = Storage(checker.folders[node])
+def put(checker, node, times, value="1i", shard=1, kind=ParquetStorage):
+    storage = kind(checker.folders[node])
     storage.create(shard)
-    storage.merge(shard, [Row(time, "m,host=a", "n", 0, value) for time in times])
+    rows = [Row(time, "m,host=a", "n", 0, value) for time in times]
+    storage.merge(shard, from_rows(rows) if kind is ParquetStorage else rows)
 
 
 def test_each_owner_needs_each_point(checker, tmp_path):
@@ -62,11 +65,42 @@ def test_each_owner_needs_each_point(checker, tmp_path):
         ({"times": [10, 20], "value": "2i"}, 2),
         ({"times": [10, 20], "shard": 7}, 2),
     ]
+    cases += [(stored | {"kind": Storage}, missing) for stored, missing in cases]
     for number, (stored, missing) in enumerate(cases):
         fresh = Checker(checker.store, checker.logs, checker.folders | {2: tmp_path / f"case-{number}"})
         put(fresh, 2, **stored)
         fresh.check_at_rest()
         assert (fresh.figures["missing"], bool(fresh.findings)) == (missing, bool(missing)), stored
+
+
+def test_only_the_newest_values_in_listed_parquet_files_count(checker):
+    put(checker, 2, [10])
+    put(checker, 2, [10], value="0i")
+    listing = checker.folders[2] / "1" / shard_files.LIST_NAME
+    before = listing.read_bytes()
+    put(checker, 2, [20])
+    checker.check_running()
+    assert checker.findings == []
+    listing.write_bytes(before)
+    checker.check_running()
+    assert "node 2 serves shard 1 without 1" in take_findings(checker)
+    min(checker.folders[1].glob("1/*.parquet")).unlink()
+    checker.check_running()
+    assert "node 1 serves shard 1 without 2" in take_findings(checker)
+
+
+def test_a_compaction_during_a_check_hides_no_point(checker, monkeypatch):
+    def read(*paths, original=shard_files._read_if_present):
+        while first_file in paths and first_file.exists():
+            put(checker, 2, [30])
+        return original(*paths)
+
+    put(checker, 2, [10])
+    put(checker, 2, [20])
+    first_file = min(checker.folders[2].glob("1/*.parquet"))
+    monkeypatch.setattr(shard_files, "_read_if_present", read)
+    checker.check_at_rest()
+    assert (checker.findings, first_file.exists()) == ([], False)
 
 
 def test_a_hole_that_is_filled_later_stays_a_finding(checker):
@@ -125,7 +159,7 @@ def test_only_a_fault_without_a_trace_excuses_missing_points(checker):
 def test_a_damaged_last_copy_is_neither_counted_nor_ok(checker, meta_store):
     meta_store.fail_owner(1, 2, "away")
     meta_store.execute(ReportDamage(shard_id=1, node_id=1, reason="its file is corrupt"))
-    Storage(checker.folders[1]).set_aside(1)
+    ParquetStorage(checker.folders[1]).set_aside(1)
     checker.check_at_rest()
     assert "shard 1 on node 1 was not read: the copy is damaged" in take_findings(checker)
     assert "n1 active its file is corrupt" in find_unsettled(meta_store.snapshot())[0]
@@ -143,7 +177,7 @@ def test_an_owner_may_leave_during_a_check(checker, meta_store, monkeypatch):
 
 
 def test_the_last_count_must_read_every_file(checker):
-    put(checker, 2, [10, 20])
+    put(checker, 2, [10, 20], kind=Storage)
     file = checker.folders[2] / "1.sqlite"
     with closing(sqlite3.connect(file)) as paused:
         paused.execute("BEGIN EXCLUSIVE")

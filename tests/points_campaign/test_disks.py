@@ -3,14 +3,20 @@
 import pytest
 
 from etcdmeta.model.times import MAX_TIME
+from etcdmeta.node.batches import from_rows
 from etcdmeta.node.rows import FIRST_KEY, Row
 from tests.points_campaign import disks
-from tests.points_campaign.disks import Disk, DiskFault, StorageOnDisk
+from tests.points_campaign.disks import Disk, DiskFault, ParquetOnDisk, SqliteOnDisk
 
-ROWS = [Row(10, "m", "n", 0, "1i")]
+
+def merge(storage, shard_id):
+    rows = [Row(10, "m", "n", 0, "1i")]
+    storage.merge(shard_id, from_rows(rows) if isinstance(storage, ParquetOnDisk) else rows)
+
+
 CALLS = {
     "create": lambda storage, shard_id: storage.create(shard_id),
-    "merge": lambda storage, shard_id: storage.merge(shard_id, ROWS),
+    "merge": merge,
     "scan": lambda storage, shard_id: storage.scan(shard_id, FIRST_KEY, MAX_TIME, 1),
     "digests": lambda storage, shard_id: list(storage.digests(shard_id, FIRST_KEY, [1])),
     "recover": lambda storage, shard_id: list(storage.recover(shard_id)),
@@ -23,14 +29,14 @@ class Slept(Exception):
     """In place of a wait."""
 
 
-@pytest.fixture
-def storage(tmp_path, monkeypatch):
+@pytest.fixture(params=[ParquetOnDisk, SqliteOnDisk])
+def storage(request, tmp_path, monkeypatch):
     def sleep(seconds):
         if seconds:
             raise Slept(seconds)
 
     monkeypatch.setattr(disks, "sleep", sleep)
-    storage = StorageOnDisk(tmp_path / "db-1" / "shards", Disk(tmp_path / "db-1"))
+    storage = request.param(tmp_path / "db-1" / "shards", Disk(tmp_path / "db-1"))
     storage.create(1)
     storage.create(2)
     return storage
@@ -38,7 +44,7 @@ def storage(tmp_path, monkeypatch):
 
 def test_a_hanging_shard_stops_each_of_its_calls_and_no_others(storage, tmp_path):
     with Disk(tmp_path / "db-1").suffering(DiskFault(hanging_shard=1)):
-        for call in CALLS.values():
+        for call in (call for method, call in CALLS.items() if hasattr(storage, method)):
             with pytest.raises(Slept):
                 call(storage, 1)
             call(storage, 2)
@@ -50,12 +56,12 @@ def test_a_disk_hangs_until_its_fault_ends(storage, tmp_path):
         with pytest.raises(Slept):
             storage.shards()
         with pytest.raises(Slept):
-            storage.merge(2, ROWS)
-    assert CALLS["scan"](storage, 2) == []
+            merge(storage, 2)
+    assert not CALLS["scan"](storage, 2)
 
 
 def test_a_slow_disk_delays_only_writes(storage, tmp_path):
     with Disk(tmp_path / "db-1").suffering(DiskFault(seconds_per_write=3)):
         with pytest.raises(Slept, match="3"):
-            storage.merge(1, ROWS)
-        assert CALLS["scan"](storage, 1) == []
+            merge(storage, 1)
+        assert not CALLS["scan"](storage, 1)
