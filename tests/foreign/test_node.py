@@ -21,7 +21,7 @@ from etcdmeta.agent import Agent
 from etcdmeta.copies.merging import merge_copies
 from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.reference.front import make_routes
-from etcdmeta.reference.storage import Storage
+from etcdmeta.reference.parquet import ParquetStorage
 from tests.agent.client import expect_error, wait_until
 from tests.foreign import node as foreign
 from tests.rigs.nodes import NodeRig
@@ -105,10 +105,10 @@ def writing(acknowledged, *routers):
 def test_it_routes_points_and_takes_over_a_hot_shard(
     etcd_cluster, etcd_store, stack, start_agent, start_node, tmp_path
 ):
-    """From a node in Python to one of ours, and on to one whose agent delegates."""
+    """From the Parquet files of a node in Python to one of ours, on to one whose agent delegates, and back."""
     store, acknowledged = etcd_store, set()
     rig = stack.enter_context(NodeRig(etcd_cluster.endpoints, store.cluster_name, tmp_path))
-    (python,) = rig.start_nodes(1, storage=Storage, routes=make_routes)
+    (python,) = rig.start_nodes(1, storage=ParquetStorage, routes=make_routes)
     store.create_database("metrics")
     (shard,) = store.create_shard_group("metrics", "", NOW).shards
     first, second = start_node(start_agent(), SlowNode), start_node(start_agent(python.address), SlowNode)
@@ -133,6 +133,14 @@ def test_it_routes_points_and_takes_over_a_hot_shard(
         wait_until(lambda: first.shards() == [], "the former owner has deleted its file")
         wait_for_more()
     assert numbers(second.rows(shard.id)) == numbers(first.read(b"metrics")) == acknowledged
+    _, lines = python.request("GET", "/read?db=metrics")
+    assert len(lines.splitlines()) == len(acknowledged)
+
+    store.begin_copy(shard.id, second.id, python.node_id)
+    store.wait_for(lambda snapshot: snapshot.shard(shard.id).owner(python.node_id).serves)
+    store.remove_owner(shard.id, second.id)
+    wait_until(lambda: second.shards() == [], "only the node in Python has the shard")
+    assert numbers(first.read(b"metrics")) == acknowledged
 
 
 @pytest.mark.long
