@@ -58,9 +58,9 @@ def assert_damaged(storage, match=None):
     before = contents(storage.folder)
     storage.create(SHARD)
     with pytest.raises(ShardDamaged, match=match):
-        read(storage)
-    with pytest.raises(ShardDamaged, match=match):
         write(storage, [row(99)])
+    with pytest.raises(ShardDamaged, match=match):
+        read(storage)
     assert contents(storage.folder) == before
 
 
@@ -86,6 +86,13 @@ def test_a_damaged_file_costs_only_its_rows(storage, fault, rng):
     assert to_checked_rows(restarted.scan(SHARD, FIRST_KEY, MAX_TIME, 100)) == ROWS[:3]
     assert read(restarted, key_before(4)) == ROWS[4:]
     assert_damaged(restarted)
+
+    later = [row(time) for time in range(8, 11)]
+    for each in later:  # the damage is reported, so writes and compactions go on
+        write(restarted, [each])
+    assert read(restarted, key_before(4)) == ROWS[4:] + later
+    with pytest.raises(ShardDamaged):
+        read(restarted)
 
 
 @pytest.mark.parametrize("fault", ["deleted", "cut in half"])
@@ -219,6 +226,9 @@ def test_a_crash_in_a_compaction_or_a_write_loses_nothing(storage):
         found = read(restarted)
         assert found in (ROWS, [*ROWS, row(8)])
         assert contents(image) == before
+        checked = ParquetStorage(shutil.copytree(image, f"{image}-checked"))
+        checked.check_files(SHARD)
+        assert [path.name for path in data_files(checked)] == [file.name for file in listed_files(checked)]
         write(restarted, [row(9)])
         assert read(restarted) == [*found, row(9)]
         assert_no_garbage(restarted)
@@ -238,7 +248,7 @@ def test_a_crash_leaves_a_whole_shard_or_none(storage, method):
         assert contents(image) == {}
 
 
-OPERATIONS_OF_A_CHANGE = 7
+OPERATIONS_OF_A_CHANGE = 6
 
 
 @pytest.mark.parametrize("failing", range(2 * OPERATIONS_OF_A_CHANGE))

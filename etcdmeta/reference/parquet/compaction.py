@@ -7,7 +7,7 @@ compresses better, and puts a series into few of its row groups.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
@@ -23,9 +23,9 @@ _ROOM_FACTOR = 4
 """The disk must have this many times the size of the old files free, so that writes to other shards still fit."""
 
 
-def compact(folder: ShardFolder, file_bytes: int) -> None:
+def compact(folder: ShardFolder, file_bytes: int, known_damage: Collection[str]) -> None:
     """Does one step, if one is due and the disk has room. ``file_bytes`` is the size of a full file."""
-    chosen = _choose_files(folder.files, file_bytes)
+    chosen = _choose_files([file for file in folder.files if file.name not in known_damage], file_bytes)
     if not chosen:
         return
     disk = read_space(folder.path)

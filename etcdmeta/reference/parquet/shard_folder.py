@@ -33,14 +33,17 @@ class ShardFolder:
     def __init__(self, path: Path, shard_id: int) -> None:
         self.path = path
         self.shard_id = shard_id
+        self.damaged: set[str] = set()
+        """The names of the listed files for which this object has raised `ShardDamaged`."""
         # In this order, a reader in another process does not take the node's latest file for a sign of an older list.
         present = _list_names(path, shard_id)
         with noticing_damage(shard_id, f"its file {LIST_NAME}"):
             self._list = decode_list(shard_id, (path / LIST_NAME).read_bytes())
         listed = {file.name for file in self.files}
-        self._absent = listed - present
         self._unlisted = present - listed
-        self._missing = {name for name in self._absent if name + _NEW not in self._unlisted}
+        absent = listed - present
+        self._unrenamed = {name for name in absent if name + _NEW in present}
+        self._missing = absent - self._unrenamed
         for name in filter(None, map(FileName.parse, self._unlisted)):
             # The numbers begin anew when a shard is created again, so a list from before that can have greater ones.
             if name.number >= self._list.next_number or self._missing:
@@ -51,11 +54,11 @@ class ShardFolder:
         return self._list.files
 
     def read(self, file: ListedFile) -> list[Batch]:
-        with _open_data_file(self._locate(file), self.shard_id) as opened:
+        with self._open(file) as opened:
             return opened.read()
 
     def check(self, file: ListedFile) -> None:
-        with _open_data_file(self._locate(file), self.shard_id) as opened:
+        with self._open(file) as opened:
             opened.check()
 
     def check_sizes(self) -> None:
@@ -67,22 +70,35 @@ class ShardFolder:
                 reason = f"its file {file.name} has {size} bytes instead of {file.disk_bytes}"
                 raise ShardDamaged(reason, value=self.shard_id)
 
+    def require_files(self, known_damage: Collection[str]) -> None:
+        """Raises for missing files, except for those with these names."""
+        if missing := self._missing.difference(known_damage):
+            self.damaged |= missing
+            raise ShardDamaged(f"its file {min(missing)} is missing", value=self.shard_id)
+
+    @contextmanager
+    def _open(self, file: ListedFile) -> Iterator[DataFile]:
+        try:
+            with _open_data_file(self._locate(file), self.shard_id) as opened:
+                yield opened
+        except ShardDamaged:
+            self.damaged.add(file.name)
+            raise
+
     def _locate(self, file: ListedFile) -> Path:
-        return self.path / (file.name + _NEW if file.name in self._absent else file.name)
+        return self.path / (file.name + _NEW if file.name in self._unrenamed else file.name)
 
     def clean_up(self) -> None:
         """Finishes or undoes a change that was interrupted. Call it before `add`."""
-        if self._missing:
-            raise ShardDamaged(f"its file {min(self._missing)} is missing", value=self.shard_id)
         replaced = []
         for name in filter(_is_data_file, self._unlisted):
             if not name.endswith(_NEW):
                 replaced.append(name)
-            elif name.removesuffix(_NEW) not in self._absent:
+            elif name.removesuffix(_NEW) not in self._unrenamed:
                 (self.path / name).unlink()
-        if self._absent or replaced:
-            self._finish(self._absent, replaced)
-        self._absent, self._unlisted = set(), set()
+        if self._unrenamed or replaced:
+            self._finish(self._unrenamed, replaced)
+        self._unrenamed, self._unlisted = set(), set()
 
     def add(self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()) -> None:
         """Durably adds a file for each batch, and deletes ``replaced``. After an error, open the folder again."""
@@ -112,12 +128,12 @@ class ShardFolder:
         return ListedFile(name, len(encoded.content), encoded.memory_bytes, *time_range(rows))
 
     def _finish(self, added: Iterable[str], obsolete: Iterable[str]) -> None:
+        """A power failure may undo these steps. `clean_up` then repeats them."""
         sync_folder(self.path)  # the list must be durable before anything that follows from it
         for name in added:
             (self.path / (name + _NEW)).replace(self.path / name)
         for name in obsolete:
             (self.path / name).unlink(missing_ok=True)
-        sync_folder(self.path)
 
 
 def make_empty_folder(path: Path, shard_id: int) -> None:

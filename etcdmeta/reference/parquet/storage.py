@@ -7,8 +7,8 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pyarrow as pa
@@ -44,6 +44,8 @@ class ParquetStorage(ColumnStorage):
         super().__init__(folder)
         self._sqlite = Storage(folder)
         self._scanner = Scanner(self.file_bytes)
+        self._known_damage: dict[int, set[str]] = {}
+        """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
 
     def shard_path(self, shard_id: int) -> Path:
         """The folder with the shard's Parquet files. They may have a key several times."""
@@ -68,24 +70,26 @@ class ParquetStorage(ColumnStorage):
 
     def merge(self, shard_id: int, rows: pa.RecordBatch) -> None:
         rows = to_batch(rows)
-        folder = self._open_for_writing(shard_id)
-        if not rows:
-            return
-        # Compaction comes first, so that the damage that it finds does not fail a write that is already durable.
-        try:
-            compact(folder, self.file_bytes)
-        except (OSError, MemoryError, pa.ArrowException) as error:
-            level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
-            log.log(level, "cannot compact shard %d, and its next write tries again: %r", shard_id, error)
-            folder = self._open_for_writing(shard_id)
+        known_damage = self._known_damage.get(shard_id, ())
         starts = range(0, len(rows), FRESH.group_rows)
-        folder.add([rows.slice(start, FRESH.group_rows) for start in starts], FRESH)
+        with self._open(shard_id) as folder:
+            folder.require_files(known_damage)
+            folder.clean_up()
+            if rows:
+                # Compaction comes first, so that damage that it finds does not fail a write that is already durable.
+                compacted = self._try_to_compact(folder, known_damage)
+                compacted.add([rows.slice(start, FRESH.group_rows) for start in starts], FRESH)
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> pa.RecordBatch:
-        return self._scanner.scan(self._open(shard_id), after, end, limit)
+        with self._open(shard_id) as folder:
+            return self._scanner.scan(folder, after, end, limit)
 
     def check_files(self, shard_id: int) -> None:
-        self._open(shard_id).check_sizes()
+        with self._open(shard_id) as folder:
+            folder.check_sizes()
+            # After a crash, other programs should find all files as *.parquet, even if the shard gets no more writes.
+            with suppress(OSError):  # the check must work on a full disk, and a write tries again
+                folder.clean_up()
 
     def shards(self) -> list[int]:
         return list(self.parquet_shards().union(self._sqlite.shards()))
@@ -101,7 +105,7 @@ class ParquetStorage(ColumnStorage):
 
     def drop_parquet_files(self, shard_id: int) -> None:
         """Like `drop`, but leaves the shard's SQLite file, and the files that were set aside."""
-        self._scanner.forget(shard_id)
+        self._forget(shard_id)
         path, temporary = self.shard_path(shard_id), self.temporary_path(shard_id)
         _delete(temporary)
         # Under its own name, a half deleted shard would look damaged. But a full disk may refuse even a new name.
@@ -123,7 +127,7 @@ class ParquetStorage(ColumnStorage):
             yield from map(from_rows, split_pages(rows, _RECOVERED_PAGE_ROWS))
 
     def set_aside(self, shard_id: int) -> None:
-        self._scanner.forget(shard_id)
+        self._forget(shard_id)
         self._sqlite.set_aside(shard_id)
         if self._has_folder(shard_id):
             aside = self.folder / f"{shard_id}.damaged"
@@ -136,16 +140,32 @@ class ParquetStorage(ColumnStorage):
     def drop_set_aside(self, shard_id: int) -> None:
         self._sqlite.drop_set_aside(shard_id)  # both kinds of files are in the same folder
 
-    def _open(self, shard_id: int) -> ShardFolder:
+    @contextmanager
+    def _open(self, shard_id: int) -> Iterator[ShardFolder]:
         if self._has_sqlite_file(shard_id) and self._has_folder(shard_id):
             # Release 0.3.0 does not see the folder. If it has run here, each of the two may lack rows of the other.
             raise ShardDamaged("it has both Parquet files and a SQLite file", value=shard_id)
-        return ShardFolder(self.shard_path(shard_id), shard_id)
+        folder = ShardFolder(self.shard_path(shard_id), shard_id)
+        try:
+            yield folder
+        except ShardDamaged:
+            self._known_damage.setdefault(shard_id, set()).update(folder.damaged)
+            raise
 
-    def _open_for_writing(self, shard_id: int) -> ShardFolder:
-        folder = self._open(shard_id)
-        folder.clean_up()
+    def _try_to_compact(self, folder: ShardFolder, known_damage: Collection[str]) -> ShardFolder:
+        """Returns the folder as it is afterwards."""
+        try:
+            compact(folder, self.file_bytes, known_damage)
+        except (OSError, MemoryError, pa.ArrowException) as error:
+            level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
+            log.log(level, "cannot compact shard %d, and its next write tries again: %r", folder.shard_id, error)
+            folder = ShardFolder(folder.path, folder.shard_id)
+            folder.clean_up()
         return folder
+
+    def _forget(self, shard_id: int) -> None:
+        self._scanner.forget(shard_id)
+        self._known_damage.pop(shard_id, None)
 
     def _has_folder(self, shard_id: int) -> bool:
         return os.path.lexists(self.shard_path(shard_id))
