@@ -8,17 +8,28 @@ import math
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.batches import Batch, count_until, drop_unused_names, join_batches, last_key, renumber_names, to_rows
+from etcdmeta.node.batches import (
+    Batch,
+    count_until,
+    drop_unused_names,
+    join_batches,
+    key_at,
+    last_key,
+    renumber_names,
+    to_rows,
+)
 from etcdmeta.node.digests import RANGE_ROWS, Comparison, RowDigest
 from etcdmeta.node.pages import count_first_page
 from etcdmeta.node.rows import RowKey
 
-_RANGES_PER_PAGE = 8
+RANGES_FOR_COPY = 100
+RANGES_FOR_VERIFICATION = 4
+"""In one page. Each takes time, and one that differs is sent whole. A copy expects differences; a verification not."""
 
 
-def describe_page(after: RowKey, page: Batch, *, as_columns: bool) -> Comparison:
+def describe_page(after: RowKey, page: Batch, max_ranges: int, *, as_columns: bool) -> Comparison:
     """The digests of the contents of a page, which has the first rows behind the key ``after``."""
-    size = max(RANGE_ROWS, math.ceil(len(page) / _RANGES_PER_PAGE)) if as_columns else RANGE_ROWS
+    size = max(RANGE_ROWS, math.ceil(len(page) / max_ranges)) if as_columns else RANGE_ROWS
     ranges = [page[start : start + size] for start in range(0, len(page), size)]
     if as_columns:
         digests = [RowDigest(last_key(rows), len(rows), hash_columns(rows)) for rows in ranges]
@@ -74,7 +85,7 @@ class RangeMatcher:
             return
         self.after = last_key(page)
         while not self.is_done and (digest := self._digests[self._index]).last <= self.after:
-            count = count_until(page, digest.last)
+            count = _count_rows_of(digest, page)
             rows = join_batches([*self._begun, page[:count]])
             if rows and hash_columns(rows) == digest.sha256:
                 self.equal.add(self._index)
@@ -94,3 +105,10 @@ class RangeMatcher:
     def _begin_next_range(self) -> None:
         self._index += 1
         self._begun = []
+
+
+def _count_rows_of(digest: RowDigest, page: Batch) -> int:
+    """The asker's number of rows is usually right, which saves the search."""
+    if digest.rows <= len(page) and key_at(page, digest.rows - 1) == digest.last:
+        return digest.rows
+    return count_until(page, digest.last)

@@ -16,7 +16,7 @@ from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import NodeBusy
 from etcdmeta.node.batches import FALSE, TRUE, Batch, find_zeroed_keys, last_key, match_keys, time_range
-from etcdmeta.node.column_digests import describe_page
+from etcdmeta.node.column_digests import RANGES_FOR_VERIFICATION, describe_page
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.pages import split_batch
 from etcdmeta.node.rows import FIRST_KEY, RowKey
@@ -39,7 +39,7 @@ class _Page:
 
     async def describe(self, *, as_columns: bool) -> Comparison:
         if as_columns not in self._comparisons:
-            describe = partial(describe_page, self._after, self.rows, as_columns=as_columns)
+            describe = partial(describe_page, self._after, self.rows, RANGES_FOR_VERIFICATION, as_columns=as_columns)
             self._comparisons[as_columns] = await run_in_daemon_thread(describe)
         return self._comparisons[as_columns]
 

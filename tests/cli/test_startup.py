@@ -49,6 +49,17 @@ def test_shard_status_imports_only_what_it_uses(
     assert imported_by("shard", "status", *flags, env=environ) & unused == set()
 
 
+def test_only_nodes_import_pyarrow(environ: dict[str, str]) -> None:
+    script = """if True:
+        import importlib, pkgutil, sys
+        import etcdmeta.agent.agent, etcdmeta.replication, etcdmeta.store, etcdmeta.cli.commands as commands
+        for module in pkgutil.iter_modules(commands.__path__, "etcdmeta.cli.commands."):
+            importlib.import_module(module.name)
+        print("pyarrow" in sys.modules)
+    """
+    assert run_python(script, env=environ) == "False\n"
+
+
 @pytest.mark.long
 def test_application_can_still_import_the_client_of_etcd3(environ: dict[str, str]) -> None:
     script = "from etcdmeta.consensus.etcd.messages import rpc; import etcd3; print(etcd3.etcdrpc is rpc)"

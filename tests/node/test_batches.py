@@ -69,7 +69,7 @@ def test_exactly_the_ranges_with_the_same_rows_are_equal(theirs, added, removed,
     ours = newest([*theirs[:removed], *theirs[removed + 1 :], *added])
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("etcdmeta.node.column_digests.RANGE_ROWS", 3)
-        comparison = describe_page(FIRST_KEY, from_rows(theirs), as_columns=True)
+        comparison = describe_page(FIRST_KEY, from_rows(theirs), 8, as_columns=True)
     matcher = RangeMatcher(comparison)
     while not matcher.is_done:
         matcher.add(untidy([row for row in ours if row.key > matcher.after][:page_rows]))

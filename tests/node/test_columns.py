@@ -1,5 +1,8 @@
 """Storages of columns and of rows share a cluster, and so do nodes that do and do not know columns on the wire."""
 
+import asyncio
+from contextlib import closing
+from queue import SimpleQueue
 from unittest.mock import Mock
 
 import pyarrow as pa
@@ -12,6 +15,7 @@ from etcdmeta.node.batches import from_rows, replace_column, to_checked_rows
 from etcdmeta.node.rows import FIRST_KEY
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.salvage import salvage
+from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.wire import encoding
 from etcdmeta.node.wire.server import NodeServer
 from tests.rigs.memory_storage import MemoryStorage
@@ -183,3 +187,24 @@ def test_a_salvage_keeps_recovered_blocks_and_leaves_unchecked_rows_unchecked(tm
     checked.storage.recover = lambda _: [from_rows(ROWS[::-1])]
     list(salvage(checked, 1, 2))
     assert sorted(checked.storage.rows[1].values()) == ROWS
+
+
+def test_a_missing_file_of_an_idle_shard_is_found(tmp_path, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.storage.checked._SHARDS_PER_SEARCH", 1)
+    storage, damaged = Columns(tmp_path), SimpleQueue()
+
+    def check_files(shard_id):
+        if shard_id == 2:
+            raise errors.ShardDamaged("a file is missing")
+
+    async def watch():
+        shards = LocalShards(storage, lambda shard_id, _: damaged.put(shard_id), times=patient_times(file_search=0))
+        with closing(shards):
+            for shard_id in (1, 2):
+                await shards.merge(shard_id, from_rows(ROWS))
+            storage.check_files = check_files
+            watching = asyncio.create_task(shards.watch_files())
+            assert await asyncio.to_thread(damaged.get, timeout=TIMEOUT) == 2
+            watching.cancel()
+
+    asyncio.run(watch())

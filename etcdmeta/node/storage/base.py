@@ -142,8 +142,8 @@ class ColumnStorage(BaseStorage):
     def check_files(self, shard_id: int) -> None:
         """Raise `ShardDamaged` if one of the shard's files is missing or has a wrong size. Do not read them.
 
-        At its start, and for ``etcdmeta node ok-to-stop``, the node scans only the first row of a shard, and calls
-        this. Override it if a shard has several files.
+        The node calls this from time to time, and for ``etcdmeta node ok-to-stop``. Override it if a shard has several
+        files, because `shards` does not show that one of them is missing.
         """
 
     def row_storage(self, shard_id: int) -> ShardStorage | None:  # noqa: ARG002 - overrides use it

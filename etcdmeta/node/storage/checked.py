@@ -30,6 +30,8 @@ log = logging.getLogger("etcdmeta.node")
 
 _Page = TypeVar("_Page")
 
+_SHARDS_PER_SEARCH = 20
+
 
 class CheckedStorage:
     """Its methods block, and calls for one shard must not overlap. They raise `ShardDamaged`, and the storage's errors.
@@ -59,6 +61,7 @@ class CheckedStorage:
         self._uncreated: set[int] = set()
         """Shards that have never had rows, and that a read could not create because the disk was full."""
         self._failed: set[int] = set()
+        self._next_recorded: list[int] = []
         self._listings = Throttle()
         self._forms: dict[int, RowShard | ColumnShard] = {}
 
@@ -106,11 +109,21 @@ class CheckedStorage:
         if self._recorded.has(shard_id):
             self._has_rows.pop(shard_id, None)
             self.open(shard_id)
-            if isinstance(form := self.form(shard_id), ColumnShard):
-                with self._noticing_damage(shard_id, is_reading=True):
-                    form.storage.check_files(shard_id)
+            self.check_each_file(shard_id)
         elif shard_id not in self._has_rows:
             self._adopt(shard_id)
+
+    def take_next_recorded(self) -> set[int]:
+        """A few of the shards that have had rows. They take turns, so that an idle node with many stays idle."""
+        waiting = self._next_recorded or sorted(self._recorded.list_ids())
+        self._next_recorded = waiting[_SHARDS_PER_SEARCH:]
+        return set(waiting[:_SHARDS_PER_SEARCH]) - self._failed
+
+    def check_each_file(self, shard_id: int) -> None:
+        """A shard of several files is still listed when one of them is missing."""
+        if self._recorded.has(shard_id) and isinstance(form := self.form(shard_id), ColumnShard):
+            with self._noticing_damage(shard_id, is_reading=True):
+                form.storage.check_files(shard_id)
 
     def _adopt(self, shard_id: int) -> None:
         """Creates nothing, because the shard may have been dropped since it was listed."""

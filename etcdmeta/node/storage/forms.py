@@ -128,7 +128,9 @@ def _take_first_rows(result: Any) -> Batch:
     """A stream may have a file open, which it must release before the next call for its shard."""
     if isinstance(result, pa.RecordBatch | pa.Table):
         return batches.to_batch(result) if result.num_rows else batches.NO_ROWS
-    with pa.RecordBatchReader.from_stream(result) as stream:
+    # The conversion would turn a `ShardDamaged` of the stream into an error of Arrow.
+    stream = result if isinstance(result, pa.RecordBatchReader) else pa.RecordBatchReader.from_stream(result)
+    with stream:
         return batches.to_batch(next(filter(None, stream), batches.NO_ROWS))
 
 

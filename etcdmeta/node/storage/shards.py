@@ -16,11 +16,11 @@ from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.batches import TRUE, Batch, count_until, last_key, replace_column, time_range
-from etcdmeta.node.column_digests import RangeMatcher, describe_page
+from etcdmeta.node.column_digests import RANGES_FOR_COPY, RangeMatcher, describe_page
 from etcdmeta.node.digests import Comparison, RowDigest
 from etcdmeta.node.pages import COLUMN_FACTOR, count_text_bytes, split_batch
 from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
-from etcdmeta.node.storage.base import AnyStorage
+from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.full_disk import ProblemReports
@@ -211,7 +211,7 @@ class LocalShards:
         def describe() -> Comparison:
             self._checked.open(shard_id)
             page = self._checked.scan(shard_id, after, MAX_TIME, self._count_page_rows(shard_id))
-            return describe_page(after, page, as_columns=True)._replace(to_end=not page)
+            return describe_page(after, page, RANGES_FOR_COPY, as_columns=True)._replace(to_end=not page)
 
         return await self._calls.run(_make_background_scan(shard_id), describe)
 
@@ -344,10 +344,12 @@ class LocalShards:
 
         These calls also show that the storage hangs while nobody uses it. Runs until it is cancelled.
         """
-        await self._check_all(self._checked.find_unopened)
+        await self._check_all(self._checked.find_unopened, self._checked.check)
         while True:
             looked_at = time.monotonic()
-            await self._check_all(self._checked.find_vanished)
+            await self._check_all(self._checked.find_vanished, self._checked.check)
+            if isinstance(self._checked.storage, ColumnStorage):
+                await self._check_all(self._checked.take_next_recorded, self._checked.check_each_file)
             await asyncio.sleep(max(self._times.file_search, self._estimate_listing_seconds()))
             if self._last_stored_at < looked_at:
                 with suppress(ShardUnavailable):
@@ -358,7 +360,7 @@ class LocalShards:
         unopened = await self._list(self._checked.find_unopened)
 
         def check(shard_id: int) -> None:
-            self._check(shard_id)
+            self._check(shard_id, self._checked.check)
             # A shard that an older release has written is not recorded if its files were damaged before the upgrade.
             if shard_id in unopened and shard_id not in self._salvages:
                 self._checked.scan(shard_id, FIRST_KEY, MAX_TIME, 1)
@@ -373,17 +375,17 @@ class LocalShards:
             os.utime(self._checked.storage.folder)
             sync_folder(self._checked.storage.folder)
 
-    async def _check_all(self, find: Callable[[], set[int]]) -> None:
+    async def _check_all(self, find: Callable[[], set[int]], check: Callable[[int], None]) -> None:
         """Errors are in the log, and damage is reported."""
         with suppress(ShardUnavailable):
             for shard_id in sorted(await self._list(find), reverse=True):
                 call = Call("scan", shard_id, Purpose.BACKGROUND, ends_at_hang=True)
                 with suppress(ShardUnavailable):
-                    await self._calls.run(call, partial(self._check, shard_id))
+                    await self._calls.run(call, partial(self._check, shard_id, check))
 
-    def _check(self, shard_id: int) -> None:
+    def _check(self, shard_id: int, check: Callable[[int], None]) -> None:
         if shard_id not in self._salvages:  # between two steps of a salvage, the files are incomplete
-            self._checked.check(shard_id)
+            check(shard_id)
 
     async def _list(self, find: Callable[[], set[int]]) -> set[int]:
         return await self._calls.run(Call("shards", None, Purpose.READ, self._estimate_listing_seconds()), find)
