@@ -52,8 +52,8 @@ def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
     front = Front(node)
     return [
         web.post(WRITE_PATH, front.write),
-        web.post(WRITE_V2_PATH, front.write),
         web.get("/read", front.read),
+        web.post(WRITE_V2_PATH, front.write),
         web.route("*", "/query", _refuse_query),
         web.route("*", r"/{path:[\s\S]*}", _refuse_other_request),  # aiohttp's own refusals are not JSON
     ]

@@ -21,6 +21,10 @@ MAX_ROWS_BYTES = 250_000_000
 """Of one request. In SQLite each row repeats its series, so a small body could otherwise fill a disk."""
 _ROW_OVERHEAD_BYTES = 60
 _PIECE_BYTES = 2_000_000
+"""The usual request of 5,000 lines is one piece."""
+_LARGE_BODY_BYTES = 4_000_000
+_SMALL_PIECE_BYTES = 500_000
+"""For a large body, whose points need most of the memory that there is."""
 _MIN_FAST_BYTES = 4000
 """The plain parser has read a shorter text before Arrow has compiled its pattern."""
 _MAX_PLAIN_FIELDS = 10_000
@@ -61,10 +65,14 @@ def _count_rows_bytes(points: pa.RecordBatch) -> int:
 
 def _read_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:
     plain = PlainParser(body, scale)
+    is_large = len(body) > _LARGE_BODY_BYTES
+    piece_bytes = _SMALL_PIECE_BYTES if is_large else _PIECE_BYTES
     start = 0
     while start < len(body):
-        end = _find_piece_end(body, start)
-        suits_arrow = _MIN_FAST_BYTES <= end - start <= _PIECE_BYTES
+        if is_large:  # Arrow would keep the memory of the previous write beside that of this one.
+            pa.default_memory_pool().release_unused()
+        end = _find_piece_end(body, start, start + piece_bytes)
+        suits_arrow = _MIN_FAST_BYTES <= end - start <= piece_bytes
         simple = parse_simple_lines(body, start, end, scale) if suits_arrow else None
         points = None if simple is None else _fill_gaps(simple, plain, start)
         if simple is not None and points is not None:
@@ -75,9 +83,8 @@ def _read_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:
         start = plain.position
 
 
-def _find_piece_end(body: bytes, start: int) -> int:
+def _find_piece_end(body: bytes, start: int, limit: int) -> int:
     """A piece has whole lines. A line that is longer than a piece stands alone."""
-    limit = start + _PIECE_BYTES
     if limit >= len(body):
         return len(body)
     line_end = body.rfind(b"\n", start, limit)

@@ -175,7 +175,7 @@ def test_refused_start_explains_itself(etcd_cluster, etcd_prefix, tmp_path):
         check_refusal(node.folder, node.host, 4, "start once with --shard-files ")
         node.start(*options, "--shard-files", "intact")
         assert (node.shards / "gate").exists()
-        assert (node.shards / "1.sqlite").exists()
+        assert (node.shards / "1").is_dir()
         assert urllib.request.urlopen(f"http://{node.host}/read?db=d", timeout=60).read() == b"m v=1 1\n"
         check_refusal(other.folder, "a..b:80", 2, "cannot be resolved")
 

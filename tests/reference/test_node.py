@@ -22,7 +22,7 @@ from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.node.storage.shards import PAGE_ROWS
 from etcdmeta.reference.front import make_routes
-from etcdmeta.reference.storage import Storage
+from etcdmeta.reference.parquet import ParquetStorage
 from tests.influxdb_server.conftest import influxd  # noqa: F401
 from tests.rigs.nodes import NodeRig
 from tests.sizes import soak
@@ -41,9 +41,9 @@ def cluster(etcd_cluster, folder):
     with NodeRig(etcd_cluster.endpoints, "reference", folder, page_rows=PAGE_ROWS) as rig:
         host = rig.reserve_address()
         with_http = {"host": host, "metrics_listen": "127.0.0.1:0", "data_url": f"http://{host}"}
-        (one,) = rig.start_nodes(1, config=with_http, storage=Storage, routes=make_routes)
+        (one,) = rig.start_nodes(1, config=with_http, storage=ParquetStorage, routes=make_routes)
         joining = {"endpoints": (), "join": (one.address,), "delegate": True}
-        (two,) = rig.start_nodes(1, config=joining, storage=Storage, routes=make_routes)
+        (two,) = rig.start_nodes(1, config=joining, storage=ParquetStorage, routes=make_routes)
         yield one.config.host, two.config.host, one.metrics_port
 
 
@@ -184,7 +184,7 @@ def test_read_that_fails_is_never_taken_for_complete(cluster, folder, etcd_clust
 
     with MetaStore.open(etcd_cluster.endpoints[0], cluster="reference") as store:
         shard = store.snapshot().route("cut", "", late, "m", {}).shard
-    for file in folder.glob(f"*/shards/{shard.id}.sqlite"):
+    for file in folder.glob(f"*/shards/{shard.id}/*.parquet"):
         file.unlink()
     status, text = request(f"{one}/read?db=cut&start=5")
     assert (status, f"cannot read shard {shard.id}" in text) == (503, True)

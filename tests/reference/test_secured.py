@@ -9,7 +9,8 @@ from urllib.parse import quote
 
 import pytest
 
-from etcdmeta.demo.census import count_points, read_shard_file
+from etcdmeta.demo.census import count_points
+from etcdmeta.demo.shard_files import read_shard_file
 from etcdmeta.demo.writer import Writer, ask_node
 from etcdmeta.replication.tickets import make_destination
 from tests.agent.certs import Authority, write
@@ -125,7 +126,7 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
         assert ask(operator, target.node.host, f"{spelling}?ticket={ticket}", rows).status in (403, 404), spelling
     for path, body in requests:  # the agent forwards with the node's certificate
         assert ask(site.client(), target.page, path, body, user="admin").status in (404, 405)
-    file = target.node.shards / f"{shard.id}.sqlite"
+    file = target.node.shards / str(shard.id)
     assert read_shard_file(file) == {OLD_POINT}
 
     # The same requests work for a node. Without the rule, only the address in a certificate makes it a node's.
