@@ -28,7 +28,7 @@ def find_shard(folder: Path, shard_id: int) -> Path:
     return file if os.path.lexists(file) else folder / str(shard_id)
 
 
-def list_shards(folder: Path) -> dict[int, Path]:
+def find_shard_paths(folder: Path) -> dict[int, Path]:
     """By their ids. Files that were set aside do not count."""
     paths = (path for path in sorted(folder.glob("*")) if path.name.removesuffix(".sqlite").isdecimal())
     return {int(path.stem): path for path in paths}

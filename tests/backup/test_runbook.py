@@ -11,7 +11,7 @@ import pytest
 
 from etcdmeta.demo.census import count_points
 from etcdmeta.demo.nodes import reference_nodes
-from etcdmeta.demo.shard_files import find_shard, list_shards, read_shard_file
+from etcdmeta.demo.shard_files import find_shard, find_shard_paths, read_shard_file
 from etcdmeta.demo.writer import Writer
 from etcdmeta.model.epochs import KnownHistory
 from tests.backup.disaster import TIMEOUT, Disaster, wait_until
@@ -37,7 +37,7 @@ def write(writer, *ages):
 
 
 def read_files(nodes):
-    return {path: read_shard_file(path) for node in nodes for path in list_shards(node.shards).values()}
+    return {path: read_shard_file(path) for node in nodes for path in find_shard_paths(node.shards).values()}
 
 
 def read_points(node):
@@ -62,7 +62,7 @@ def disaster(etcd_cluster_factory, tmp_path, monkeypatch):
         site.cli("backup", "last.backup")
 
         late.start(*options)
-        (moved,) = list_shards(first.shards).values()
+        (moved,) = find_shard_paths(first.shards).values()
         site.cli("shard", "copy", moved.stem, "--from", first.id, "--to", late.id)
         with site.open_store() as store:
             store.wait_for(lambda snapshot: len(snapshot.shard(int(moved.stem)).serving_owners()) == 2)

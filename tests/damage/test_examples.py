@@ -12,7 +12,7 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.demo.nodes import reference_nodes
-from etcdmeta.demo.shard_files import LIST_NAME, list_shards, read_shard_file
+from etcdmeta.demo.shard_files import LIST_NAME, find_shard_paths, read_shard_file
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults
@@ -62,7 +62,7 @@ def test_a_deleted_file_a_drain_and_a_repair_lose_no_point(cluster, tmp_path):
         spare.start(*options)
 
         victim.stop()
-        (path,) = list_shards(victim.shards).values()
+        (path,) = find_shard_paths(victim.shards).values()
         delete_shard(path)
         victim.start()
         assert request(victim, "read") == lines

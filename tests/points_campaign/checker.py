@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from etcdmeta import errors
 from etcdmeta.demo.census import count_points, read_logs
-from etcdmeta.demo.shard_files import UNREADABLE, list_shards, read_shard_file
+from etcdmeta.demo.shard_files import UNREADABLE, find_shard_paths, read_shard_file
 from etcdmeta.model.states import OwnerStatus
 from tests.points_campaign.availability import Availability
 from tests.points_campaign.clients import DATABASE, Outcome
@@ -68,7 +68,7 @@ class Checker:
         """Damage must not reach the target of a copy, a failed owner or a former one either."""
         stored = {}
         for node_id, folder in self.folders.items():
-            for shard_id, path in list_shards(folder).items():
+            for shard_id, path in find_shard_paths(folder).items():
                 if (copy := (shard_id, node_id)) not in skipped:
                     with suppress(*UNREADABLE):
                         stored[copy] = read_shard_file(path, lock_timeout)

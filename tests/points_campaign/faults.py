@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
 from etcdmeta import errors
-from etcdmeta.demo.shard_files import list_shards
+from etcdmeta.demo.shard_files import find_shard_paths
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement.planners import plan_decommission
 from etcdmeta.placement.rebalance import plan_rebalance
@@ -216,7 +216,7 @@ class Faults:
 
     def _hang_shard(self, dice):
         """The copy may be a leftover, or the target of a copy."""
-        copies = [(node, shard_id) for node in self.nodes for shard_id in list_shards(node.shards)]
+        copies = [(node, shard_id) for node in self.nodes for shard_id in find_shard_paths(node.shards)]
         node, shard_id = dice.choice(copies)
         self._impair_disks("hanging shard", [node], DiskFault(hanging_shard=shard_id), dice)
 

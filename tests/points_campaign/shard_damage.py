@@ -4,7 +4,7 @@ import sqlite3
 import time
 from contextlib import ExitStack, suppress
 
-from etcdmeta.demo.shard_files import UNREADABLE, find_shard, is_sqlite, list_shards, read_shard_file
+from etcdmeta.demo.shard_files import UNREADABLE, find_shard, find_shard_paths, is_sqlite, read_shard_file
 from etcdmeta.model.states import OwnerStatus
 from tests.damage import faults, shard_faults
 from tests.points_campaign.foreign_block import FOREIGN_BLOCK, insert_foreign_block
@@ -52,7 +52,7 @@ class ShardDamage:
         return [keeper for keeper in self._keepers if self._list_victims(self._deck.top(), keeper, among)]
 
     def _remember_files(self, dice):
-        for path in (path for node in self._stage.nodes for path in list_shards(node.shards).values()):
+        for path in (path for node in self._stage.nodes for path in find_shard_paths(node.shards).values()):
             if path not in self._older or dice.random() < 0.3:
                 with suppress(*UNREADABLE):
                     self._older[path] = shard_faults.take_image(path, LOCK_SECONDS)
