@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import sqlite3
 import threading
 from contextlib import ExitStack, closing, contextmanager
@@ -12,11 +13,13 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.commands.damage import CountStart
 from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.demo.shard_files import find_shard
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.node.rows import FIRST_KEY
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.full_disk import LOOKS_WITH_ROOM, FullDiskCheck
+from etcdmeta.reference.storage import Storage
 from etcdmeta.replication import Gate
 from etcdmeta.replication.gate_file import Floor, GateFile
 from tests.rigs.memory_storage import MemoryStorage
@@ -103,7 +106,7 @@ def test_shard_that_cannot_be_created_is_empty_only_on_a_full_disk(disk, tmp_pat
     with pytest.raises(sqlite3.OperationalError):
         checked.scan(1, FIRST_KEY, NOW, 10)
     disk.lacks = "inodes"
-    assert checked.scan(1, FIRST_KEY, NOW, 10) == []
+    assert not checked.scan(1, FIRST_KEY, NOW, 10)
     checked.storage.rows[2] = {}  # files of an older release, which may have rows
     with pytest.raises(sqlite3.OperationalError):
         checked.scan(2, FIRST_KEY, NOW, 10)
@@ -201,7 +204,8 @@ def taking_all_room(disk):
 
 
 @pytest.mark.long
-def test_reference_node_on_a_real_full_disk(etcd_cluster, etcd_prefix, tmp_path):
+@pytest.mark.parametrize("sqlite_database", ["later", soak("moved")])
+def test_reference_node_on_a_real_full_disk(sqlite_database, etcd_cluster, etcd_prefix, tmp_path):
     with ExitStack() as stack:
         cluster = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path))
         disk = stack.enter_context(small_disk(tmp_path / "db-1"))
@@ -218,14 +222,20 @@ def test_reference_node_on_a_real_full_disk(etcd_cluster, etcd_prefix, tmp_path)
 
         def delete_files(database):
             cluster.do("cluster delete-files --yes")
-            pattern = f"shards/{shard_ids[database]}.*"
-            wait_until(lambda: not any(disk.view.glob(pattern)), full.last_output)
+            name = str(shard_ids[database])
+            wait_until(
+                lambda: not any(path.name.partition(".")[0] == name for path in disk.view.glob("shards/*")),
+                full.last_output,
+            )
 
         start_on_small_disk()
         shard_ids = {}
         for database in ("moved", "empty", "dropped", "later"):
             cluster.store.create_database(database, replicas=1)
             shard_ids[database] = cluster.store.create_shard_group(database, "", NOW).shards[0].id
+            if database == sqlite_database:  # as after an upgrade
+                Storage(tmp_path / "older").create(shard_ids[database])
+                shutil.copy(find_shard(tmp_path / "older", shard_ids[database]), disk.view / "shards")
             assert database == "empty" or write(database).is_success
         points = ask_node(full.host, "/read?db=moved", timeout=TIMEOUT)
         assert points.is_success

@@ -7,11 +7,13 @@ import itertools
 import re
 from contextlib import ExitStack
 from functools import partial
+from hashlib import shake_128
 
 import pytest
 
 from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE
 from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.demo.shard_files import find_shard_paths
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.model.disks import HIGH_WATERMARK, LOW_WATERMARK, DiskLevel, level_of
 from tests.reference.guide import ask, install_site
@@ -25,9 +27,14 @@ pytestmark = [pytest.mark.long, pytest.mark.xdist_group("unequal-disks")]  # slo
 START = 1_600_002_000 * 10**9
 SERIES = 300
 VALUE_BYTES = 700
+"""What a value takes on a disk. Its text has twice as many digits."""
 INODES = 2000
 FULL = 0.95
 """From this part of its disk on, a node counts as full."""
+
+
+def make_noise(batch, series):
+    return shake_128(f"{batch}/{series}".encode()).hexdigest(VALUE_BYTES)
 
 
 class Client:
@@ -46,7 +53,7 @@ class Client:
         """Returns False if a disk is full. Repeats after other refusals, which a busy machine may cause."""
         batch, copies = next(self._batches), self._store.latest().policy("db").replicas
         at = START + hour * HOUR + batch
-        lines = {f'log,host=h{n} text="{f"{batch}/{n}":.<{VALUE_BYTES}}" {at}' for n in range(series)}
+        lines = {f'log,host=h{n} text="{make_noise(batch, n)}" {at}' for n in range(series)}
         host, answers = self._hosts[batch % len(self._hosts)], []
 
         def is_decided():
@@ -178,7 +185,7 @@ def test_operator_relieves_a_node_with_the_commands_that_health_names(etcd_clust
             return {shard.id for _, shard, _ in store.read_consistent().shards_of(node_id)}
 
         def files():
-            return {int(file.stem) for file in disk.view.glob("etcdmeta/shards/*.sqlite")}
+            return set(find_shard_paths(disk.view / "etcdmeta" / "shards"))
 
         hours = 0
         while disk.fraction() < 0.7:
