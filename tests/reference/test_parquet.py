@@ -1,6 +1,7 @@
 """`ParquetStorage` on intact files: its rows, its limits, and other programs that read its files."""
 
 import tempfile
+from itertools import accumulate
 from pathlib import Path
 
 import duckdb
@@ -15,6 +16,7 @@ from etcdmeta.node import Row, RowKey
 from etcdmeta.node.batches import from_rows, keep_newest, last_key, replace_column, to_checked_rows
 from etcdmeta.node.rows import FIRST_KEY, compute_checksum, key_before
 from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.storage import Storage
 from tests.sizes import examples
@@ -106,6 +108,19 @@ def test_duckdb_and_polars_open_the_files(tmp_path):
     assert sorted(duckdb.sql(query).fetchall()) == expected
     frame = polars.read_parquet(pattern).sort("version", "value").unique(RowKey._fields, keep="last")
     assert sorted(frame.select(*RowKey._fields, "value").rows()) == expected
+
+
+def test_slowly_changing_percentages_take_less_than_five_bits(tmp_path, rng):
+    steps = accumulate(rng.choices((-1, 0, 1), k=30_000))
+    rows = [row(time, value=str(step % 101), is_checked=False) for time, step in enumerate(steps)]
+    storage = make_storage(tmp_path)
+    ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows(rows)], COMPACTED)
+    (path,) = data_files(storage)
+    assert path.stat().st_size < 0.6 * len(rows)
+    assert read(storage) == rows
+    expected = [(each.value,) for each in rows]
+    assert duckdb.sql(f"SELECT value FROM '{path}'").fetchall() == expected
+    assert polars.read_parquet(path, columns=["value"]).rows() == expected
 
 
 LOADS = {

@@ -13,7 +13,7 @@ from operator import attrgetter
 
 from etcdmeta.agent.disk_space import read_space
 from etcdmeta.node.batches import Batch
-from etcdmeta.reference.parquet.data_file import COMPACTED
+from etcdmeta.reference.parquet.data_file import COMPACTED, measure_memory
 from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
@@ -39,7 +39,7 @@ def _merge_files(folder: ShardFolder, files: Sequence[ListedFile], file_bytes: i
     batches = [batch for file in files for batch in folder.read(file)]
     if sum(file.memory_bytes for file in files) > file_bytes:
         rows = sort_newest(batches, BY_TIME)  # without the overwritten rows, they may fit after all
-        split = len(rows) // 2 if rows.nbytes > file_bytes else 0
+        split = len(rows) // 2 if measure_memory(rows) > file_bytes else 0
         batches = [rows[split:]]
         if split:
             yield sort_newest([rows[:split]], BY_SERIES)

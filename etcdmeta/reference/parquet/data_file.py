@@ -24,14 +24,16 @@ from etcdmeta.node.batches import ROW_SCHEMA, Batch, renumber_names, replace_col
 from etcdmeta.reference.parquet.file_list import FileName
 from etcdmeta.replication.gate_file import READ_ERRORS
 
-_FILE_SCHEMA = pa.schema([column.with_nullable(False) for column in ROW_SCHEMA])
 _NAME_COLUMNS = ("series", "field")
 _METADATA_KEY = b"etcdmeta"
 _TRAILER_BYTES = 8
 """A Parquet file ends with the length of its metadata in four bytes, and with ``PAR1``."""
 _MAX_DICTIONARY_BYTES = 1 << 30
 """Beyond this limit, the writer would spell out a long series key for each of its rows."""
+_SHORT_VALUE_BYTES = 256
 _SAMPLED_VALUES = 2000
+_FILLERS = pa.array(map(str, range(129)), pa.string())
+"""From this size of a dictionary on, Parquet needs eight bits for an index."""
 
 
 class FileStyle(NamedTuple):
@@ -39,12 +41,12 @@ class FileStyle(NamedTuple):
 
     group_rows: int
     series_codec: str
-    version_encoding: str
+    zstd_level: int
 
 
-FRESH = FileStyle(group_rows=131_072, series_codec="lz4", version_encoding="PLAIN")
+FRESH = FileStyle(group_rows=131_072, series_codec="lz4", zstd_level=1)
 """Saves time, because the file of one write is soon replaced."""
-COMPACTED = FileStyle(group_rows=32_768, series_codec="zstd", version_encoding="DELTA_BINARY_PACKED")
+COMPACTED = FileStyle(group_rows=32_768, series_codec="zstd", zstd_level=5)
 
 
 class EncodedFile(NamedTuple):
@@ -65,23 +67,31 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
     """Keeps the order of the rows."""
     sink = io.BytesIO()
     groups: list[_RowGroup] = []
-    memory_bytes = 0
+    memory_bytes = _measure_values(rows["value"])
+    dictionary_columns = list(_NAME_COLUMNS)
+    if _do_values_repeat(rows["value"]):
+        dictionary_columns.append("value")
+        rows = replace_column(rows, "value", _align_to_bytes(rows["value"]))
+    schema = pa.schema([column.with_nullable(False) for column in rows.schema])
+    codecs = dict.fromkeys(schema.names, "zstd") | {"series": style.series_codec}
     with pq.ParquetWriter(
         sink,
-        _FILE_SCHEMA,
-        compression=dict.fromkeys(ROW_SCHEMA.names, "zstd") | {"series": style.series_codec},
-        use_dictionary=_choose_dictionary_columns(rows),
+        schema,
+        compression=codecs,
+        compression_level={name: style.zstd_level for name, codec in codecs.items() if codec == "zstd"},
+        use_dictionary=dictionary_columns,
+        max_rows_per_page=style.group_rows,
         dictionary_pagesize_limit=_MAX_DICTIONARY_BYTES,
-        column_encoding={"time": "DELTA_BINARY_PACKED", "version": style.version_encoding},
+        column_encoding={"time": "DELTA_BINARY_PACKED", "version": "BYTE_STREAM_SPLIT"},
         write_statistics=["time"],
         write_batch_size=8192,
         store_schema=False,
     ) as writer:
         start = 0
         for offset in range(0, len(rows), style.group_rows):
-            group = _prepare_group(rows.slice(offset, style.group_rows))
+            group = _prepare_group(rows.slice(offset, style.group_rows), schema)
             writer.write_batch(group)
-            memory_bytes += group.nbytes
+            memory_bytes += group.drop_columns("value").nbytes
             groups.append(_RowGroup(start, sink.tell(), zlib.crc32(sink.getvalue()[start:])))
             start = sink.tell()
         writer.add_key_value_metadata({_METADATA_KEY: json.dumps({"shard": shard_id, "row_groups": groups})})
@@ -91,17 +101,41 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
     return EncodedFile(content, zlib.crc32(content[start:]), memory_bytes)
 
 
-def _choose_dictionary_columns(rows: Batch) -> list[str]:
+def measure_memory(rows: Batch) -> int:
+    """The bytes that the rows count for in the limits of compactions and scans."""
+    return int(rows.drop_columns("value").nbytes) + _measure_values(rows["value"])
+
+
+def _measure_values(values: pa.Array) -> int:
+    """Long texts count three times, because Parquet's reader and writer keep copies of them."""
+    size: int = values.nbytes
+    return size + 2 * max(0, size - _SHORT_VALUE_BYTES * len(values))
+
+
+def _do_values_repeat(values: pa.Array) -> bool:
     """For values that seldom repeat, a dictionary would only cost time and space."""
-    sample = rows["value"][:_SAMPLED_VALUES]
-    do_values_repeat = 2 * len(sample.unique()) <= len(sample)
-    return [*_NAME_COLUMNS, "value"] if do_values_repeat else [*_NAME_COLUMNS]
+    sample = values[:_SAMPLED_VALUES]
+    return 2 * len(sample.unique()) <= len(sample)
 
 
-def _prepare_group(rows: Batch) -> Batch:
+def _align_to_bytes(values: pa.Array) -> pa.Array:
+    """Fills a small dictionary up with unused entries, so that each index takes a whole byte.
+
+    zstd finds few repetitions among indexes of five to seven bits. Percentages thus take a third less space.
+    """
+    encoded = values.dictionary_encode()
+    entries = encoded.dictionary
+    if entries.nbytes > len(values) // 16:  # each row group would get all of this dictionary
+        return values
+    if 16 < len(entries) < len(_FILLERS):
+        entries = pa.concat_arrays([entries, _FILLERS]).unique()[: len(_FILLERS)]
+    return pa.DictionaryArray.from_arrays(encoded.indices, entries, safe=False)
+
+
+def _prepare_group(rows: Batch, schema: pa.Schema) -> Batch:
     for name in _NAME_COLUMNS:
         rows = replace_column(rows, name, _minimize_dictionary(rows[name]))
-    return pa.RecordBatch.from_arrays(rows.columns, schema=_FILE_SCHEMA)
+    return pa.RecordBatch.from_arrays(rows.columns, schema=schema)
 
 
 def _minimize_dictionary(column: pa.DictionaryArray) -> pa.DictionaryArray:

@@ -37,7 +37,7 @@ class FileName(NamedTuple):
 
 
 class ListedFile(NamedTuple):
-    """One line of the list. ``memory_bytes`` is the size of the file's rows as a batch."""
+    """One line of the list. ``memory_bytes`` is the size of the file's rows, by `measure_memory`."""
 
     name: str
     disk_bytes: int

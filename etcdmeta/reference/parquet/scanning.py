@@ -18,6 +18,7 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.batches import NO_ROWS, Batch, count_until, drop_unused_names, int64, last_key
 from etcdmeta.node.rows import RowKey, key_before
+from etcdmeta.reference.parquet.data_file import measure_memory
 from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_TIME, sort_newest
@@ -67,6 +68,8 @@ class Scanner:
             if rows or window.last.time >= end:
                 return rows
             previous, after = window, window.last
+        if previous:
+            self._forget_predecessor(previous)
         window = _WindowReader(folder, after, previous, self._file_bytes).read(end, limit)
         if window.rows:
             self._keep(window)
@@ -75,6 +78,13 @@ class Scanner:
     def forget(self, shard_id: int) -> None:
         with self._lock:
             self._windows = [window for window in self._windows if window.shard_id != shard_id]
+
+    def _forget_predecessor(self, passed: _Window) -> None:
+        """A sequential scan keeps only the window that it has just left, because a comparison steps back a little."""
+        with self._lock:
+            self._windows = [
+                window for window in self._windows if (window.shard_id, window.last) != (passed.shard_id, passed.after)
+            ]
 
     def _find_window(self, folder: ShardFolder, after: RowKey) -> _Window | None:
         with self._lock:
@@ -102,7 +112,7 @@ class _WindowReader:
         self._last = key_before(MAX_TIME + 1)
         self._file_bytes = file_bytes
         self._parts: list[Batch] = [_copy(previous.rest)] if previous and previous.rest else []
-        self._bytes = sum(part.nbytes for part in self._parts)
+        self._bytes = sum(map(measure_memory, self._parts))
         self._finished = set(previous.finished if previous else ())
         self._has_dropped_rows = False
 
@@ -152,7 +162,7 @@ class _WindowReader:
             self._bytes += file.memory_bytes
         else:
             batches = [part for part in map(self._trim, batches) if part]
-            self._bytes += sum(part.nbytes for part in batches)
+            self._bytes += sum(map(measure_memory, batches))
         self._parts += batches
         self._finished.add(file)
         return True
@@ -163,11 +173,11 @@ class _WindowReader:
 
     def _shrink(self) -> None:
         rows = self._take_sorted_rows()
-        while len(rows) > 1 and rows.nbytes > 2 * self._file_bytes:
+        while len(rows) > 1 and measure_memory(rows) > 2 * self._file_bytes:
             rows = _copy(rows[: len(rows) // 2])
             self._has_dropped_rows = True
             self._last = last_key(rows)
-        self._parts, self._bytes = [rows], rows.nbytes
+        self._parts, self._bytes = [rows], measure_memory(rows)
 
     def _take_sorted_rows(self) -> Batch:
         parts, self._parts = self._parts, []
