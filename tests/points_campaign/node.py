@@ -155,9 +155,9 @@ def overlook_lost_files():
 
     def open_folder(original, folder, path, shard_id):
         original(folder, path, shard_id)
-        lost = {name for name in folder._absent if not any(path.glob(f"{name}*"))}
-        folder._absent -= lost
-        folder._list = folder._list._replace(files=tuple(file for file in folder.files if file.name not in lost))
+        present = tuple(file for file in folder.files if file.name not in folder._missing)
+        folder._list = folder._list._replace(files=present)
+        folder._missing.clear()
 
     wrap(Storage, "_transaction", begin)
     wrap(ShardFolder, "__init__", open_folder)
