@@ -16,6 +16,7 @@ import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -38,7 +39,7 @@ from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
-from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2
+from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3
 from tests.docs.pages import read_blocks, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
@@ -516,6 +517,20 @@ def test_copies_of_its_reference_node_run_on_todays_package(old, new):
         for shard in cluster.shards():
             store.begin_copy(shard.id, shard.owners[0].node_id, 3 - shard.owners[0].node_id)
         cluster.check_files()
+
+
+@only(V0_3)
+def test_a_copy_of_its_front_runs_on_todays_package(old, new):
+    front = (old.path / "etcdmeta" / "reference" / "front.py").read_text()
+    program = f"{front}\nimport etcdmeta.reference as copied\ncopied.make_routes = make_routes\ncopied.main()"
+    with reference_nodes(1, new.directory, program=("-c", program)) as (node,):
+        node.start("--endpoints", new.endpoints[0], "--cluster", new.cluster, "--ttl", "60")
+        with MetaStore.open(new.endpoints, cluster=new.cluster, timeout=SECONDS) as store:
+            store.create_database("copied")
+        lines = b"m,a=1 v=1,w=2 5\n"
+        urlopen(f"http://{node.host}/write?db=copied", lines, SECONDS).close()
+        with urlopen(f"http://{node.host}/read?db=copied", timeout=SECONDS) as answer:
+            assert answer.read() == lines
 
 
 @only(V0_2)
