@@ -1,4 +1,4 @@
-"""Rows in Arrow's IPC format, for the wire and for the file of a salvage. etcdmeta/docs/wire.md describes it."""
+"""Rows in Arrow's IPC format, for the wire. etcdmeta/docs/wire.md describes it."""
 
 from __future__ import annotations
 

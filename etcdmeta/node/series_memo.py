@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -9,9 +10,9 @@ import pyarrow as pa
 
 T = TypeVar("T")
 
-_MAX_BYTES = 50_000_000
-_ENTRY_BYTES = 130
-"""What Python needs beside the text."""
+_MAX_BYTES = 60_000_000
+_ENTRY_BYTES = 50
+"""Of the dictionary itself."""
 _MISSES_PER_ENTRY = 8
 
 
@@ -35,7 +36,7 @@ class SeriesMemo(dict[str, T]):
         result = self._compute(series)
         if self._bytes < _MAX_BYTES:
             self[series] = result
-            self._bytes += len(series) + _ENTRY_BYTES
+            self._bytes += sys.getsizeof(series) + sys.getsizeof(result) + _ENTRY_BYTES
         elif self._misses_while_full < _MISSES_PER_ENTRY * len(self):
             self._misses_while_full += 1
         else:

@@ -181,12 +181,13 @@ def test_a_wrong_page_is_damage(tmp_path, page):
     assert on_damage.called
 
 
-def test_a_salvage_keeps_recovered_blocks_and_leaves_unchecked_rows_unchecked(tmp_path):
+@pytest.mark.parametrize(("blocks", "kept"), [(None, ROWS[:2]), ([from_rows(ROWS[::-1])], ROWS)])
+def test_a_salvage_keeps_the_valid_rows_and_leaves_unchecked_ones_unchecked(tmp_path, blocks, kept):
     checked = CheckedStorage(Columns(tmp_path), Mock())
     checked.merge(1, from_rows(ROWS[:2]))
-    checked.storage.recover = lambda _: [from_rows(ROWS[::-1])]
+    checked.storage.recover = lambda _: blocks
     list(salvage(checked, 1, 2))
-    assert sorted(checked.storage.rows[1].values()) == ROWS
+    assert sorted(checked.storage.rows[1].values()) == kept
 
 
 def test_a_missing_file_of_an_idle_shard_is_found(tmp_path, monkeypatch):

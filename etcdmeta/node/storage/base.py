@@ -132,12 +132,12 @@ class ColumnStorage(BaseStorage):
 
     # --- Optional methods
 
-    def recover(self, shard_id: int) -> Iterable[pa.RecordBatch]:  # noqa: ARG002 - overrides use it
-        """Return the intact blocks of a damaged shard that `scan` cannot reach, in any order.
+    def recover(self, shard_id: int) -> Iterable[pa.RecordBatch] | None:  # noqa: ARG002 - overrides use it
+        """Return all intact blocks of a damaged shard, in any order. The iteration may continue in another thread.
 
-        By default there are none. The iteration may continue in another thread.
+        A salvage then keeps only these. By default this returns None, and it keeps what `scan` can reach.
         """
-        return ()
+        return None
 
     def check_files(self, shard_id: int) -> None:
         """Raise `ShardDamaged` if one of the shard's files is missing or has a wrong size. Do not read them.

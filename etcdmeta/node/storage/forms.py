@@ -65,9 +65,11 @@ class RowShard:
         rows = self._read(after, MAX_TIME, limit)
         return _put_in_order(batches.from_rows(list(filter(is_intact, rows))), after, is_end=not rows)
 
-    def recover(self, limit: int) -> Iterator[Batch]:
+    def recover(self, scanned: Iterator[Batch], limit: int) -> Iterator[Batch]:
+        """All valid rows of a damaged shard. ``scanned`` yields those that scans can reach."""
+        yield from scanned
         rows = filter(is_intact, (Row(*row) for row in self.storage.recover(self._id)))
-        return map(batches.from_rows, split_pages(rows, limit))
+        yield from map(batches.from_rows, split_pages(rows, limit))
 
     def _read(self, after: RowKey, end: int, limit: int) -> list[Row]:
         return self._reader.read(partial(self.storage.scan, self._id, after, end), limit)
@@ -105,8 +107,9 @@ class ColumnShard:
         valid = _put_in_order(page, after, is_end=not page)
         return valid._replace(rows=self._cut(valid.rows))
 
-    def recover(self, limit: int) -> Iterator[Batch]:
-        for block in self.storage.recover(self._id):
+    def recover(self, scanned: Iterator[Batch], limit: int) -> Iterator[Batch]:
+        blocks = self.storage.recover(self._id)
+        for block in scanned if blocks is None else blocks:
             yield from split_batch(batches.to_batch(block), as_rows=False, limit=limit)
 
     def _read(self, after: RowKey, end: int, limit: int) -> Batch:

@@ -3,29 +3,20 @@
 from __future__ import annotations
 
 import gzip
-import logging
-import re
-import zlib
 from collections.abc import Generator, Iterable, Iterator
-from itertools import chain
-from pathlib import Path
 
 import pyarrow.compute as pc
 
 from etcdmeta.durable_files import sync_folder, write_atomically
-from etcdmeta.errors import PointsRefused, ShardDamaged
+from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node import row_arrow, row_json
 from etcdmeta.node.batches import NO_ROWS, Batch, find_zeroed_keys, last_key
 from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.rescue_file import encode_page, load_pages
 from etcdmeta.node.storage.room import NoRoom, require_room
 from etcdmeta.replication.markers import MarkerFolder
-
-log = logging.getLogger("etcdmeta.node")
-
-_LENGTH_LINE = re.compile(rb"[0-9]{1,9}\n")
 
 Steps = Generator[None, None, None]
 """Blocking work that pauses after each page, so that it can be cancelled."""
@@ -95,7 +86,7 @@ def salvage(checked: CheckedStorage, shard_id: int, page_rows: int) -> Steps:
         replaced.add(shard_id)
     checked.forget(shard_id)
     try:
-        yield from _fill(checked, shard_id, _load_pages(checked.rescued.file(shard_id)))
+        yield from _fill(checked, shard_id, load_pages(checked.rescued.file(shard_id)))
     except ShardDamaged:
         replaced.remove(shard_id)
         raise
@@ -117,7 +108,7 @@ def _fill(checked: CheckedStorage, shard_id: int, pages: Iterable[Batch]) -> Ste
 
 
 def _find_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[Batch]:
-    for rows in chain(_valid_pages(checked, shard_id, limit), _recovered_pages(checked, shard_id, limit)):
+    for rows in checked.form(shard_id).recover(_valid_pages(checked, shard_id, limit), limit):
         yield rows.filter(pc.invert(find_zeroed_keys(rows)))
 
 
@@ -126,10 +117,6 @@ def _valid_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator
     while rows := read_valid_page(checked, shard_id, after, limit):
         after = last_key(rows)
         yield rows
-
-
-def _recovered_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[Batch]:
-    yield from checked.form(shard_id).recover(limit)
 
 
 def _rescue(checked: CheckedStorage, shard_id: int, pages: Iterable[Batch]) -> Steps:
@@ -145,30 +132,10 @@ def _rescue(checked: CheckedStorage, shard_id: int, pages: Iterable[Batch]) -> S
         gzip.open(file, "wb", compresslevel=1) as compressed,
     ):
         for rows in pages:
-            compressed.write(_encode_page(rows, as_columns=isinstance(checked.storage, ColumnStorage)))
+            compressed.write(encode_page(rows, as_columns=isinstance(checked.storage, ColumnStorage)))
             try:
                 require_room(folder)
             except NoRoom:
                 checked.rescue_bytes[shard_id] = file.tell()
                 raise
             yield
-
-
-def _encode_page(rows: Batch, *, as_columns: bool) -> bytes:
-    """A line with the length of the columns that follow, or a line of JSON, which release 0.3.0 can read."""
-    if as_columns and rows:
-        columns = row_arrow.encode_batch(rows)
-        return b"%d\n%b" % (len(columns), columns)
-    return row_json.encode_checked_rows(rows) + b"\n"
-
-
-def _load_pages(path: Path) -> Iterator[Batch]:
-    try:
-        with gzip.open(path, "rb") as file:
-            for line in file:
-                if _LENGTH_LINE.fullmatch(line):
-                    yield row_arrow.decode_batch(file.read(int(line)))
-                else:
-                    yield row_json.decode_checked_rows(line)
-    except (PointsRefused, gzip.BadGzipFile, EOFError, zlib.error):
-        log.warning("%s is damaged, too; the rest of its rows is left out", path)
