@@ -188,6 +188,8 @@ def may_be_series_key(text: str) -> bool:
     """Like `is_series_key`, but it also accepts the keys of names that end with a backslash."""
     if is_series_key(text):
         return True
+    if " " in text.replace("\\ ", ""):
+        return False
     return _KEY.fullmatch(text) is None and ("\\," in text or "\\=" in text)
 
 

@@ -91,6 +91,10 @@ class RowHealing:
         comparison = RowSharing(self._shards, self._peers, job, self._times)
         if (await comparison.run()).sent:
             return False
+        async with aclosing(self._shards.recovered_pages(shard_id)) as pages:
+            async for rows in pages:
+                if await comparison.lacks_any(other, rows):
+                    return False
         async with aclosing(self._read_rest(other, comparison.last_key)) as pages:
             async for _ in pages:
                 pass

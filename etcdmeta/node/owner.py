@@ -38,7 +38,7 @@ class GuardedShards:
     def __init__(self, gate: Gate, shards: LocalShards, times: NodeTimes = DEFAULT_TIMES) -> None:
         self._gate = gate
         self._shards = shards
-        self.writes = WriteQueue(gate.node_id, self.write, times.send_timeout)
+        self.writes = WriteQueue(gate.node_id, self.write, self.has_columns, times.send_timeout)
         """The writes of routers go through this."""
 
     def has_columns(self, ticket: Ticket) -> bool:

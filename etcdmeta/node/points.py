@@ -32,11 +32,13 @@ class PointSource(NamedTuple):
     ``read`` yields them in pieces with `POINT_SCHEMA`, which may block, and raise `PointsRefused`. Only a version may
     be null. A point has no field twice, and one without fields stores nothing.
 
-    ``total`` is the number of points. It is None for a stream, which can be read only once.
+    ``total`` is the number of points. It is None for a stream, which can be read only once. ``count_taken`` then
+    says how many points the stream has given away, which may be more than the pieces so far have.
     """
 
     read: Callable[[], Iterator[pa.RecordBatch]]
     total: int | None
+    count_taken: Callable[[], int] = lambda: 0
 
 
 def open_points(points: Sequence[AnyPoint]) -> PointSource:

@@ -153,8 +153,15 @@ class RowSharing:
                 return await self._compare_digests(owner, page)
             except CannotCompare:
                 self._old_nodes.add(owner.node_id)
-        lacking = _Lacking(page.rows, pa.repeat(TRUE, len(page.rows)))
-        first_time, last_time = time_range(page.rows)
+        return await self._compare_by_reading(owner, page.rows)
+
+    async def lacks_any(self, owner: Destination, rows: Batch) -> bool:
+        """For a page of rows that need not be consecutive."""
+        return bool((await self._compare_by_reading(owner, rows)).rows.true_count)
+
+    async def _compare_by_reading(self, owner: Destination, rows: Batch) -> _Lacking:
+        lacking = _Lacking(rows, pa.repeat(TRUE, len(rows)))
+        first_time, last_time = time_range(rows)
         async with aclosing(self._peers.read(owner, first_time, last_time + 1)) as pages:
             async for theirs in pages:
                 lacking.remove_known(theirs)

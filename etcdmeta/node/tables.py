@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache, partial
+from functools import cache
 from operator import methodcaller
 from typing import Any
 
@@ -38,7 +38,7 @@ def open_table(table: Any, layout: TableLayout | None) -> PointSource:
     _check_layout(layout)
     total = count_rows(table)
     if total is None:
-        return PointSource(partial(_read_stream, table, layout), None)
+        return _open_stream_source(table, layout)
     load = cache(lambda: load_table(table))
     return PointSource(lambda: _read_table(load(), layout, first_number=1), total)
 
@@ -70,14 +70,20 @@ def _check_layout(layout: object) -> None:
 # --- Cutting a table into pieces
 
 
-def _read_stream(table: Any, layout: TableLayout | None) -> Iterator[pa.RecordBatch]:
+def _open_stream_source(table: Any, layout: TableLayout | None) -> PointSource:
     """Small batches are not joined, because the next one may take any time to come."""
-    stream = open_stream(table)
-    _choose_columns(stream.schema, layout)  # Wrong columns are refused before the stream has lost a batch.
-    first_number = 1
-    for batch in stream:
-        yield from _read_table(load_table(batch), layout, first_number)
-        first_number += len(batch)
+    taken = 0
+
+    def read() -> Iterator[pa.RecordBatch]:
+        nonlocal taken
+        stream = open_stream(table)
+        _choose_columns(stream.schema, layout)  # Wrong columns are refused before the stream has lost a batch.
+        for batch in stream:
+            first_number = taken + 1
+            taken += len(batch)
+            yield from _read_table(load_table(batch), layout, first_number)
+
+    return PointSource(read, None, lambda: taken)
 
 
 def _read_table(table: pa.Table, layout: TableLayout | None, first_number: int) -> Iterator[pa.RecordBatch]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from etcdmeta.errors import NodeBusy
 from etcdmeta.node.batches import Batch
+from etcdmeta.node.pages import split_batch
 from etcdmeta.replication import Ticket
 from etcdmeta.replication.backlog import Backlog
 
@@ -31,11 +32,18 @@ class _Waiting:
 class WriteQueue:
     """Belongs to one event loop. ``write`` stores rows inside the gate."""
 
-    def __init__(self, node_id: int, write: Callable[[Ticket, Batch], Awaitable[None]], send_timeout: float) -> None:
+    def __init__(
+        self,
+        node_id: int,
+        write: Callable[[Ticket, Batch], Awaitable[None]],
+        has_columns: Callable[[Ticket], bool],
+        send_timeout: float,
+    ) -> None:
         self.progress = 0
         """Grows with each write that is stored."""
         self._node_id = node_id
         self._write = write
+        self._has_columns = has_columns
         self._send_timeout = send_timeout
         self._backlog = Backlog(max_bytes=MAX_WAITING_BYTES)
         self._waiting: dict[asyncio.Task[None], _Waiting] = {}
@@ -68,8 +76,14 @@ class WriteQueue:
             task.cancel()  # it is not awaited, because it continues until a running call of the storage returns
 
     async def _store(self, ticket: Ticket, rows: Batch, size: int, own: _Waiting) -> None:
+        # A router sends a full batch of columns until it learns that this shard keeps rows.
+        pages = split_batch(rows, as_rows=True) if rows and not self._has_columns(ticket) else [rows]
         with self._backlog.holding(size):
-            await self._write(ticket, rows)
+            for page in pages:
+                await self._write(ticket, page)
+                self._note_stored(page, own)
+
+    def _note_stored(self, rows: Batch, own: _Waiting) -> None:
         self.progress += max(1, math.ceil(len(rows) / _ROWS_PER_STEP))
         for other in self._waiting.values():
             # A write that is overtaken by much later ones waits for a shard that hangs.

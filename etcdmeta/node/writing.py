@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from operator import attrgetter
@@ -75,14 +75,12 @@ class _Outcome:
             self._failed_in_piece |= new
             self.failures.append((array("q", sorted(new)), cause))
 
-    def make_error(self, total: int | None) -> NotAcknowledged:
+    def make_error(self, total: int) -> NotAcknowledged:
         failures = sorted(self.failures, key=_first_position)
-        if self.stopped_by is not None and total is not None and self.read_points < total:
+        if self.stopped_by is not None and self.read_points < total:
             failures.append((range(self.read_points, total), self.stopped_by))
-        error = NotAcknowledged.from_failures(failures, total or self.read_points)
+        error = NotAcknowledged.from_failures(failures, total)
         _, error.__cause__ = failures[0]
-        if self.stopped_by is not None and total is None:
-            error.message += f"; the stream was not read beyond its first {self.read_points} points"
         if self.has_stored_rows and isinstance(self.stopped_by, NodeBusy | WaitTimedOut):
             error.remedy = (
                 "write them again in a second; if that fails too, split the write by time into parts that each have "
@@ -131,29 +129,39 @@ class PointWriter:
         """See `DatabaseNode.write_columns`."""
         check_positive("timeout", options.timeout)
         check_positive("min_copies", options.min_copies)
-        outcome, pieces = _Outcome(), read_pieces(source)
         if source.total is None:
-            await self._write_stream(pieces, options, outcome)
-        else:
-            version_base = self._versions.reserve(source.total)
-            while piece := await self._run_in_thread(partial(next, pieces, None)):
-                piece.version_base = version_base
-                await self._write_piece(piece, options, outcome)
-                if outcome.stopped_by is not None or piece.end == source.total:
-                    break
+            await self._write_stream(source, options)
+            return
+        outcome, pieces = _Outcome(), read_pieces(source)
+        version_base = self._versions.reserve(source.total)
+        while piece := await self._run_in_thread(partial(next, pieces, None)):
+            piece.version_base = version_base
+            await self._write_piece(piece, options, outcome)
+            if outcome.stopped_by is not None or piece.end == source.total:
+                break
         if outcome.failures:
             raise outcome.make_error(source.total)
 
-    async def _write_stream(self, pieces: Iterator[Piece], options: WriteOptions, outcome: _Outcome) -> None:
+    async def _write_stream(self, source: PointSource, options: WriteOptions) -> None:
         """A stream may wait for any time. So it has a thread of its own, and gets versions as its points arrive."""
+        outcome, pieces = _Outcome(), read_pieces(source)
         try:
             while outcome.stopped_by is None and (piece := await run_in_daemon_thread(partial(next, pieces, None))):
                 piece.version_base = self._versions.reserve(piece.end - piece.start) - piece.start
                 await self._write_piece(piece, options, outcome)
-        except PointsRefused as error:
-            if outcome.has_stored_rows:
-                error.message += f"; up to {outcome.read_points} earlier points of the stream are stored"
+        except PointsRefused as refusal:
+            if outcome.failures:
+                earlier = outcome.make_error(outcome.read_points)
+                refusal.message += f"; before it, {earlier.message}"
+                raise refusal from earlier
+            if outcome.read_points:
+                refusal.message += f"; only the first {outcome.read_points} points of the stream are stored"
             raise
+        if outcome.failures:
+            error = outcome.make_error(source.count_taken())
+            if outcome.stopped_by is not None:
+                error.message += f"; the stream was not read beyond its first {source.count_taken()} points"
+            raise error
 
     async def _write_piece(self, piece: Piece, options: WriteOptions, outcome: _Outcome) -> None:
         outcome.begin(piece)

@@ -83,6 +83,19 @@ def list_set_aside(node):
     return list(node.folder.glob("shards/[0-9]*.damaged/*"))
 
 
+def test_a_copy_that_has_lost_its_list_is_not_discarded_if_the_other_one_lacks_rows(cluster):
+    shard, victim, other = make_shard(cluster, 2)
+    own_folder, other_folder = (node.database.storage.shard_path(shard.id) for node in (victim, other))
+    older = take_image(other_folder)
+    shard.write(victim, range(POINTS, POINTS + 5))
+    put_back_image(other_folder, older)
+    (own_folder / "files.list").unlink()
+    try_to_read(shard, victim)
+    wait_until(lambda: list_set_aside(victim), shard.explain)
+    shard.wait_until_served_by(victim, other)
+    assert len(shard.read(victim)) == POINTS + 5
+
+
 # --- A block of another shard
 
 

@@ -138,9 +138,11 @@ def test_batches_are_large_only_while_all_owners_keep_columns(own_site, monkeypa
     router.write(shard.database, make_points(40), timeout=TIMEOUT)
     assert peer.storage.take_merged_sizes() == [10, 30]
     peer.storage.as_rows.add(shard.id)
-    for count in (1, 20):
-        router.write(shard.database, make_points(count), timeout=TIMEOUT)
-    assert peer.storage.take_merged_sizes() == [1, 10, 10]
+    list(peer.read(shard.database))  # A real shard has its form from the node's start on.
+    for _ in range(2):
+        router.write(shard.database, make_points(20), timeout=TIMEOUT)
+    assert router.storage.take_merged_sizes()[2:] == [20, 10, 10]
+    assert peer.storage.take_merged_sizes() == [10] * 4
 
 
 def test_a_write_over_many_groups_finishes_or_says_how_to_split_it(site, monkeypatch):
@@ -163,6 +165,27 @@ def test_an_invalid_point_in_a_later_piece_stores_nothing(site, monkeypatch):
     with pytest.raises(errors.PointsRefused, match="point 3 "):
         node.write(database, [*make_points(2), KeyedPoint(NOW, "m,b=1,a=2", {"v": "1"})])
     assert list(node.read(database)) == []
+
+
+def make_table(count, series="m"):
+    names = {"series": series, "field": "v", "value": "1"}
+    return pa.table({"time": range(NOW, NOW + count), **{name: [text] * count for name, text in names.items()}})
+
+
+def test_the_error_of_a_stream_has_all_rows_that_were_taken_from_it(site, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.tables.PIECE_VALUES", 8)
+    monkeypatch.setattr("etcdmeta.node.writing.MAX_NEW_GROUPS", 0)
+    node, database, stream = site.nodes[0], site.create_database(replicas=2), make_table(10).to_reader(7)
+    node.store.read_consistent()
+    with pytest.raises(errors.NotAcknowledged, match="not read beyond its first 7 points") as caught:
+        node.write_columns(database, stream)
+    assert (caught.value.points, len(stream.read_all())) == (list(range(7)), 3)
+
+
+def test_an_invalid_point_of_a_stream_hides_no_earlier_failure(site):
+    stream = pa.concat_tables([make_table(2), make_table(1, series="m x,a=\\,")]).to_reader()
+    with pytest.raises(errors.PointsRefused, match=r"point 3 has the series .* 2 of 2 points are not acknowledged"):
+        site.nodes[0].write_columns("missing", stream)
 
 
 # --- One storage

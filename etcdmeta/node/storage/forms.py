@@ -110,7 +110,7 @@ class ColumnShard:
     def recover(self, scanned: Iterator[Batch], limit: int) -> Iterator[Batch]:
         blocks = self.storage.recover(self._id)
         for block in scanned if blocks is None else blocks:
-            yield from split_batch(batches.to_batch(block), as_rows=False, limit=limit)
+            yield from split_batch(batches.keep_newest(batches.to_batch(block)), as_rows=False, limit=limit)
 
     def _read(self, after: RowKey, end: int, limit: int) -> Batch:
         page = _take_first_rows(self.storage.scan(self._id, after, end, min(limit, self._fitting_rows)))

@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
@@ -23,6 +23,7 @@ from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.forms import ColumnShard
 from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import Call
 from etcdmeta.node.storage.room import require_room
@@ -269,6 +270,17 @@ class LocalShards:
 
     async def has_valid_rows(self, shard_id: int) -> bool:
         return await self._calls.run(_make_healing_call(shard_id), partial(has_valid_rows, self._checked, shard_id))
+
+    async def recovered_pages(self, shard_id: int) -> AsyncGenerator[Batch, None]:
+        """The intact blocks of a shard of columns, in no order. One damaged file can hide all others from a scan."""
+
+        def recover() -> Iterator[Batch]:
+            if isinstance(form := self._checked.form(shard_id), ColumnShard):
+                yield from form.recover(iter(()), self._count_page_rows(shard_id))
+
+        read_page = partial(next, recover(), None)
+        while rows := await self._calls.run(_make_healing_call(shard_id), read_page):
+            yield rows
 
     def watch_misplaced_rows(self, shard_id: int) -> Callable[[], bool]:
         """The result says whether rows that `valid_pages` has returned since may be those of another shard.

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.batches import Batch, time_range
+from etcdmeta.node.batches import Batch, join_batches, time_range
 from etcdmeta.reference.parquet.data_file import DataFile, FileStyle, encode_file, noticing_damage
 from etcdmeta.reference.parquet.file_list import LIST_NAME, FileList, FileName, ListedFile, decode_list, encode_list
 
@@ -143,10 +143,11 @@ def make_empty_folder(path: Path, shard_id: int) -> None:
 
 
 def read_intact_rows(path: Path, shard_id: int) -> Iterator[Batch]:
-    """Each row group that matches its checksum and belongs to this shard, whatever the list says."""
+    """Of each file of this shard, the row groups that match their checksums, whatever the list says."""
     with suppress(ShardDamaged):
         for name in sorted(filter(_is_data_file, _list_names(path, shard_id))):
-            yield from _read_intact_groups(path / name, shard_id)
+            if groups := _read_intact_groups(path / name, shard_id):
+                yield join_batches(groups)
 
 
 def _read_intact_groups(path: Path, shard_id: int) -> list[Batch]:

@@ -57,6 +57,7 @@ class ParquetStorage(ColumnStorage):
 
     def create(self, shard_id: int) -> None:
         if self._has_folder(shard_id) or self._has_sqlite_file(shard_id):
+            sync_folder(self.folder)  # An earlier call may have ended just before this step.
             return
         # The folder gets its name when it has its list. So one without a list is always damaged, and never merely new.
         temporary = self.temporary_path(shard_id)
