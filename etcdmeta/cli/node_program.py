@@ -25,6 +25,7 @@ from etcdmeta.durable_files import is_out_of_space
 from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, WrongCluster
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.node import DatabaseNode
+from etcdmeta.node.allocator import share_memory_between_threads
 from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.quoting import quote_word
 
@@ -95,6 +96,7 @@ def run_node_program(
     make_storage: Callable[[Path], AnyStorage], routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]]
 ) -> int:
     """Runs a node with the arguments of this process, and returns the exit code."""
+    share_memory_between_threads()
     app = single_command()
 
     @subcommand(app, "node", epilog=_EPILOG, cls=_NodeCommand)

@@ -12,6 +12,11 @@
 `main` runs the same program on another storage.
 """
 
+import os
+
+# Arrow reads this when it is first imported. `etcdmeta.node.allocator` has the reason.
+os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
+
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NoReturn
