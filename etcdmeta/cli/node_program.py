@@ -26,7 +26,7 @@ from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, 
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.allocator import share_memory_between_threads
-from etcdmeta.node.storage.base import AnyStorage
+from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.quoting import quote_word
 
 _EPILOG = """
@@ -96,7 +96,6 @@ def run_node_program(
     make_storage: Callable[[Path], AnyStorage], routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]]
 ) -> int:
     """Runs a node with the arguments of this process, and returns the exit code."""
-    share_memory_between_threads()
     app = single_command()
 
     @subcommand(app, "node", epilog=_EPILOG, cls=_NodeCommand)
@@ -112,6 +111,8 @@ def run_node_program(
             grace, verify_every = _parse_grace(options.grace), _parse_period(options.verify_every)
             config, completed = _configure(session, given), complete_options(session, given)
             storage = _open_storage(make_storage, Path(completed.data_dir or "", "shards"))
+            if isinstance(storage, ColumnStorage):
+                share_memory_between_threads()
             # The configuration has the default services already, unless --services none was given.
             node = DatabaseNode(
                 replace(config, disk=config.disk or storage.folder),

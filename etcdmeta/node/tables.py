@@ -23,7 +23,7 @@ from etcdmeta.node.wide import TableLayout
 from etcdmeta.node.wide_reads import WideShaper
 from etcdmeta.node.wide_writes import choose_wide_columns, convert_wide
 
-PIECE_VALUES = 200_000
+PIECE_VALUES = 128_000
 PIECE_BYTES = 8_000_000
 """Of texts. A single point may exceed both limits."""
 
@@ -91,7 +91,7 @@ def _read_table(table: pa.Table, layout: TableLayout | None, first_number: int) 
         yield piece
         return
     positions = _choose_columns(table.schema, layout)
-    most_points = max(1, PIECE_VALUES // len(positions))
+    most_points = max(1, PIECE_VALUES // _estimate_values_of_point(table, positions))
     for offset in range(0, len(table), most_points):
         part = table.slice(offset, most_points)
         columns = [
@@ -101,6 +101,17 @@ def _read_table(table: pa.Table, layout: TableLayout | None, first_number: int) 
         for start, end in _find_pieces(columns, len(part)):
             cut = {column.name: column.cut(start, end) for column in columns}
             yield _convert_keyed(cut) if layout is None else convert_wide(cut, layout)
+
+
+def _estimate_values_of_point(table: pa.Table, positions: Mapping[str, int]) -> int:
+    """The average. Each part of a table is copied and measured, which takes several times its memory."""
+    maps = [column for column in map(table.column, positions.values()) if is_text_map(column.type)]
+    entries = sum(_count_entries(chunk) for column in maps for chunk in column.chunks if len(chunk))
+    return max(len(positions), entries // max(1, len(table)))
+
+
+def _count_entries(fields: pa.MapArray) -> int:
+    return int(fields.offsets[-1].as_py() - fields.offsets[0].as_py())
 
 
 def _as_one_piece(table: pa.Table) -> pa.RecordBatch | None:
@@ -120,7 +131,7 @@ def _as_one_piece(table: pa.Table) -> pa.RecordBatch | None:
     times, series, fields, _ = piece.columns
     if any(part.null_count for part in (times, series, series.dictionary, fields, fields.items)):
         return None
-    value_count = fields.offsets[-1].as_py() - fields.offsets[0].as_py()
+    value_count = _count_entries(fields)
     is_slice = value_count < len(fields.items)
     if is_slice or value_count > PIECE_VALUES:
         return None

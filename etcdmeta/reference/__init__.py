@@ -14,8 +14,10 @@
 
 import os
 
-# Arrow reads this when it is first imported. `etcdmeta.node.allocator` has the reason.
+# Arrow reads these when it is first imported. `etcdmeta.node.allocator` has the reason. The thread of the allocator
+# that is not used would create a second heap, which half of the node's threads would then use.
 os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
+os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")
 
 from collections.abc import Callable, Iterable
 from pathlib import Path

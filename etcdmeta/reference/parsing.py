@@ -22,6 +22,9 @@ MAX_ROWS_BYTES = 250_000_000
 _ROW_OVERHEAD_BYTES = 60
 _PIECE_BYTES = 2_000_000
 """The usual request of 5,000 lines is one piece."""
+_PIECE_LINES = 30_000
+"""While it is parsed, even a tiny line takes some hundred bytes."""
+_SAMPLE_BYTES = 10_000
 _LARGE_BODY_BYTES = 4_000_000
 _SMALL_PIECE_BYTES = 500_000
 """For a large body, whose points need most of the memory that there is."""
@@ -71,7 +74,7 @@ def _read_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:
     while start < len(body):
         if is_large:  # Arrow would keep the memory of the previous write beside that of this one.
             pa.default_memory_pool().release_unused()
-        end = _find_piece_end(body, start, start + piece_bytes)
+        end = _find_piece_end(body, start, start + min(piece_bytes, _estimate_bytes_of_most_lines(body, start)))
         suits_arrow = _MIN_FAST_BYTES <= end - start <= piece_bytes
         simple = parse_simple_lines(body, start, end, scale) if suits_arrow else None
         points = None if simple is None else _fill_gaps(simple, plain, start)
@@ -81,6 +84,11 @@ def _read_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:
         # The last of the remaining lines can have a string that goes on behind the piece.
         yield from _convert(_add_keys(plain.read_points(start, end)))
         start = plain.position
+
+
+def _estimate_bytes_of_most_lines(body: bytes, start: int) -> int:
+    sampled_lines = body.count(b"\n", start, start + _SAMPLE_BYTES)
+    return _PIECE_LINES * _SAMPLE_BYTES // max(1, sampled_lines)
 
 
 def _find_piece_end(body: bytes, start: int, limit: int) -> int:

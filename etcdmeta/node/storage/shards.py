@@ -18,7 +18,7 @@ from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.batches import TRUE, Batch, count_until, last_key, replace_column, time_range
 from etcdmeta.node.column_digests import RANGES_FOR_COPY, RangeMatcher, describe_page
 from etcdmeta.node.digests import Comparison, RowDigest
-from etcdmeta.node.pages import COLUMN_FACTOR, count_text_bytes, split_batch
+from etcdmeta.node.pages import COLUMN_FACTOR, split_batch
 from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.node.storage.calls import StorageCalls
@@ -95,14 +95,14 @@ class LocalShards:
             self._store(shard_id, replace_column(rows, "checked", pa.repeat(TRUE, len(rows))))
 
         if rows:
-            await self._calls.run(self._make_merge_call(shard_id, rows, Purpose.WRITE), merge)
+            await self._calls.run(_make_merge_call(shard_id, rows, Purpose.WRITE), merge)
 
     async def merge_copied(self, shard_id: int, rows: Batch) -> None:
         """A row that had no checksum at its source stays unchecked: it may have changed there."""
         as_rows = not self.has_columns(shard_id)
         # The source may have sent a larger page than this storage takes at once.
         for page in split_batch(rows, as_rows=as_rows, limit=PAGE_ROWS * (1 if as_rows else COLUMN_FACTOR)):
-            call = self._make_merge_call(shard_id, page, Purpose.BACKGROUND)
+            call = _make_merge_call(shard_id, page, Purpose.BACKGROUND)
             await self._calls.run(call, partial(self._store, shard_id, page))
 
     async def merge_healing(self, shard_id: int, rows: Batch) -> None:
@@ -119,10 +119,6 @@ class LocalShards:
     def stored_at(self, shard_id: int) -> float:
         """When this process last stored rows in the shard, by ``time.monotonic()``. Minus infinity if it never did."""
         return self._stored_at.get(shard_id, -math.inf)
-
-    def _make_merge_call(self, shard_id: int, rows: Batch, purpose: Purpose) -> Call:
-        size = rows.nbytes if self.has_columns(shard_id) else count_text_bytes(rows)
-        return Call("merge", shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND)
 
     def _store(self, shard_id: int, rows: Batch) -> None:
         self._checked.merge(shard_id, rows)
@@ -404,6 +400,10 @@ class LocalShards:
 
     def _estimate_listing_seconds(self) -> float:
         return self._checked.count_opened() / _SHARDS_PER_SECOND
+
+
+def _make_merge_call(shard_id: int, rows: Batch, purpose: Purpose) -> Call:
+    return Call("merge", shard_id, purpose, extra_seconds=rows.nbytes // _SLOWEST_BYTES_PER_SECOND)
 
 
 def _make_healing_call(shard_id: int) -> Call:

@@ -74,11 +74,13 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
         rows = replace_column(rows, "value", _align_to_bytes(rows["value"]))
     schema = pa.schema([column.with_nullable(False) for column in rows.schema])
     codecs = dict.fromkeys(schema.names, "zstd") | {"series": style.series_codec}
+    # With many series, their keys are most of the bytes, and a higher level would take most of the time.
+    levels = dict.fromkeys(schema.names, style.zstd_level) | {"series": 1}
     with pq.ParquetWriter(
         sink,
         schema,
         compression=codecs,
-        compression_level={name: style.zstd_level for name, codec in codecs.items() if codec == "zstd"},
+        compression_level=levels,
         use_dictionary=dictionary_columns,
         max_rows_per_page=style.group_rows,
         dictionary_pagesize_limit=_MAX_DICTIONARY_BYTES,

@@ -16,13 +16,14 @@ BY_SERIES = ("series", "field", "time")
 _MAX_CELLS_PER_ROW = 8
 
 
-def sort_newest(batches: Sequence[Batch], columns: Sequence[str]) -> Batch:
-    """Like `keep_newest` for all their rows, in the order `BY_TIME` or `BY_SERIES`."""
+def sort_newest(batches: list[Batch], columns: Sequence[str]) -> Batch:
+    """Like `keep_newest` for all their rows, in the order `BY_TIME` or `BY_SERIES`. Empties the list."""
     if not any(batches):
         return NO_ROWS
     rows = pa.RecordBatch.from_arrays(
         [_join_column([batch[name] for batch in batches]) for name in ROW_SCHEMA.names], schema=ROW_SCHEMA
     )
+    batches.clear()  # Otherwise the rows would be in memory three times.
     order = _find_order(rows, columns)
     if order is None:
         return sort_newest([keep_newest(rows)], columns)
