@@ -189,13 +189,13 @@ def find_misplaced_time(batch: Batch, after: RowKey, end: int) -> int | None:
         return first.time
     if last.time >= end:
         return last.time
-    follows = _follows_predecessor(batch["time"], _rank_series_and_field(batch))
+    follows = _follows_predecessor(batch["time"], rank_series_and_field(batch))
     if follows.false_count:
         return key_at(batch, pc.index(follows, FALSE).as_py() + 1).time
     return None
 
 
-def _rank_series_and_field(batch: Batch) -> pa.Array:
+def rank_series_and_field(batch: Batch) -> pa.Array:
     fields = batch["field"]
     return pc.add(pc.multiply(rank_names(batch["series"]), int64(len(fields.dictionary))), rank_names(fields))
 
@@ -210,7 +210,7 @@ def keep_newest(batch: Batch) -> Batch:
     """The rows in the order of their keys. Of those with the same key, the greatest version and value stays."""
     if len(batch) <= 1:
         return batch
-    times, names = batch["time"], _rank_series_and_field(batch)
+    times, names = batch["time"], rank_series_and_field(batch)
     if not _follows_predecessor(times, names).false_count:
         return batch
     order = _sort({"time": times, "names": names})

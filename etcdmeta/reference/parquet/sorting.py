@@ -8,12 +8,22 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.node.batches import KEY_COLUMNS, NAMES, NO_ROWS, ROW_SCHEMA, Batch, int64, keep_newest
+from etcdmeta.node.batches import (
+    KEY_COLUMNS,
+    NAMES,
+    NO_ROWS,
+    ROW_SCHEMA,
+    Batch,
+    int64,
+    keep_newest,
+    rank_series_and_field,
+)
 
 BY_TIME = KEY_COLUMNS
 BY_SERIES = ("series", "field", "time")
 
 _MAX_CELLS_PER_ROW = 8
+_SAMPLED_TIMES = 10_000
 
 
 def sort_newest(batches: list[Batch], columns: Sequence[str]) -> Batch:
@@ -25,9 +35,11 @@ def sort_newest(batches: list[Batch], columns: Sequence[str]) -> Batch:
     )
     batches.clear()  # Otherwise the rows would be in memory three times.
     order = _find_order(rows, columns)
-    if order is None:
-        return sort_newest([keep_newest(rows)], columns)
-    return rows.take(order)
+    if order is not None:
+        return rows.take(order)
+    rows = keep_newest(rows)
+    # The sort is stable, so the rows of one series and field stay in the order of their times.
+    return rows if columns == BY_TIME else rows.take(pc.sort_indices(rank_series_and_field(rows)))
 
 
 def _join_column(parts: Sequence[pa.Array]) -> pa.Array:
@@ -47,22 +59,22 @@ def _join_dictionaries(parts: Sequence[pa.DictionaryArray]) -> pa.DictionaryArra
 
 
 def _find_order(rows: Batch, columns: Sequence[str]) -> pa.Array | None:
-    """The indexes of the rows in sorted order. None if a key occurs twice. The dictionaries must be sorted.
+    """The indexes of the rows in sorted order. The dictionaries must be sorted.
 
     Each key is a cell in the grid of all times, series and fields. Regular measurements fill most of that grid. Their
-    rows are then sorted by putting each into its cell, without any comparison.
+    rows are then sorted by putting each into its cell, without any comparison. The result is None for other rows, and
+    if a key occurs twice.
     """
+    sample = rows["time"][:_SAMPLED_TIMES]
+    if 2 * len(sample.unique()) > len(sample):  # To number so many times would take longer than to sort them.
+        return None
     keys = {name: rows[name] for name in columns} | {"time": _join_dictionaries([rows["time"].dictionary_encode()])}
     cell_count = math.prod(len(column.dictionary) for column in keys.values())
-    is_dense = cell_count <= _MAX_CELLS_PER_ROW * len(rows)
-    cell_type = pa.int32() if is_dense else pa.int64()
+    if cell_count > _MAX_CELLS_PER_ROW * len(rows):
+        return None
     first, *others = keys.values()
     cells = first.indices
     for column in others:
-        cells = pc.add(pc.multiply_checked(cells, pa.scalar(len(column.dictionary), cell_type)), column.indices)
-    if is_dense:
-        order = pc.inverse_permutation(cells, max_index=cell_count - 1).drop_null()
-        return order if len(order) == len(rows) else None
-    order = pc.sort_indices(cells)
-    ordered = cells.take(order)
-    return None if pc.equal(ordered[1:], ordered[:-1]).true_count else order
+        cells = pc.add(pc.multiply_checked(cells, pa.scalar(len(column.dictionary), pa.int32())), column.indices)
+    order = pc.inverse_permutation(cells, max_index=cell_count - 1).drop_null()
+    return order if len(order) == len(rows) else None
