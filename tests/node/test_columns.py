@@ -145,6 +145,7 @@ def test_batches_are_large_only_while_all_owners_keep_columns(own_site, monkeypa
     assert peer.storage.take_merged_sizes() == [10] * 4
 
 
+@pytest.mark.long
 def test_a_write_over_many_groups_finishes_or_says_how_to_split_it(site, monkeypatch):
     # Like the timeout on a busy machine, these calls are enough for one batch, but not for the whole write.
     monkeypatch.setattr("etcdmeta.replication.write.MAX_ETCD_CALLS", 2)

@@ -74,6 +74,7 @@ ROWS = st.builds(row, TIMES, NAMES, NAMES, VERSIONS, st.sampled_from(["", "1i", 
 SCANS = st.tuples(st.builds(RowKey, TIMES, NAMES, NAMES), TIMES, st.sampled_from([1, 3, 100]))
 
 
+@pytest.mark.long
 @settings(max_examples=examples(60), deadline=None)
 @given(
     file_bytes=st.sampled_from([100, 400, 1500, 100_000]),

@@ -103,6 +103,7 @@ def test_the_check_of_files_notices_the_loss_of_any_file(storage, fault, rng):
         storage.check_files(SHARD)
 
 
+@pytest.mark.long
 def test_each_changed_byte_is_noticed_and_other_row_groups_are_recovered(tmp_path, rng):
     storage = make_storage(tmp_path)
     ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows(ROWS)], COMPACTED._replace(group_rows=4))
