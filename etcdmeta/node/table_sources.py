@@ -24,7 +24,7 @@ def count_rows(table: Any) -> int | None:
     if hasattr(table, "__arrow_c_array__") or hasattr(table, "__arrow_c_stream__"):
         return None
     kind = type(table).__name__
-    remedy = "convert it with pyarrow.table(), collect a lazy frame, or pass a list of points to write"
+    remedy = "use pyarrow.table() or duckdb.sql(), collect a lazy frame, or pass a list of points to write"
     raise PointsRefused(f"an object of the type {kind} is not a table", value=kind, rule=_TABLE_RULE, remedy=remedy)
 
 

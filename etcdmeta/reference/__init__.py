@@ -25,10 +25,13 @@ from typing import NoReturn
 
 from aiohttp import web
 
+from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.node import ColumnStorage, DatabaseNode, ShardStorage
+from etcdmeta.quoting import quote_word
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
-from etcdmeta.reference.storage import Storage as Storage  # releases had this name here
+from etcdmeta.reference.parquet.file_list import LIST_NAME
+from etcdmeta.reference.storage import Storage
 
 __all__ = ["main"]
 
@@ -45,4 +48,20 @@ def main(
     """
     from etcdmeta.cli.node_program import run_node_program  # noqa: PLC0415 - importers of the parts need no typer
 
-    raise SystemExit(run_node_program(storage, lambda node: [*routes(node), *make_routes(node)]))
+    def open_storage(folder: Path) -> ColumnStorage | ShardStorage:
+        opened = storage(folder)
+        if isinstance(opened, Storage):
+            _refuse_parquet_shards(folder)
+        return opened
+
+    raise SystemExit(run_node_program(open_storage, lambda node: [*routes(node), *make_routes(node)]))
+
+
+def _refuse_parquet_shards(folder: Path) -> None:
+    if any(path.parent.name.isdecimal() for path in folder.glob(f"*/{LIST_NAME}")):
+        raise ConfigurationInvalid(
+            f"{folder} has shards in Parquet files",
+            value=str(folder),
+            rule="the SQLite storage cannot read them, and would take them for lost",
+            remedy=f"convert them: `python -m etcdmeta.reference.to_sqlite {quote_word(str(folder.parent))}`",
+        )

@@ -22,6 +22,7 @@ import pyarrow.compute as pc
 from etcdmeta.agent.disk_space import read_space
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, NodeAlreadyRunning, Refused, ShardDamaged
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.batches import Batch, int64, last_key, to_checked_rows
 from etcdmeta.node.pages import MAX_PAGE_ROWS, split_batch
@@ -63,7 +64,7 @@ def convert(data_dir: Path) -> int:
         sizes = {shard_id: _check_shard(storage, shard_id) for shard_id in sorted(storage.parquet_shards())}
         _require_space(folder, sum(size.sqlite_bytes for size in sizes.values()))
         for number, (shard_id, size) in enumerate(sizes.items(), 1):
-            _report(f"shard {shard_id} ({number} of {len(sizes)}): converting {size.rows:,} values")
+            _report(f"shard {shard_id} ({number} of {len(sizes)}): converting {pluralize(size.rows, 'value')}")
             with _explaining_damage(shard_id):
                 _convert_shard(storage, shard_id, size)
         return len(sizes)
@@ -192,7 +193,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         _report("Interrupted. Nothing is lost. Run this again before you start the node.")
         return 130
-    sys.stdout.write(f"Converted shards: {count}. All shards in {data_dir} are SQLite files now.\n")
+    sys.stdout.write(f"Converted shards: {count}. {data_dir} has no Parquet shards now.\n")
     return 0
 
 

@@ -19,6 +19,7 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.node import ShardStorage
 from etcdmeta.reference.front import make_routes
+from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.docs.pages import CommandLine
 from tests.sizes import soak
@@ -112,6 +113,16 @@ def test_an_incomplete_storage_is_not_a_defect_of_etcdmeta(program, capsys):
 
     assert program(*REQUIRED, storage=WithoutMethods) == (2,)
     assert "cannot create the storage" in capsys.readouterr().err
+
+
+def test_sqlite_does_not_start_on_parquet_shards(program, capsys, monkeypatch, tmp_path):
+    ParquetStorage(tmp_path / "db" / "shards").create(7)
+    with monkeypatch.context() as patch:
+        patch.setattr(node_program, "run_node_program", lambda make_storage, _: make_storage)
+        with pytest.raises(SystemExit) as ended:
+            reference.main(Storage)
+    assert program(*REQUIRED, storage=ended.value.code) == (2,)
+    assert "python -m etcdmeta.reference.to_sqlite db" in capsys.readouterr().err
 
 
 def test_help_fits_80_columns(program, capsys, monkeypatch):
