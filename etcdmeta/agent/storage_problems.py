@@ -23,14 +23,19 @@ class StorageProblems:
             return tuple(self._problems[kind] for kind in StorageProblemKind if kind in self._problems)
 
     def report(self, kind: StorageProblemKind, detail: str) -> bool:
-        """Returns whether the problem is new. A known one stays as it is, so that repeating it costs etcd nothing."""
+        """Returns whether anything has changed. A known problem stays as it is, so that repeating it costs nothing.
+
+        Only a missing disk gets the new detail, because an operator must learn that the wrong one was mounted.
+        """
         # Text that cannot be encoded, or too much of it, would keep the heartbeat from writing its record.
         printable = "".join(letter if letter.isprintable() else " " for letter in detail[:MAX_DETAIL_LENGTH])
         with self._lock:
-            if kind in self._problems:
+            known = self._problems.get(kind)
+            if known is not None and kind is not StorageProblemKind.MISSING:
                 return False
-            self._problems[kind] = StorageProblem(kind=kind, detail=printable, since=time.time_ns())
-            return True
+            since = time.time_ns() if known is None else known.since
+            self._problems[kind] = StorageProblem(kind=kind, detail=printable, since=since)
+            return self._problems[kind] != known
 
     def clear(self, kind: StorageProblemKind) -> bool:
         """Returns whether there was such a problem."""

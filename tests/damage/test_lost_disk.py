@@ -123,13 +123,16 @@ def test_the_disk_of_another_node_is_left_alone_and_the_own_one_catches_up(clust
     shard.write(node, range(30))
     disk = Disk(node)
     disk.unmount()
+    cluster.wait_for(lambda now: now.storage_problem(node.id))
+    first_report = cluster.store.snapshot().storage_problem(node.id)
     shutil.copytree(other.gate_file.parent, disk.mount_point, dirs_exist_ok=True)
     foreign_files = disk.read_mount_point()
 
     shard.write(node, range(25, 40))
     shard.check_reads()
     assert disk.read_mount_point() == foreign_files
-    cluster.wait_for(lambda now: now.storage_problem(node.id))
+    cluster.wait_for(lambda now: now.storage_problem(node.id) != first_report)
+    assert cluster.store.snapshot().storage_problem(node.id).since == first_report.since
     assert "another disk" in cluster.run(f"node show {node.id}").text
 
     disk.mount()

@@ -24,8 +24,12 @@ class MissingDiskCheck:
     def __init__(self, find_problem: Callable[[], str], reports: ProblemReports) -> None:
         self._find_problem = find_problem
         self._reports = reports
-        self.is_missing = False
+        self._problem = ""
+
+    @property
+    def is_missing(self) -> bool:
         """The result of the last `look`."""
+        return bool(self._problem)
 
     def require_disk(self) -> None:
         """Raises `ShardUnavailable` if the disk is missing at this moment. Any thread may call this."""
@@ -35,10 +39,12 @@ class MissingDiskCheck:
     def look(self) -> None:
         """Reports a change. The calls must not overlap."""
         problem = self._find_problem()
-        if problem and not self.is_missing:
+        if problem == self._problem:
+            return
+        if problem:
             log.error("the node's disk is missing (%s), so it serves no shard; %s", problem, _REMEDY)
             self._reports.report_storage_problem(StorageProblemKind.MISSING, problem)
-        elif self.is_missing and not problem:
+        else:
             log.warning("the node's disk is back")
             self._reports.clear_storage_problem(StorageProblemKind.MISSING)
-        self.is_missing = bool(problem)
+        self._problem = problem
