@@ -161,6 +161,17 @@ def test_a_sequential_scan_decodes_each_file_once(tmp_path, monkeypatch):
     assert decoded == list(listed_files(storage))
 
 
+def test_rows_that_are_stored_behind_a_scan_do_not_make_it_decode_again(tmp_path, monkeypatch):
+    storage = make_storage(tmp_path)
+    write(storage, [row(time) for time in range(100)])
+    decoded, decode = [], ShardFolder.read
+    monkeypatch.setattr(ShardFolder, "read", lambda folder, file: decoded.append(file) or decode(folder, file))
+    for page in pages(storage, limit=25):
+        write(storage, [row(last_key(page).time - 1, "missed")])
+    assert len(decoded) == 1
+    assert len(read(storage)) == 104
+
+
 def test_a_long_series_key_is_not_repeated_for_its_fields(tmp_path, rng):
     storage, key = make_storage(tmp_path), rng.randbytes(500_000).hex()
     series = pa.DictionaryArray.from_arrays(pa.array([0, 1] * 100, pa.int32()), [key, key])

@@ -30,7 +30,7 @@ _CACHED_FILES = 5
 
 @dataclass(frozen=True, eq=False)
 class _Window:
-    """The rows with ``after < key <= last``. It is valid as long as ``files`` are the shard's files for that time."""
+    """The rows with ``after < key <= last``. ``files`` were the shard's files for that time."""
 
     shard_id: int
     after: RowKey
@@ -40,6 +40,10 @@ class _Window:
     rest: Batch
     """Later rows that were read along with these. With them, the next window need not decode ``finished`` again."""
     finished: frozenset[ListedFile]
+
+    def is_valid_from(self, time: int, folder: ShardFolder) -> bool:
+        """Changes before that time do not matter. A copy that catches up stores rows just behind its own scan."""
+        return _select_files(self.files, time, self.last.time) == _select_files(folder.files, time, self.last.time)
 
 
 class Scanner:
@@ -91,7 +95,7 @@ class Scanner:
             for window in self._windows[::-1]:
                 if window.shard_id == folder.shard_id and window.after <= after < window.last:
                     self._windows.remove(window)
-                    if window.files == _select_files(folder.files, window.after.time, window.last.time):
+                    if window.is_valid_from(after.time, folder):
                         self._windows.append(window)
                         return window
         return None
