@@ -50,7 +50,8 @@ _LINE_END = re.compile(rb"[ \t\r]*+(?:\n|\Z)")
 _COMMENT = rb"#[^\r\n]*+[ \t\r]*+(?:\n|\Z)"
 _BYTE_ORDER_MARK = rb"\xef\xbb\xbf"  # files that were joined with `cat` have it at the start of any line
 _BETWEEN_POINTS = re.compile(rb"(?:[ \t\r\n\0]++|%b|%b){1,10000}" % (_COMMENT, _BYTE_ORDER_MARK))
-_SEVERAL_POINTS_IN_A_COMMENT = re.compile(rb"#(?>.*? \w++=){2}")
+_POINTS_IN_A_COMMENT = re.compile(rb"#(?>.*? (?:\w++=|CONTEXT-DATABASE:)){2}")
+"""A real comment may have one field. It takes a second one, or the heading of a file for ``influx -import``."""
 _IMPORT_STATEMENT = re.compile(rb"CREATE (?:DATABASE|RETENTION POLICY) ", re.IGNORECASE)
 
 
@@ -137,7 +138,7 @@ class PlainParser:
         """A file that begins with a comment and has lost its line ends would look like one long comment."""
         if b"\n" in self._body or b"\r" in self._body:
             return
-        if _SEVERAL_POINTS_IN_A_COMMENT.match(self._body, 0, MAX_SERIES_BYTES):
+        if _POINTS_IN_A_COMMENT.match(self._body, 0, MAX_SERIES_BYTES):
             raise self._refusal(
                 "the body is one comment that seems to contain points",
                 "send its line ends too: curl keeps them with --data-binary, and removes them with -d",

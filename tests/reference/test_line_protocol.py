@@ -90,6 +90,8 @@ def test_longest_series():
         (b"m v=1 1\rm v=2 2\r", "replace each CR"),
         (b"m v=1\n# note\rm v=1 1\n", "replace each CR"),
         (b"# notem v=1 1m v=2 2", "--data-binary"),
+        (b"# DDLCREATE DATABASE d# DML# CONTEXT-DATABASE: dm v=1 1", "--data-binary"),
+        (b"# INFLUXDB EXPORT: all# DDL# DML# CONTEXT-DATABASE:d# writing tsm datam v=1 1", "--data-binary"),
         ("m v=1 1".encode("utf-16"), "must be UTF-8"),
         ("m v=1 1\n".encode("utf-16-le"), "expected field=value"),
         (b"\x1f\x8b\x08\x00", "Content-Encoding: gzip"),
