@@ -118,6 +118,6 @@ def _parse_field(rows: Batch, row_of_point: pa.Array, kind: pa.DataType) -> pa.A
         f"the field {key.field!r} of {key.series[:_EXCERPT_CHARACTERS]!r} at {key.time} has the value {value!r}",
         value=value,
         rule=f"the layout gives this field the type {kind}",
-        remedy='use int64 for 8i, uint64 for 3u, float64 for 0.5, bool for true and string for "text", '
+        remedy='use int64 for 8i, uint64 for 3u, float64 for 1 or 0.5, bool for true and string for "text", '
         "or read without a layout",
     )

@@ -1,6 +1,6 @@
 """Converts the Parquet shards of a stopped reference node to SQLite files, which release 0.3.0 can read.
 
-They need far more space, often 200 times as much. The program first checks all shards and the free space. If it is
+They can need 300 times as much space. The program first checks all shards and the free space. If it is
 interrupted, nothing is lost: run it again before you start the node.
 """
 
