@@ -314,7 +314,7 @@ class Heartbeat:
 
         The wait starts again after an election in etcd, because the new leader restarts all leases.
         """
-        raft_term = found.header.raft_term
+        raft_term = found.raft_term
         if self._waiting_since is None or self._waiting_since[1] != raft_term:
             self._waiting_since = (asked_at, raft_term)
         holder = _decode_liveness(found.kvs[0], self._node_id)

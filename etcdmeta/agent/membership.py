@@ -5,6 +5,8 @@ from __future__ import annotations
 import hmac
 import logging
 import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from etcdmeta.agent.config import AgentConfig
@@ -14,6 +16,7 @@ from etcdmeta.agent.join import join_node, join_through_agents
 from etcdmeta.agent.logs import log_fields
 from etcdmeta.agent.sources import connect_agents
 from etcdmeta.commands.join import placeholder_host
+from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import (
     ClusterDestroyed,
     ClusterRestored,
@@ -35,6 +38,7 @@ from etcdmeta.model.labels import find_label_warnings
 from etcdmeta.model.names import is_same_address
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
+from etcdmeta.records import keys
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.store import MetaStore, new_operation_id
 
@@ -76,6 +80,7 @@ class NodeMembership:
         self._operation_id = new_operation_id()
         # Monotonic seconds since which all attempts have failed because the node is live at another host.
         self._live_elsewhere_since: float | None = None
+        self._raft_term: int | None = None
         self.identity = directory.load_or_create_identity(gate_file)
         if self.identity.cluster not in {"", config.cluster}:
             raise WrongCluster(
@@ -194,14 +199,26 @@ class NodeMembership:
         self, request: pb.JoinRequest, store: MetaStore | None, timeout: float, *, needs_weight: bool
     ) -> pb.JoinResponse:
         if store is not None:
-            return join_node(store, request, needs_weight=needs_weight, timeout=timeout)
+            with self._noticing_elections(store.strategy, timeout):
+                return join_node(store, request, needs_weight=needs_weight, timeout=timeout)
         agents = connect_agents(self._config, self._config.join)
-        try:
+        with closing(agents), self._noticing_elections(agents, timeout):
             return join_through_agents(agents, request, needs_weight=needs_weight, deadline=time.monotonic() + timeout)
-        finally:
-            agents.close()
 
     # --- failed attempts
+
+    @contextmanager
+    def _noticing_elections(self, strategy: Strategy, timeout: float) -> Iterator[None]:
+        """A new leader of etcd restarts all leases, so the wait for that of another process starts again, too."""
+        try:
+            yield
+        except (NodeAlreadyRunning, NodeExists):
+            key = keys.Keyspace(self._config.cluster).absolute(keys.CLUSTER)
+            raft_term = strategy.read(key, deadline=time.monotonic() + timeout).raft_term
+            if raft_term != self._raft_term:
+                self._raft_term = raft_term
+                self._live_elsewhere_since = None
+            raise
 
     def _name_identity_file(self, refusal: EtcdMetaError) -> EtcdMetaError:
         """The cluster knows no paths. Without its copy, a changed digit in the file looks like another node."""

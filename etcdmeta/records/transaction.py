@@ -196,6 +196,7 @@ class ReadResult(NamedTuple):
 
     ``more``: the range has more keys than the limit allowed. ``age`` and ``live`` are set if an agent answered from its
     own snapshot; they mean the same as in `AgentWatchResponse`. ``epoch``: that of this snapshot's position.
+    ``relayed_term``: set if an agent has passed the read on, because the header then hides etcd's raft term.
     """
 
     header: RawHeader
@@ -204,6 +205,12 @@ class ReadResult(NamedTuple):
     age: float | None = None
     live: bool = True
     epoch: int | None = None
+    relayed_term: int | None = None
+
+    @property
+    def raft_term(self) -> int:
+        """It changes with each election in etcd. Through an agent, lists and reads of the generation may lack it."""
+        return self.header.raft_term if self.relayed_term is None else self.relayed_term
 
 
 # --- Watches

@@ -221,6 +221,7 @@ class UnaryMethods:
             keys_only=request.keys_only,
         )
         response = pb.ReadResponse(header=header_to_wire(result.header), more=result.more)
+        response.header.raft_term = result.raft_term
         size = 0
         for kv in result.kvs:
             size += len(kv.key) + len(kv.value)

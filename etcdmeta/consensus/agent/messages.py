@@ -58,7 +58,8 @@ def snapshot_age(freshness: pb.Freshness) -> float | None:
 
 
 def decode_read(response: pb.ReadResponse) -> ReadResult:
-    return ReadResult(agent_header(response.header.revision), response.kvs, response.more)
+    header = response.header
+    return ReadResult(agent_header(header.revision), response.kvs, response.more, relayed_term=header.raft_term)
 
 
 def decode_fetched_page(message: pb.FetchResponse, first: pb.FetchResponse) -> ReadResult:
