@@ -7,13 +7,15 @@ from contextlib import suppress
 from etcdmeta.admin import leftover_files, prepare_file_deletion, verify_shards
 from etcdmeta.demo.shard_files import UNREADABLE, find_shard, is_sqlite, open_sqlite
 from etcdmeta.errors import Refused, ShardDamaged
+from etcdmeta.node.times import NodeTimes
 from tests.damage import shard_faults
 from tests.points_campaign.clients import NodeClient
 from tests.points_campaign.stage import Finding
 
 _LONGEST_WAIT_FOR_NOTICE = 8.0
 LOCK_SECONDS = 0.5
-_VERIFY_PATIENCE_SECONDS = 10.0
+_VERIFY_PATIENCE_SECONDS = NodeTimes().settle + 5.0
+"""A node that has found a difference reports no progress while it waits for the writes that are on their way."""
 
 
 class Recovery:
