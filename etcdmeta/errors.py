@@ -57,6 +57,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── CommandTooLarge
     │   ├── RecordUnreadable
     │   ├── OldAgentsRunning
+    │   ├── QueriesUnsupported
     │   ├── ClusterHeld
     │   ├── LeaseHeld
     │   ├── StaleRoute
@@ -168,7 +169,7 @@ class InvalidAddress(InvalidInput):
 
 
 class InvalidQuery(InvalidInput):
-    """The text is not valid InfluxQL."""
+    """The text is not valid InfluxQL, or no storage could answer this query about points."""
 
 
 class RecordTooLarge(InvalidInput):
@@ -367,6 +368,10 @@ class RecordUnreadable(Refused):
 
 class OldAgentsRunning(Refused):
     """The schema cannot be upgraded yet, because agents are running that would not support it."""
+
+
+class QueriesUnsupported(Refused):
+    """A node cannot answer queries about points: its storage lacks the method, or its release is too old."""
 
 
 class StaleRoute(Refused):

@@ -4,14 +4,16 @@ You write a `ColumnStorage`, which keeps rows on one machine. `DatabaseNode` doe
 ``etcdmeta help storage`` shows how.
 
 In reading order: `rows`, `batches` and `storage.base` are what an author sees, and `node` joins the other modules.
-`writing` and `reading` serve the node's own callers. `owner` answers the requests for its shards, from the package
-`storage`. The package `wire` connects the nodes, and `transfer` copies shards over it.
+`writing`, `reading` and `querying` serve the node's own callers. `owner` answers the requests for its shards, from the
+package `storage`. The package `wire` connects the nodes, and `transfer` copies shards over it.
 """
 
 from etcdmeta.node.batches import ROW_SCHEMA
 from etcdmeta.node.digests import RowDigest
 from etcdmeta.node.node import DatabaseNode
+from etcdmeta.node.queries import ShardQuery
 from etcdmeta.node.rows import DataPoint, KeyedPoint, Row, RowKey
+from etcdmeta.node.selection import Selection
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 from etcdmeta.node.wide import TableLayout
 
@@ -24,6 +26,8 @@ __all__ = [
     "Row",
     "RowDigest",
     "RowKey",
+    "Selection",
+    "ShardQuery",
     "ShardStorage",
     "TableLayout",
 ]

@@ -10,17 +10,19 @@ from typing import Any, TypeAlias
 
 import pyarrow as pa
 
-from etcdmeta.errors import ShardDamaged
+from etcdmeta.errors import QueriesUnsupported, ShardDamaged
 from etcdmeta.node.digests import RowDigest, digest_scans
 from etcdmeta.node.pages import PageReader
+from etcdmeta.node.queries import ShardQuery
 from etcdmeta.node.rows import Row, RowKey, is_intact
+from etcdmeta.node.selection import Selection
 
 
 class BaseStorage(ABC):
     """Keeps the rows of shards on one machine. Derive from `ColumnStorage` or `ShardStorage`.
 
     The methods may block. The node calls them in threads of its own, and any call may come in another thread. Calls for
-    the same shard never overlap. Calls for different shards do, and `shards` may be called at any time.
+    the same shard never overlap. Calls for different shards do, and `shards` and `answer_query` may come at any time.
 
     Raise `ShardDamaged` if the files of a shard are missing or unreadable. Its text is shown to operators. The node
     then copies the shard anew, or builds it again from its valid rows. Raise `PointsRefused` for rows that no node
@@ -52,6 +54,17 @@ class BaseStorage(ABC):
 
     # --- Optional methods
 
+    def answer_query(self, query: ShardQuery) -> Any:  # noqa: ARG002 - overrides use it
+        """Return the answer to one part of `DatabaseNode.query`, as any Arrow table or stream.
+
+        This may take long, and overlaps all other calls, even `drop`. Raise `InvalidQuery` if no node could answer.
+        """
+        raise QueriesUnsupported(
+            f"the storage {type(self).__name__} answers no queries",
+            value=type(self).__name__,
+            remedy="give it the method answer_query; see `etcdmeta help queries`",
+        )
+
     def set_aside(self, shard_id: int) -> None:
         """Remove a damaged shard, so that `create` makes a new one. Another owner has its rows, or the node saved them.
 
@@ -82,6 +95,10 @@ class ShardStorage(BaseStorage):
         """Return the first ``limit`` rows with ``key > after`` and ``time < end``, in the order of their keys."""
 
     # --- Optional methods
+
+    def scan_selected(self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection) -> Iterable[Row]:  # noqa: ARG002
+        """Like `scan`, but it may leave out any row that is not selected. The node filters the result."""
+        return self.scan(shard_id, after, end, limit)
 
     def recover(self, shard_id: int) -> Iterable[Row]:  # noqa: ARG002 - overrides use it
         """Return rows of a damaged shard that `scan` cannot reach, in any order. The node checks them.
@@ -132,6 +149,14 @@ class ColumnStorage(BaseStorage):
 
     # --- Optional methods
 
+    def scan_selected(self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection) -> Any:  # noqa: ARG002
+        """Like `scan`, but it may leave out any row that is not selected. The node filters the result.
+
+        Writes wait for this call. To keep it short, return a `RowKey` up to which no row is selected, in place of rows.
+        The node then continues after that key.
+        """
+        return self.scan(shard_id, after, end, limit)
+
     def recover(self, shard_id: int) -> Iterable[pa.RecordBatch] | None:  # noqa: ARG002 - overrides use it
         """Return all intact blocks of a damaged shard, in any order. The iteration may continue in another thread.
 
@@ -149,7 +174,7 @@ class ColumnStorage(BaseStorage):
     def row_storage(self, shard_id: int) -> ShardStorage | None:  # noqa: ARG002 - overrides use it
         """Return the storage that has this shard as rows, if it is from before you changed to columns.
 
-        The node then uses the `merge`, `scan`, `recover` and `digests` of that one. All other methods of this storage
+        The node then uses the scans, `merge`, `recover` and `digests` of that one. All other methods of this storage
         must cover such shards, too. The node asks before each use of a shard.
         """
         return None
