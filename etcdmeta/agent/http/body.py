@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import zlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from io import BytesIO
 from typing import IO
 
@@ -17,6 +18,7 @@ from etcdmeta.errors import MessageTooLarge, Unavailable, UnreadableRequest
 CHUNK_BYTES = 2**16
 _COMPRESSIONS = ("gzip", "x-gzip", "deflate")
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
+_BACKUP_REMEDY = "send it to /write?db=NAME&format=arrow, at the port that has /read"
 
 
 def with_decompression(route: web.RouteDef) -> web.RouteDef:
@@ -44,17 +46,48 @@ async def read_body(
 
     ``may_pause``: whether to keep waiting for a client that has sent nothing for a while.
     """
+    is_backup = False
+    try:
+        async for chunk in stream_body(request, may_pause, limit):
+            if not into.tell() and _begins_backup(chunk):
+                is_backup = True
+                _require_arrow_format(request)
+            _check_size(into.tell() + len(chunk), limit)
+            into.write(chunk)
+    except OSError as error:
+        raise Unavailable(f"cannot buffer the request: {error.strerror}", remedy="check TMPDIR") from None
+    except UnreadableRequest as error:
+        error.rule = "no part of it is used"
+        raise
+    except MessageTooLarge as error:
+        if is_backup:
+            error.remedy = _BACKUP_REMEDY
+        raise
+
+
+async def stream_body(
+    request: web.Request, may_pause: Callable[[], bool], limit: float = math.inf
+) -> AsyncGenerator[bytes, None]:
+    """Yields the decompressed body in chunks that are not empty. See `read_body`. ``limit`` is for what is sent."""
     encoding = request.headers.get("Content-Encoding", "").lower()
     chunks = _receive(request, limit, may_pause)
     async for chunk in chunks if encoding in ("", "identity") else _decompress(chunks, encoding):
-        _check_size(into.tell() + len(chunk), limit)
-        try:
-            into.write(chunk)
-        except OSError as error:
-            raise Unavailable(f"cannot buffer the request: {error.strerror}", remedy="check TMPDIR") from None
+        if chunk:
+            yield chunk
 
 
-async def _receive(request: web.Request, limit: int, may_pause: Callable[[], bool]) -> AsyncIterator[bytes]:
+def _begins_backup(chunk: bytes) -> bool:
+    """See `etcdmeta.node.row_streams`, which an agent cannot import without loading Arrow."""
+    return chunk.startswith(b"\xff\xff\xff\xff") and b"etcdmeta.format" in chunk
+
+
+def _require_arrow_format(request: web.Request) -> None:
+    """Otherwise the sender would be told to correct a line of the backup, or to split it."""
+    if request.query.get("format") != "arrow":
+        raise UnreadableRequest("the request has a backup of points instead of text", remedy=_BACKUP_REMEDY)
+
+
+async def _receive(request: web.Request, limit: float, may_pause: Callable[[], bool]) -> AsyncIterator[bytes]:
     size = 0
     while True:
         try:
@@ -96,11 +129,11 @@ async def _decompress(chunks: AsyncIterator[bytes], encoding: str) -> AsyncItera
         raise _damaged("its compressed data is cut off")
 
 
-def _check_size(size: int, limit: int) -> None:
+def _check_size(size: int, limit: float) -> None:
     if size > limit:
         rule = f"a body has at most {limit:,} bytes, also after decompression"
         raise MessageTooLarge("the request is too large", value=size, rule=rule, remedy="split it")
 
 
 def _damaged(why: str) -> UnreadableRequest:
-    return UnreadableRequest(f"cannot read the request: {why}", rule="no part of it is used", remedy="send it again")
+    return UnreadableRequest(f"cannot read the request: {why}", remedy="send it again")

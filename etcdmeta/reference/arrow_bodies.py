@@ -1,0 +1,48 @@
+"""Sends and receives rows as an Arrow stream of any length. That is how points are backed up and restored."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterable
+from contextlib import aclosing
+
+import pyarrow as pa
+from aiohttp import web
+
+from etcdmeta.agent.http.body import stream_body
+from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.node import DatabaseNode
+from etcdmeta.node.restore import Restore
+from etcdmeta.node.row_streams import StreamEncoder
+
+ARROW_TYPE = "application/vnd.apache.arrow.stream"
+
+
+async def format_arrow(batches: AsyncIterable[pa.RecordBatch]) -> AsyncGenerator[bytes, None]:
+    """Yields the stream for the batches of a read. If the read fails, the stream lacks its end."""
+    encoder = StreamEncoder()
+    async for batch in batches:
+        yield await run_in_daemon_thread(encoder.encode, batch)
+    yield encoder.finish()
+
+
+async def write_arrow(node: DatabaseNode, request: web.Request, database: str, policy: str, min_copies: int) -> None:
+    """Stores the rows of the body with their versions. Each step is admitted like a write, so others get turns."""
+
+    def may_pause() -> bool:
+        return write.may_pause()
+
+    def has_left() -> bool:
+        return request.transport is None or request.transport.is_closing()
+
+    restore = Restore()
+    async with aclosing(stream_body(request, may_pause)) as chunks:
+        while not restore.is_done:
+            await asyncio.sleep(restore.pause)
+            with restore.step(), node.admit_write(restore.size) as write:
+                with write.arriving():
+                    while restore.needs_bytes:
+                        chunk = await anext(chunks, b"")
+                        restore.add(chunk)  # This comes first, so that a busy node does not lose the chunk.
+                        write.grow(len(chunk))
+                await write.wait_for_turn(has_left)
+                rows = await run_in_daemon_thread(restore.take_rows)
+                await node.write_columns_async(database, rows, policy=policy, min_copies=min_copies)
