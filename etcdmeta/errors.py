@@ -92,6 +92,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     ├── OutcomeUnknown                      the command may have been committed: ask again with its operation id
     ├── NotAcknowledged                     some points of a write are not safely stored: write them again
     ├── WaitTimedOut (also TimeoutError)
+    │   └── QueryTimedOut
     ├── StoreClosed
     │   └── ForkedProcess
     └── Defect                              a bug in etcdmeta
@@ -548,6 +549,10 @@ class NotAcknowledged(EtcdMetaError):
 
 class WaitTimedOut(EtcdMetaError, TimeoutError):
     """The awaited state was not reached before the deadline. Commands that were already committed stay committed."""
+
+
+class QueryTimedOut(WaitTimedOut):
+    """A query about points has not ended within its timeout."""
 
 
 class StoreClosed(EtcdMetaError):

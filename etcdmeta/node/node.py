@@ -27,9 +27,12 @@ from etcdmeta.node.calls import LoopCalls, make_stopping_error
 from etcdmeta.node.intake import AdmittedWrite, Intake
 from etcdmeta.node.owner import GuardedShards, Pages
 from etcdmeta.node.pages import split_batch
-from etcdmeta.node.reading import RowReader, TimeRange
+from etcdmeta.node.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.node.querying import ClusterQuery
+from etcdmeta.node.reading import RowReader, WantedRows
 from etcdmeta.node.routed_rows import RoutedRows, join_parts
 from etcdmeta.node.rows import AnyPoint, Row
+from etcdmeta.node.selection import Selection, check_selection
 from etcdmeta.node.storage.base import AnyStorage
 from etcdmeta.node.storage.full_disk import FullDiskCheck
 from etcdmeta.node.storage.missing_disk import MissingDiskCheck
@@ -62,6 +65,7 @@ class _Serving(NamedTuple):
     shards: GuardedShards
     writer: PointWriter
     reader: RowReader
+    make_query: Callable[[WantedRows, bytes], ClusterQuery]
     calls: LoopCalls
 
 
@@ -225,21 +229,22 @@ class DatabaseNode(Agent):
         start: AnyTime = MIN_TIME,
         end: AnyTime = MAX_TIME,
         *,
+        selection: Selection | None = None,
         policy: str = "",
         consistent: bool = True,
     ) -> Generator[Row, None, None]:
         """Yields the rows with ``start <= time < end`` in the order of their keys, each key once.
 
         They include every point that was acknowledged before the iteration began. If an owner fails, another one
-        continues. Only a few MB of each shard are in memory.
+        continues. Only a few MB of each shard are in memory. The owners apply ``selection``, and send only its rows.
 
         ``consistent`` False finds the shards in the cache. That works without etcd, but the rows may be incomplete.
 
         The iteration raises `ShardUnavailable` if no owner of a shard answers, also after it has yielded rows. It
         raises `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`, and `Unavailable` without etcd.
         """
-        wanted = TimeRange(database, policy, to_time(start), to_time(end))
-        with closing(self._read_pages(wanted, consistent=consistent)) as pages:
+        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+        with closing(self._read_pages(wanted)) as pages:
             for page in pages:
                 yield from _iterate_rows(page)
 
@@ -249,12 +254,13 @@ class DatabaseNode(Agent):
         start: AnyTime = MIN_TIME,
         end: AnyTime = MAX_TIME,
         *,
+        selection: Selection | None = None,
         policy: str = "",
         consistent: bool = True,
     ) -> AsyncGenerator[Row, None]:
         """`read` for asyncio: ``async for row in node.read_async(…)``."""
-        wanted = TimeRange(database, policy, to_time(start), to_time(end))
-        async with aclosing(self._read_pages_async(wanted, consistent=consistent)) as pages:
+        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+        async with aclosing(self._read_pages_async(wanted)) as pages:
             async for page in pages:
                 for row in _iterate_rows(page):
                     yield row
@@ -266,6 +272,7 @@ class DatabaseNode(Agent):
         end: AnyTime = MAX_TIME,
         *,
         layout: TableLayout | None = None,
+        selection: Selection | None = None,
         policy: str = "",
         consistent: bool = True,
     ) -> pa.RecordBatchReader:
@@ -274,11 +281,12 @@ class DatabaseNode(Agent):
         With a ``layout`` that names its fields, it has the points of that measurement, with a column for each tag and
         field. Otherwise it has all rows, in the columns ``time``, ``series``, ``field``, ``version`` and ``value``.
         """
-        wanted = TimeRange(database, policy, to_time(start), to_time(end))
         shaper = make_shaper(layout)
+        selection = shaper.narrow(check_selection(selection))
+        wanted = WantedRows(database, policy, to_time(start), to_time(end), selection, consistent)
 
         def read_batches() -> Iterator[pa.RecordBatch]:
-            with closing(self._read_pages(wanted, consistent=consistent)) as pages:
+            with closing(self._read_pages(wanted)) as pages:
                 for page in pages:
                     yield from shaper.add(page)
             yield from shaper.finish()
@@ -292,33 +300,76 @@ class DatabaseNode(Agent):
         end: AnyTime = MAX_TIME,
         *,
         layout: TableLayout | None = None,
+        selection: Selection | None = None,
         policy: str = "",
         consistent: bool = True,
     ) -> AsyncGenerator[pa.RecordBatch, None]:
         """`read_columns` for asyncio: ``async for batch in node.read_columns_async(…)``."""
-        wanted = TimeRange(database, policy, to_time(start), to_time(end))
         shaper = make_shaper(layout)
+        selection = shaper.narrow(check_selection(selection))
+        wanted = WantedRows(database, policy, to_time(start), to_time(end), selection, consistent)
 
         def shape(page: Batch) -> list[pa.RecordBatch]:
             return list(shaper.add(page))
 
-        async with aclosing(self._read_pages_async(wanted, consistent=consistent)) as pages:
+        async with aclosing(self._read_pages_async(wanted)) as pages:
             async for page in pages:
                 for batch in await run_in_daemon_thread(shape, page):
                     yield batch
         for batch in shaper.finish():
             yield batch
 
-    def _read_pages(self, wanted: TimeRange, *, consistent: bool) -> Generator[Batch, None, None]:
+    def query(
+        self,
+        database: str,
+        request: bytes,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        selection: Selection | None = None,
+        policy: str = "",
+        timeout: float = DEFAULT_QUERY_TIMEOUT_SECONDS,
+        consistent: bool = True,
+    ) -> pa.Table:
+        """Passes ``request`` to `answer_query` of one owner of each shard. Returns all their answers in one table.
+
+        Each row that `read` would return counts in exactly one answer. A series or a time can be in several answers, so
+        combine them: for a mean, let the storage answer with a sum and a count.
+
+        Raises the errors of `read`, `InvalidQuery` if a storage refuses the request, `QueriesUnsupported` if no owner
+        of a shard can answer queries, and `QueryTimedOut` after ``timeout`` seconds.
+        """
+        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
         serving = self._require_serving()
-        pages = serving.reader.read(wanted, consistent=consistent)
+        return serving.calls.call(serving.make_query(wanted, request).run(timeout))
+
+    async def query_async(
+        self,
+        database: str,
+        request: bytes,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        selection: Selection | None = None,
+        policy: str = "",
+        timeout: float = DEFAULT_QUERY_TIMEOUT_SECONDS,
+        consistent: bool = True,
+    ) -> pa.Table:
+        """`query` for asyncio. Cancelling the task ends the query on all owners."""
+        wanted = WantedRows(database, policy, to_time(start), to_time(end), check_selection(selection), consistent)
+        serving = self._require_serving()
+        return await serving.calls.call_async(serving.make_query(wanted, request).run(timeout))
+
+    def _read_pages(self, wanted: WantedRows) -> Generator[Batch, None, None]:
+        serving = self._require_serving()
+        pages = serving.reader.read(wanted)
         with serving.calls.closing(pages):
             while page := serving.calls.call(_next_page(pages)):
                 yield page
 
-    async def _read_pages_async(self, wanted: TimeRange, *, consistent: bool) -> Pages:
+    async def _read_pages_async(self, wanted: WantedRows) -> Pages:
         serving = self._require_serving()
-        pages = serving.reader.read(wanted, consistent=consistent)
+        pages = serving.reader.read(wanted)
         with serving.calls.closing(pages):
             while page := await serving.calls.call_async(_next_page(pages)):
                 yield page
@@ -418,7 +469,8 @@ class DatabaseNode(Agent):
         parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)
-        self._serving = _Serving(guarded, writer, RowReader(router, peers, self._times), calls)
+        reader = RowReader(router, peers, self._times)
+        self._serving = _Serving(guarded, writer, reader, partial(ClusterQuery, reader, peers, shards.queries), calls)
         self._has_started.set()
 
     def _look_at_disk(self, full_disk: FullDiskCheck) -> None:

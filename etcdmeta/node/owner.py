@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from typing import NamedTuple
 
-from etcdmeta.errors import NodeBusy, WaitTimedOut
-from etcdmeta.node.batches import Batch
+from etcdmeta.errors import NodeBusy, ShardUnavailable, WaitTimedOut
+from etcdmeta.node.batches import Batch, join_batches
 from etcdmeta.node.digests import Comparison
+from etcdmeta.node.pages import PAGE_BYTES
+from etcdmeta.node.queries import Answering, Question
+from etcdmeta.node.selection import EVERYTHING, Selection
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
@@ -16,7 +20,10 @@ from etcdmeta.node.write_queue import WriteQueue
 from etcdmeta.replication import Admission, Gate, Ticket
 
 Pages = AsyncGenerator[Batch, None]
-"""Batches of rows, none of them empty, in the order of their keys. Close it if you do not read it to its end."""
+"""Batches of rows, in the order of their keys. Close it if you do not read it to its end.
+
+None is empty, except that an owner shows with an empty one that it is still searching for selected rows.
+"""
 
 
 class Differences(NamedTuple):
@@ -27,7 +34,7 @@ class Differences(NamedTuple):
 
 
 class GuardedShards:
-    """Writes, reads and exports the shards of this node, always inside its gate.
+    """Writes, reads, queries and exports the shards of this node, always inside its gate.
 
     A stream is inside the gate only while it reads a page, so no receiver can hold up a deletion or a salvage. After
     one of these, the stream raises `StaleRoute`.
@@ -38,6 +45,7 @@ class GuardedShards:
     def __init__(self, gate: Gate, shards: LocalShards, times: NodeTimes = DEFAULT_TIMES) -> None:
         self._gate = gate
         self._shards = shards
+        self._keep_alive = times.keep_alive
         self.writes = WriteQueue(gate.node_id, self.write, self.has_columns, times.send_timeout)
         """The writes of routers go through this."""
 
@@ -48,8 +56,35 @@ class GuardedShards:
         async with self._gate.admit(ticket) as shard_id:
             await self._shards.merge(shard_id, rows)
 
-    def read(self, ticket: Ticket, start: int, end: int) -> Pages:
-        return self._scan(self._gate.read, ticket, start, end, Purpose.READ)
+    def read(self, ticket: Ticket, start: int, end: int, selection: Selection = EVERYTHING) -> Pages:
+        pages = self._scan(self._gate.read, ticket, start, end, Purpose.READ, selection)
+        return pages if selection == EVERYTHING else _join_small_pages(pages, self._keep_alive)
+
+    async def query(self, ticket: Ticket, question: Question) -> Answering:
+        """The storage works outside of the gate. Its answer counts only if the shard is still the same afterwards."""
+        shards = self._shards
+        async with self._gate.read(ticket) as shard_id:
+            may_query_files = await shards.may_query_files(shard_id)
+            resume = self._gate.prepare_resume(ticket)
+        pages = shards.pages(shard_id, question.start, question.end, selection=question.selection)
+        rows = _join_small_pages(_read_inside_gate(pages, resume), self._keep_alive)
+
+        async def confirm(failure: ShardUnavailable | None) -> None:
+            async with resume():
+                if may_query_files:
+                    await shards.confirm_query(shard_id, failure)
+
+        try:
+            async with aclosing(shards.queries.answer(question, rows, shard_id if may_query_files else None)) as steps:
+                while (answer := await anext(steps)) is None:
+                    async with resume():
+                        await shards.probe(shard_id)
+                    yield None
+        except ShardUnavailable as failure:
+            await confirm(failure)
+            raise
+        await confirm(None)
+        yield answer
 
     def export(self, ticket: Ticket, start: int, end: int) -> Pages:
         return self._scan(self._gate.export, ticket, start, end, Purpose.BACKGROUND)
@@ -86,11 +121,18 @@ class GuardedShards:
                     yield page
 
     async def _scan(
-        self, ask_gate: Callable[[Ticket], Admission], ticket: Ticket, start: int, end: int, purpose: Purpose
+        self,
+        ask_gate: Callable[[Ticket], Admission],
+        ticket: Ticket,
+        start: int,
+        end: int,
+        purpose: Purpose,
+        selection: Selection = EVERYTHING,
     ) -> Pages:
         async with ask_gate(ticket) as shard_id:
             resume = self._gate.prepare_resume(ticket)
-        async with aclosing(_read_inside_gate(self._shards.pages(shard_id, start, end, purpose), resume)) as pages:
+        unguarded = self._shards.pages(shard_id, start, end, purpose, selection)
+        async with aclosing(_read_inside_gate(unguarded, resume)) as pages:
             async for page in pages:
                 yield page
 
@@ -104,6 +146,21 @@ async def _read_inside_gate(pages: Pages, resume: Callable[[], Admission]) -> Pa
             if page is None:
                 return
             yield page
+
+
+async def _join_small_pages(pages: Pages, seconds: float) -> Pages:
+    """Yields a page when it is full, or after so many seconds. Each has its own schema and names on the wire."""
+    waiting: list[Batch] = []
+    size, began = 0, time.monotonic()
+    async with aclosing(pages):
+        async for page in pages:
+            waiting.append(page)
+            size += page.nbytes
+            if size >= PAGE_BYTES or time.monotonic() - began >= seconds:
+                yield join_batches(waiting)
+                waiting, size, began = [], 0, time.monotonic()
+    if any(waiting):
+        yield join_batches(waiting)
 
 
 def _join_neighbours(indexes: Sequence[int]) -> Iterator[list[int]]:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import NamedTuple
 
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import Unavailable, WaitTimedOut
 from etcdmeta.node.batches import NO_ROWS, Batch, count_until, drop_unused_names, join_batches, keep_newest, last_key
+from etcdmeta.node.failover import Failover
 from etcdmeta.node.owner import Pages
+from etcdmeta.node.parallel import map_in_parallel
+from etcdmeta.node.queries import Answering
 from etcdmeta.node.routed_rows import RoutedRows
+from etcdmeta.node.selection import Selection
 from etcdmeta.node.shard_reader import ShardReader
 from etcdmeta.node.slow_owners import SlowOwners
 from etcdmeta.node.times import NodeTimes
@@ -19,13 +23,15 @@ from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import AsyncRouter, Destination, ShardRead
 
 
-class TimeRange(NamedTuple):
-    """The rows of a retention policy with ``start <= time < end``."""
+class WantedRows(NamedTuple):
+    """The selected rows of a retention policy with ``start <= time < end``. See `DatabaseNode.read`."""
 
     database: str
     policy: str
     start: int
     end: int
+    selection: Selection
+    consistent: bool
 
 
 class RowReader:
@@ -37,32 +43,51 @@ class RowReader:
         self._slow_owners = SlowOwners(times)
         self._page_timeout = times.page_timeout
 
-    async def read(self, wanted: TimeRange, *, consistent: bool = True) -> Pages:
+    async def read(self, wanted: WantedRows) -> Pages:
         """See `DatabaseNode.read`."""
-        for shards in _by_overlapping_groups(await self._router.shards_between(*wanted, consistent=consistent)):
-            async with AsyncExitStack() as open_streams:
-                streams = [self._read_shard(shard, wanted, consistent=consistent) for shard in shards]
-                for stream in streams:
-                    open_streams.push_async_callback(stream.aclose)
-                async for page in merge_streams(streams):
+        for shards in by_overlapping_groups(await self.find_shards(wanted)):
+            async with aclosing(self.read_shards(wanted, shards, wanted.start, wanted.end)) as pages:
+                async for page in pages:
                     yield page
 
-    def _read_shard(self, shard: ShardRead, wanted: TimeRange, *, consistent: bool) -> Pages:
-        read_from = partial(self._peers.read, end=wanted.end)
-        find_owners = partial(self._find_owners, shard, wanted, consistent=consistent)
-        return ShardReader(shard, wanted.start, read_from, find_owners, self._slow_owners, self._page_timeout).read()
+    async def find_shards(self, wanted: WantedRows) -> list[ShardRead]:
+        return await self._router.shards_between(
+            wanted.database,
+            wanted.policy,
+            wanted.start,
+            wanted.end,
+            series=wanted.selection.series,
+            consistent=wanted.consistent,
+        )
 
-    async def _find_owners(self, shard: ShardRead, wanted: TimeRange, *, consistent: bool) -> list[Destination]:
+    async def read_shards(self, wanted: WantedRows, shards: Sequence[ShardRead], start: int, end: int) -> Pages:
+        """Those of the wanted rows that these shards have between two times."""
+        read_from = partial(self._peers.read, end=end, selection=wanted.selection)
+        async with AsyncExitStack() as open_streams:
+            streams = []
+            for shard in shards:
+                find_owners = partial(self._find_owners, shard, wanted)
+                reader = ShardReader(shard, start, read_from, find_owners, self._slow_owners, self._page_timeout)
+                streams.append(await open_streams.enter_async_context(aclosing(reader.read())))
+            async for page in merge_streams(streams):
+                yield page
+
+    def ask_owners(self, wanted: WantedRows, shard: ShardRead, ask: Callable[[Destination], Answering]) -> Answering:
+        """For a query, which chooses among the owners as a read does."""
+        find_owners = partial(self._find_owners, shard, wanted)
+        return Failover(shard, ask, find_owners, self._slow_owners, self._page_timeout).pages()
+
+    async def _find_owners(self, shard: ShardRead, wanted: WantedRows) -> list[Destination]:
         # The router refuses a range in which any shard lacks an owner, and earlier groups no longer matter.
         of_group = wanted._replace(start=max(wanted.start, shard.group.start), end=min(wanted.end, shard.group.end))
         try:
-            current = await self._router.shards_between(*of_group, consistent=consistent)
+            current = await self.find_shards(of_group)
         except (Unavailable, WaitTimedOut):
             return []  # the failures of the owners explain more
         return [owner for found in current if found.shard.id == shard.shard.id for owner in found.owners]
 
 
-def _by_overlapping_groups(shards: Sequence[ShardRead]) -> Iterator[list[ShardRead]]:
+def by_overlapping_groups(shards: Sequence[ShardRead]) -> Iterator[list[ShardRead]]:
     """The shards that must be read at the same time, because their rows interleave. The oldest come first."""
     together: list[ShardRead] = []
     end = 0
@@ -82,9 +107,12 @@ async def merge_streams(streams: Sequence[Pages]) -> Pages:
     A key can be in two shards if it was written again after their groups were truncated.
     """
     waiting: dict[Pages, Batch] = dict.fromkeys(streams, NO_ROWS)
+
+    async def refill(stream: Pages) -> None:
+        waiting[stream] = await anext(stream, NO_ROWS)
+
     while True:
-        for stream in [stream for stream, rows in waiting.items() if not rows]:
-            waiting[stream] = await anext(stream, NO_ROWS)
+        await map_in_parallel(refill, [stream for stream, rows in waiting.items() if not rows])
         waiting = {stream: rows for stream, rows in waiting.items() if rows}
         if not waiting:
             return

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import struct
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -26,29 +28,49 @@ _COMPRESSION_OF_BATCH = 3
 
 
 def encode_batch(batch: Batch) -> bytes:
+    return encode_table(drop_unused_names(batch))
+
+
+def encode_table(table: pa.Table | pa.RecordBatch) -> bytes:
     sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, ROW_SCHEMA, options=_WRITING) as writer:
-        writer.write_batch(drop_unused_names(batch))
+    with pa.ipc.new_stream(sink, table.schema, options=_WRITING) as writer:
+        writer.write(table)
     stream = sink.getvalue()
     return b"".join((stream, zlib.crc32(stream).to_bytes(_CHECKSUM_BYTES)))
 
 
+def decode_table(body: bytes) -> pa.Table:
+    """For the answer to a query, which has any columns. Raises `PointsRefused`."""
+    with _opening(body) as stream:
+        if any(map(_may_be_compressed, pa.ipc.MessageReader.open_stream(stream))):
+            raise _refusal("they are not compressed")
+        table = pa.ipc.open_stream(stream, options=_READING).read_all()
+        table.validate(full=True)
+    return table
+
+
 def decode_batch(body: bytes) -> Batch:
     """Raises `PointsRefused`."""
-    stream = memoryview(body)[:-_CHECKSUM_BYTES]
-    if zlib.crc32(stream).to_bytes(_CHECKSUM_BYTES) != body[-_CHECKSUM_BYTES:]:
-        raise _refusal("they end with their CRC-32")
-    try:
-        batch = _read_stream(pa.py_buffer(stream))
-    except PointsRefused:
-        raise
-    except (pa.ArrowException, OSError, ValueError, struct.error):
-        raise _refusal("they are a valid stream of Arrow") from None
+    with _opening(body) as stream:
+        batch = _read_stream(stream)
     if has_nulls(batch) or pc.min(pc.binary_length(batch["series"].dictionary)).as_py() == 0:
         raise _refusal("they have no null, and no empty series")
     if count_text_bytes(batch) > _MAX_TEXT_BYTES:
         raise _refusal(f"their texts have at most {_MAX_TEXT_BYTES:,} bytes, counting the names once for each row")
     return batch
+
+
+@contextmanager
+def _opening(body: bytes) -> Iterator[pa.Buffer]:
+    stream = memoryview(body)[:-_CHECKSUM_BYTES]
+    if zlib.crc32(stream).to_bytes(_CHECKSUM_BYTES) != body[-_CHECKSUM_BYTES:]:
+        raise _refusal("they end with their CRC-32")
+    try:
+        yield pa.py_buffer(stream)
+    except PointsRefused:
+        raise
+    except (pa.ArrowException, OSError, ValueError, struct.error):
+        raise _refusal("they are a valid stream of Arrow") from None
 
 
 def _read_stream(stream: pa.Buffer) -> Batch:

@@ -111,7 +111,7 @@ def check_selection(selection: object) -> Selection:
     return selection
 
 
-def check_tag_name(name: str) -> None:
+def _check_tag_name(name: str) -> None:
     _check_name("the tag", name)
     if len(name) > _MAX_TAG_NAME_CHARACTERS:
         rule = f"its name has at most {_MAX_TAG_NAME_CHARACTERS:,} characters"
@@ -122,7 +122,7 @@ def _copy_tags(tags: object) -> dict[str, tuple[str, ...]]:
     if not isinstance(tags, Mapping):
         raise _refusal("the tags", tags, "tags maps names to values", 'write it like tags={"host": "a"}')
     for name in tags:
-        check_tag_name(name)
+        _check_tag_name(name)
     return {name: _copy_texts(f"the tag {name!r} with the value", values) for name, values in tags.items()}
 
 

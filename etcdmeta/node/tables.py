@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 from etcdmeta.errors import InvalidInput, PointsRefused
 from etcdmeta.node.batches import ROW_SCHEMA, TRUE, Batch, int64
 from etcdmeta.node.points import MAX_POINT_BYTES, POINT_SCHEMA, PointSource
+from etcdmeta.node.selection import Selection
 from etcdmeta.node.table_column import TableColumn, is_text, is_text_map, trim_map
 from etcdmeta.node.table_sources import count_rows, find_columns, load_table, open_stream
 from etcdmeta.node.wide import TableLayout
@@ -53,6 +54,9 @@ class KeyedShaper:
     """Returns the rows as they are, without the column that only storages need."""
 
     schema = ROW_SCHEMA.remove(ROW_SCHEMA.get_field_index("checked"))
+
+    def narrow(self, selection: Selection) -> Selection:
+        return selection
 
     def add(self, page: Batch) -> list[pa.RecordBatch]:
         return [page.select(self.schema.names)] if page else []

@@ -50,6 +50,9 @@ class NodeTimes(CopyTimes, AgentTimes):
     read_patience: float = 0.5
     """How long a read waits for a page before it asks another owner as well, unless that one is known to be loaded."""
 
+    keep_alive: float = 0.1
+    """How often an owner shows that it is working on a selection or a query. It is well below ``read_patience``."""
+
     page_timeout: float = 15.0
     """An owner that brings no page in this time has failed."""
 

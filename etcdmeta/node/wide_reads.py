@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from functools import partial
 
 import pyarrow as pa
@@ -11,6 +12,8 @@ import pyarrow.compute as pc
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.routing import series_key
 from etcdmeta.node.batches import NO_ROWS, TRUE, Batch, drop_unused_names, int64, join_batches, key_at, renumber_names
+from etcdmeta.node.selection import Selection
+from etcdmeta.node.series_keys import has_measurement
 from etcdmeta.node.series_memo import SeriesMemo
 from etcdmeta.node.table_column import find_inconvertible, string
 from etcdmeta.node.wide import SEPARATORS, TableLayout, escape_name
@@ -36,12 +39,21 @@ class WideShaper:
                 remedy='add them, like fields={"load": pyarrow.float64()}',
             )
         self.schema = pa.schema({layout.time: _TIMES, **dict.fromkeys(layout.tags, pa.string()), **layout.fields})
-        self._measurement = series_key(layout.measurement, {}).decode()
+        self._measurement = layout.measurement
         self._fields = layout.fields
         self._stored_fields = pa.array(list(map(escape_name, layout.fields)), pa.string())
         self._stored_tags = list(map(escape_name, layout.tags))
-        self._tags_by_series = SeriesMemo(partial(_pick_tags, self._stored_tags, len(self._measurement)))
+        tags_start = len(series_key(layout.measurement, {}).decode())
+        self._tags_by_series = SeriesMemo(partial(_pick_tags, self._stored_tags, tags_start))
         self._last_point = NO_ROWS
+
+    def narrow(self, selection: Selection) -> Selection:
+        """Lets the owners leave out the rows that the table has no place for."""
+        if selection.measurement is None:
+            selection = replace(selection, measurement=self._measurement)
+        if selection.fields is None:
+            selection = replace(selection, fields=tuple(self._fields))
+        return selection
 
     def add(self, page: Batch) -> list[pa.RecordBatch]:
         """Keeps back the last point, because the next page may have more of its fields."""
@@ -60,11 +72,9 @@ class WideShaper:
 
     def _select(self, page: Batch) -> Batch:
         series, fields = page["series"], page["field"]
-        without_tags = pc.equal(series.dictionary, string(self._measurement))
-        with_tags = pc.starts_with(series.dictionary, self._measurement + ",")
-        has_measurement = pc.or_(without_tags, with_tags).take(series.indices)
+        is_of_measurement = has_measurement(series.dictionary, self._measurement).take(series.indices)
         has_field = pc.is_in(fields.dictionary, value_set=self._stored_fields).take(fields.indices)
-        return page.filter(pc.and_(has_measurement, has_field))
+        return page.filter(pc.and_(is_of_measurement, has_field))
 
     def _widen(self, rows: Batch, begins_point: pa.BooleanArray) -> pa.RecordBatch:
         times = rows["time"].filter(begins_point)

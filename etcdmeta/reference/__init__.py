@@ -6,8 +6,10 @@
 - `storage` keeps the shards of earlier releases, one SQLite file for each, by the `schema`. `statements` moves its
   rows, `digests` speeds up copies, and `damage` and `sqlite_pages` deal with damaged files. `to_sqlite` converts
   Parquet shards to such files.
-- `front` serves ``/write`` and ``/read`` to clients, and receives `bodies`. `parsing` combines the fast `simple_lines`
-  with the plain `line_protocol`. `formatting` writes the lines of a read.
+- `front` serves ``/write``, ``/read`` and ``/aggregate`` to clients. It reads their `parameters`, and receives `bodies`
+  and `arrow_bodies`. `parsing` combines the fast `simple_lines` with the plain `line_protocol`. `formatting` writes
+  the answers.
+- `aggregates` has the query that the front sends and both storages answer.
 
 `main` runs the same program on another storage.
 """

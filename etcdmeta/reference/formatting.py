@@ -1,16 +1,21 @@
-"""Turns the rows of a read into line protocol. Names and values are stored with their escapes, and need none here."""
+"""Turns the rows of a read into line protocol, and aggregates into JSON or Arrow.
+
+Names and values are stored with their escapes, and need none in a line.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from pydantic_core import to_json
 
 from etcdmeta.node.batches import TRUE, key_at, last_key, renumber_names
 from etcdmeta.node.pages import split_batch
 from etcdmeta.node.rows import RowKey
 
 _SPACE, _COMMA, _EQUALS, _LINE_END = (pa.scalar(text, pa.string()) for text in " ,=\n")
+_JSON_ROWS_AT_A_TIME = 2000
 
 
 async def format_batches(batches: AsyncIterable[pa.RecordBatch]) -> AsyncGenerator[bytes, None]:
@@ -54,3 +59,23 @@ def _format_lines(rows: pa.RecordBatch) -> bytes:
     )
     (text,) = pc.binary_join(pa.ListArray.from_arrays(pa.array([0, len(lines)], pa.int32()), lines), _LINE_END)
     return bytes(text.as_buffer())
+
+
+async def format_json(table: pa.Table) -> AsyncGenerator[bytes, None]:
+    """Yields a list with an object for each row, each on its own line."""
+    separator = b",\n "
+    yield b"["
+    for start in range(0, len(table), _JSON_ROWS_AT_A_TIME):
+        if start:
+            yield separator
+        rows = table.slice(start, _JSON_ROWS_AT_A_TIME).to_pylist()
+        yield separator.join(to_json(row, inf_nan_mode="null") for row in rows)
+        await asyncio.sleep(0)
+    yield b"]\n"
+
+
+def format_arrow_table(table: pa.Table) -> bytes:
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, table.schema) as writer:
+        writer.write_table(table)
+    return bytes(sink.getvalue())

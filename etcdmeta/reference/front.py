@@ -1,18 +1,21 @@
 """The routes that the reference database offers its clients. etcdmeta/docs/reference.md describes them.
 
-POST /write?db=&rp=&precision=&min_copies=     takes line protocol
+POST /write?db=&rp=&precision=&min_copies=     takes line protocol or Arrow
 POST /api/v2/write?bucket=&precision=          does the same for the clients of InfluxDB 2
-GET  /read?db=&rp=&start=&end=&consistent=     returns line protocol
+GET  /read?db=&start=&end=&tag.host=           returns the selected points, as line protocol or Arrow
+GET  /aggregate?db=&field=&every=&by=          returns their count, sum, minimum, maximum and mean, as JSON or Arrow
 
 A handler may raise any `EtcdMetaError`. The node answers it with a fitting status and ``{"error": "…"}``.
 """
 
+import asyncio
 import copy
 import logging
-from collections.abc import AsyncIterator, Mapping
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from http import HTTPStatus
+from typing import Any
 
 from aiohttp import web
 
@@ -25,16 +28,28 @@ from etcdmeta.errors import (
     InvalidTime,
     NotAcknowledged,
     NotFound,
+    QueryTimedOut,
     ShardUnavailable,
     Unavailable,
     WaitTimedOut,
 )
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.wire.encoding import encode_error
-from etcdmeta.node.wire.server import get_time_range
+from etcdmeta.node.write_queue import LOOK_SECONDS
+from etcdmeta.reference.arrow_bodies import ARROW_TYPE, format_arrow, write_arrow
 from etcdmeta.reference.bodies import ParserThreads, receive_body
-from etcdmeta.reference.formatting import format_batches
+from etcdmeta.reference.formatting import format_arrow_table, format_batches, format_json
 from etcdmeta.reference.line_protocol import TimeScale
+from etcdmeta.reference.parameters import (
+    Scope,
+    get_aggregation,
+    get_database,
+    get_min_copies,
+    get_scope,
+    get_timeout,
+    refuse_false_selections,
+    wants_arrow,
+)
 
 log = logging.getLogger("etcdmeta.reference")
 
@@ -42,10 +57,13 @@ CHUNK_CHARACTERS = 1_000_000
 """Of an answer. Its status is sent only with the first chunk, so that an early error can still change it."""
 INCOMPLETE_HEADER = "X-May-Be-Incomplete"
 """In the answer to a read that has found its shards in the cache."""
+SELECTS_HEADER = "X-Selects"
+"""Shows a client that the node knows selections. One of an earlier release ignores them."""
 
+_LINES_TYPE = "text/plain; charset=utf-8"
 _CACHE_REMEDY = "add &consistent=false to read without etcd, and accept that points may be missing"
-_METHODS = {WRITE_PATH: "POST", WRITE_V2_PATH: "POST", "/read": "GET"}
-_USAGE = "use POST /write?db=NAME or GET /read?db=NAME"
+_METHODS = {WRITE_PATH: "POST", WRITE_V2_PATH: "POST", "/read": "GET", "/aggregate": "GET"}
+_USAGE = "use POST /write?db=NAME, GET /read?db=NAME or GET /aggregate?db=NAME&field=NAME"
 
 
 def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
@@ -54,13 +72,14 @@ def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
         web.post(WRITE_PATH, front.write),
         web.get("/read", front.read),
         web.post(WRITE_V2_PATH, front.write),
+        web.get("/aggregate", front.aggregate),
         web.route("*", "/query", _refuse_query),
         web.route("*", r"/{path:[\s\S]*}", _refuse_other_request),  # aiohttp's own refusals are not JSON
     ]
 
 
 class Front:
-    """Translates between line protocol and the node, which does everything else."""
+    """Translates between HTTP and the node, which does everything else."""
 
     def __init__(self, node: DatabaseNode) -> None:
         self._node = node
@@ -68,9 +87,13 @@ class Front:
 
     async def write(self, request: web.Request) -> web.Response:
         parameters = get_write_parameters(request)
-        database = _get_database(parameters)
+        database = get_database(parameters)
         policy = parameters.get("rp", "")
-        min_copies = _get_min_copies(parameters)
+        min_copies = get_min_copies(parameters)
+        if parameters.get("format") == "arrow" or request.content_type == ARROW_TYPE:
+            await self._check_policy_exists(database, policy)
+            await write_arrow(self._node, request, database, policy, min_copies)
+            return web.Response(status=HTTPStatus.NO_CONTENT)
         with self._node.admit_write(0) as write:
             body = await receive_body(request, write)
             scale = TimeScale.from_precision(parameters.get("precision") or "ns", self._node.now())
@@ -97,55 +120,67 @@ class Front:
             snapshot.policy(database, policy)
 
     async def read(self, request: web.Request) -> web.StreamResponse:
-        database = _get_database(request.query)
-        policy = request.query.get("rp", "")
-        start, end = get_time_range(request)
-        consistent = request.query.get("consistent") != "false"
-        headers = {} if consistent else {INCOMPLETE_HEADER: "true"}
-        batches = self._node.read_columns_async(database, start, end, policy=policy, consistent=consistent)
-        try:
-            async with aclosing(batches), aclosing(format_batches(batches)) as texts:
-                return await _stream(request, texts, headers)
-        except (Unavailable, WaitTimedOut, ClusterDestroyed) as error:
-            needs_etcd = consistent and not isinstance(error, ShardUnavailable)
-            if needs_etcd:
-                raise _offer_cache(error) from error
-            raise
+        scope = get_scope(request, self._node.now())
+        as_arrow = wants_arrow(request, default_format="lines")
+        batches = self._node.read_columns_async(**scope._asdict())
+        async with _answering(request, scope), aclosing(batches):
+            checked = refuse_false_selections(request, batches)
+            if as_arrow:
+                return await _stream(request, format_arrow(checked), _make_headers(scope, ARROW_TYPE))
+            return await _stream(request, format_batches(checked), _make_headers(scope, _LINES_TYPE))
+
+    async def aggregate(self, request: web.Request) -> web.StreamResponse:
+        scope = get_scope(request, self._node.now())
+        aggregation = get_aggregation(request)
+        timeout = get_timeout(request)
+        as_arrow = wants_arrow(request, default_format="json")
+        async with _answering(request, scope):
+            answers = await self._node.query_async(request=aggregation.encode(), timeout=timeout, **scope._asdict())
+        result = await run_in_daemon_thread(aggregation.combine, answers)
+        if as_arrow:
+            return web.Response(body=format_arrow_table(result), headers=_make_headers(scope, ARROW_TYPE))
+        return await _stream(request, format_json(result), _make_headers(scope, "application/json"))
 
 
-# --- Requests
+# --- Answers
 
 
-def _get_database(parameters: Mapping[str, str]) -> str:
-    database = parameters.get("db")
-    if not database:
-        raise InvalidInput("database is required", remedy="add ?db=NAME")
-    return database
+@asynccontextmanager
+async def _answering(request: web.Request, scope: Scope) -> AsyncIterator[None]:
+    """Ends the work of the block if the client leaves, and adds advice to the errors of etcd."""
+    watching = asyncio.create_task(_cancel_when_client_leaves(request, asyncio.current_task()))
+    try:
+        yield
+    except (Unavailable, WaitTimedOut, ClusterDestroyed) as error:
+        needs_etcd = scope.consistent and not isinstance(error, ShardUnavailable | QueryTimedOut)
+        if needs_etcd:
+            raise _offer_cache(error) from error
+        raise
+    finally:
+        watching.cancel()
+
+
+async def _cancel_when_client_leaves(request: web.Request, handler: asyncio.Task[Any] | None) -> None:
+    """aiohttp tells a handler of that only when it writes, and a search may write nothing for a long time."""
+    while not _has_left(request):
+        await asyncio.sleep(LOOK_SECONDS)
+    if handler is not None:
+        handler.cancel()
 
 
 def _has_left(request: web.Request) -> bool:
     return request.transport is None or request.transport.is_closing()
 
 
-def _get_min_copies(parameters: Mapping[str, str]) -> int:
-    text = parameters.get("min_copies") or "1"
-    with suppress(ValueError):
-        if int(text) >= 1:
-            return int(text)
-    raise InvalidInput(
-        f"invalid value for min_copies: {text!r}",
-        value=text,
-        rule="it is an integer of at least 1",
-        remedy="for example min_copies=2; leave it out for 1",
-    )
-
-
-# --- Answers
+def _make_headers(scope: Scope, content_type: str) -> dict[str, str]:
+    headers = {"Content-Type": content_type, SELECTS_HEADER: "true"}
+    if not scope.consistent:
+        headers[INCOMPLETE_HEADER] = "true"
+    return headers
 
 
 async def _stream(request: web.Request, texts: AsyncIterator[bytes], headers: dict[str, str]) -> web.StreamResponse:
     """After an error in a later chunk, the node resets the connection, so that no client takes a part for the whole."""
-    headers = {"Content-Type": "text/plain; charset=utf-8", **headers}
     chunk = await _collect_chunk(texts)
     if len(chunk) < CHUNK_CHARACTERS:
         return web.Response(body=chunk, headers=headers)
@@ -183,8 +218,8 @@ def _offer_cache(error: EtcdMetaError) -> EtcdMetaError:
 
 async def _refuse_query(_: web.Request) -> web.Response:
     raise InvalidInput(
-        "the reference node has no SELECT or other queries",
-        remedy="use its /read?db=NAME for points, and /query at the port of --metrics for databases and users",
+        "the reference node has no SELECT or other statements",
+        remedy="use its /read?db=NAME or /aggregate for points, and /query at the port of --metrics for metadata",
     )
 
 

@@ -8,9 +8,12 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+import pyarrow as pa
+
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node import Row, RowDigest, RowKey, ShardStorage
+from etcdmeta.node import Row, RowDigest, RowKey, ShardQuery, ShardStorage
+from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.damage import check_neighbours, check_place, explain_damage
 from etcdmeta.reference.digests import make_digests
 from etcdmeta.reference.schema import (
@@ -66,6 +69,10 @@ class Storage(ShardStorage):
             if rows:
                 check_place(connection, rows[-1])
             return rows
+
+    def answer_query(self, query: ShardQuery) -> pa.Table:
+        # SQLite has no checksums, so a statement of its own could add up changed values.
+        return Aggregation.decode(query.request).summarize(query.rows)
 
     def shards(self) -> list[int]:
         paths = (path for path in self.folder.iterdir() if path.suffix in (".sqlite", ".damaged"))

@@ -88,10 +88,11 @@ class AsyncRouter(Generic[P]):
         *,
         consistent: bool = True,
         timeout: float | None = None,
+        series: Iterable[AnySeries] | None = None,
     ) -> list[ShardRead]:
         """See `Router.shards_between`."""
         snapshot = await self._store.read_consistent(timeout) if consistent else self._store.snapshot()
-        return self._shard_finder.find(snapshot, database, policy, start, end)
+        return self._shard_finder.find(snapshot, database, policy, start, end, series)
 
     def note_progress(self, to: Destination, stored: int) -> None:
         """See `Router.note_progress`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import permutations
 from typing import Final, NamedTuple
@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidTime, ShardUnavailable
 from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.routing import AnySeries, to_series_hashes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import AnyTime, format_time, to_time
 from etcdmeta.records import keys
@@ -80,7 +81,15 @@ class ShardFinder:
         self._groups: dict[int, _KnownGroup] = {}
         self._shard_count = 0
 
-    def find(self, snapshot: Snapshot, database: str, policy: str, start: AnyTime, end: AnyTime) -> list[ShardRead]:
+    def find(
+        self,
+        snapshot: Snapshot,
+        database: str,
+        policy: str,
+        start: AnyTime,
+        end: AnyTime,
+        series: Iterable[AnySeries] | None = None,
+    ) -> list[ShardRead]:
         """See `Router.shards_between`."""
         low, high = to_time(start), to_time(end)
         if low > high:
@@ -95,6 +104,9 @@ class ShardFinder:
         require_readable_range(snapshot, *keys.groups_range(view.database.id, view.id), "cannot find all shards")
         groups = view.groups_between(low, high - 1) if low < high else ()
         facts_of = cache(partial(_describe_node, snapshot, self._local_node))
+        if series is not None:
+            shards = _find_shards_of_series(groups, series)
+            return [random.choice(_find_choices(snapshot, group, shard, facts_of)) for group, shard in shards]
 
         def basis_of(node_ids: Iterable[int]) -> _Basis:
             return _Basis(cluster.cluster_id, cluster.epoch, tuple(map(facts_of, node_ids)))
@@ -120,6 +132,21 @@ class ShardFinder:
                     self._groups, self._shard_count = {}, 0
                 self._shard_count += len(known.choices)
             self._groups[known.group.id] = known
+
+
+def _find_shards_of_series(
+    groups: Iterable[ShardGroup], series: Iterable[AnySeries]
+) -> Iterator[tuple[ShardGroup, Shard]]:
+    hashes = set(to_series_hashes([series] if isinstance(series, AnySeries) else list(series)))
+
+    @cache
+    def find_indexes(shard_count: int) -> set[int]:
+        return {series_hash % shard_count for series_hash in hashes}
+
+    for group in groups:
+        for index, shard in enumerate(group.shards):
+            if index in find_indexes(len(group.shards)):
+                yield group, shard
 
 
 def _describe_node(snapshot: Snapshot, local_node: int | None, node_id: int) -> _NodeFacts:

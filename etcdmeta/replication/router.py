@@ -119,11 +119,13 @@ class Router(Generic[P]):
         *,
         consistent: bool = True,
         timeout: float | None = None,
+        series: Iterable[AnySeries] | None = None,
     ) -> list[ShardRead]:
         """The shards that may have points from ``start`` (inclusive) to ``end`` (exclusive), with their owners.
 
         Read each shard from one owner, inside `Gate.read`. Truncated groups count with their original span, so a point
-        that was written twice can be in two of the shards.
+        that was written twice can be in two of the shards. With ``series``, a list of keys or hashes, the result has
+        only the shards of these.
 
         This takes one read from etcd. ``consistent`` False uses the cache instead: that works without etcd, but can
         miss a new group, or name an owner that has missed writes.
@@ -132,7 +134,7 @@ class Router(Generic[P]):
         `InvalidTime`, `ClusterRestored`, `Unavailable`.
         """
         snapshot = self._store.read_consistent(timeout) if consistent else self._store.snapshot()
-        return self._shard_finder.find(snapshot, database, policy, start, end)
+        return self._shard_finder.find(snapshot, database, policy, start, end, series)
 
     def note_progress(self, to: Destination, stored: int) -> None:
         """Say that the owner is storing other writes while a send waits for it. So it is not taken for silent.

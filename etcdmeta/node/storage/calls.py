@@ -76,11 +76,11 @@ class StorageCalls:
         yield_seconds = 0.0 if call.is_continued else self._background.rest_seconds
         await self._turns.take(call.shard_id, call.purpose, yield_seconds)
         if self._is_closed:
-            raise _stopping()
+            raise make_stopping_refusal()
         timer = self._start(call, work)
         await _wait_for(call, timer)
         if timer.work.cancelled():
-            raise _stopping()
+            raise make_stopping_refusal()
         if not timer.work.done():
             raise _hanging(call)
         return timer.work.result()
@@ -93,7 +93,7 @@ class StorageCalls:
         """Why a call would wait for an unlimited time."""
         stuck = self._hangs.stuck
         if self._is_closed:
-            return _stopping()
+            return make_stopping_refusal()
         if shard_id in stuck:
             return _hanging(stuck[shard_id])
         if len(stuck) >= MAX_THREADS:
@@ -102,11 +102,10 @@ class StorageCalls:
 
     def _start(self, call: Call, work: Callable[[], T]) -> HangTimer[T]:
         try:
-            result = asyncio.wrap_future(self._threads.submit(partial(self._explain_errors, call, work)))
-        except RuntimeError as error:
+            result = submit_call(self._threads, partial(self._explain_errors, call, work))
+        except ShardUnavailable:
             self._turns.end(call.shard_id)
-            remedy = "check its limits for processes and memory"
-            raise ShardUnavailable("the node cannot start a thread for its storage", remedy=remedy) from error
+            raise
         self._running.add(result)
         timer = self._hangs.watch(call, result)
         result.add_done_callback(partial(self._on_return, call, time.monotonic()))
@@ -130,13 +129,18 @@ class StorageCalls:
             remedy = f"`etcdmeta shard explain {call.shard_id}` shows how it heals"
             raise ShardDamaged(message, value=call.shard_id, remedy=remedy) from error
         except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
-            self._on_failure()
-            problem = f"the storage failed in {call}: {_describe(error)}"
-            if self._is_log_due(call.method, error):
-                log.exception("%s", problem, exc_info=not isinstance(error, EtcdMetaError))
+            failure = self.explain_failure(call, error)
             if isinstance(error, ShardUnavailable):
                 raise
-            raise ShardUnavailable(problem, remedy="the log of its node has the details") from error
+            raise failure from error
+
+    def explain_failure(self, call: Call, error: BaseException) -> ShardUnavailable:
+        """Logs an error that is the node's own, and returns what others may see of it. Any thread may call this."""
+        self._on_failure()
+        problem = f"the storage failed in {call}: {_describe(error)}"
+        if self._is_log_due(call.method, error):
+            log.error("%s", problem, exc_info=None if isinstance(error, EtcdMetaError) else error)
+        return ShardUnavailable(problem, remedy="the log of its node has the details")
 
     def _run_on_own_disk(self, work: Callable[[], T]) -> T:
         self._require_disk()
@@ -155,6 +159,15 @@ class StorageCalls:
         return True
 
 
+def submit_call(threads: StorageThreads, work: Callable[[], T]) -> asyncio.Future[T]:
+    """Raises `ShardUnavailable`."""
+    try:
+        return asyncio.wrap_future(threads.submit(work))
+    except RuntimeError as error:
+        remedy = "check its limits for processes and memory"
+        raise ShardUnavailable("the node cannot start a thread for its storage", remedy=remedy) from error
+
+
 async def _wait_for(call: Call, timer: HangTimer[Any]) -> None:
     """A cancellation takes effect only when the call has returned or hangs."""
     try:
@@ -170,7 +183,7 @@ async def _wait_for(call: Call, timer: HangTimer[Any]) -> None:
         raise
 
 
-def _stopping() -> ShardUnavailable:
+def make_stopping_refusal() -> ShardUnavailable:
     return ShardUnavailable("the node is stopping", remedy="use another owner")
 
 

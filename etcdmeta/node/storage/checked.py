@@ -18,6 +18,7 @@ from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.batches import NO_ROWS, Batch, time_range
 from etcdmeta.node.digests import Comparison, RowDigest, digest_scans
 from etcdmeta.node.rows import Row, RowKey
+from etcdmeta.node.selection import EVERYTHING, Selection
 from etcdmeta.node.storage.base import AnyStorage, BaseStorage, ColumnStorage
 from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows, out_of_order
 from etcdmeta.node.storage.full_disk import is_full
@@ -177,6 +178,27 @@ class CheckedStorage:
         """Returns one page, with only rows that are intact and in order. Only an empty one shows the end."""
         return self._read(shard_id, lambda: self.form(shard_id).scan(after, end, limit)) or NO_ROWS
 
+    def scan_selected(self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection) -> Batch | RowKey:
+        """Like `scan`, for `ColumnStorage.scan_selected`. The page is not filtered yet."""
+        if selection == EVERYTHING:
+            return self.scan(shard_id, after, end, limit)
+        return self._read(shard_id, lambda: self.form(shard_id).scan_selected(after, end, limit, selection)) or NO_ROWS
+
+    def may_query_files(self, shard_id: int) -> bool:
+        """Whether a query may go without checked scans. Only these can stay clear of damage that is known."""
+        if not self._open_for_reading(shard_id) or self.has_failed(shard_id):
+            return False
+        return isinstance(self.form(shard_id), ColumnShard)
+
+    def confirm_query(self, shard_id: int, failure: EtcdMetaError | None) -> None:
+        """For a query that has read the files by itself, and may have taken a missing one for an emptier shard."""
+        if isinstance(failure, ShardDamaged) and not self.has_failed(shard_id):
+            raise self._report(shard_id, failure.message)
+        self.check_each_file(shard_id)
+        self.check_not_emptied(shard_id)
+        if self.has_failed(shard_id):
+            raise ShardDamaged("that was found during the query", value=shard_id)
+
     def _scan_rows(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
         """`scan` for the digests of rows."""
         return self._read(shard_id, lambda: self.form(shard_id).scan_rows(after, end, limit)) or []
@@ -186,7 +208,8 @@ class CheckedStorage:
             return None
         with self._noticing_damage(shard_id, is_reading=True):
             rows = scan()
-        if rows and not self._has_rows[shard_id]:
+        has_found_rows = bool(rows) and not isinstance(rows, RowKey)
+        if has_found_rows and not self._has_rows[shard_id]:
             with suppress(OSError):  # a read must work on a full disk, and the next one tries again
                 self._record(shard_id)
         return rows

@@ -22,6 +22,7 @@ from etcdmeta.node.pages import (
     split_pages,
 )
 from etcdmeta.node.rows import FIRST_KEY, Row, RowKey, find_misplaced, is_intact
+from etcdmeta.node.selection import Selection
 from etcdmeta.node.storage.base import ColumnStorage, ShardStorage
 
 _GROWING_BYTES = 3_000_000
@@ -55,6 +56,14 @@ class RowShard:
     def scan(self, after: RowKey, end: int, limit: int) -> Batch:
         """One page. Raises `ShardDamaged` unless its rows are intact and in order."""
         return batches.from_rows(self.scan_rows(after, end, limit))
+
+    def scan_selected(self, after: RowKey, end: int, limit: int, selection: Selection) -> Batch | RowKey:
+        """Like `scan`, for `ColumnStorage.scan_selected`. The page is not filtered yet."""
+        rows = self._reader.read(
+            lambda count: self.storage.scan_selected(self._id, after, end, count, selection), limit
+        )
+        _check_rows(self._id, rows, after, end)
+        return batches.from_rows(rows)
 
     def scan_rows(self, after: RowKey, end: int, limit: int) -> list[Row]:
         rows = self._read(after, end, limit)
@@ -93,7 +102,17 @@ class ColumnShard:
         return bool(self._read(FIRST_KEY, MAX_TIME, 1))
 
     def scan(self, after: RowKey, end: int, limit: int) -> Batch:
-        page = self._read(after, end, limit)
+        return self._check_order(self._read(after, end, limit), after, end)
+
+    def scan_selected(self, after: RowKey, end: int, limit: int, selection: Selection) -> Batch | RowKey:
+        result = self.storage.scan_selected(self._id, after, end, min(limit, self._fitting_rows), selection)
+        if not isinstance(result, RowKey):
+            return self._check_order(self._load(result), after, end)
+        if result <= after:
+            raise ValueError("scan_selected() returned a key that is not greater than `after`")
+        return result if result.time < end else batches.NO_ROWS
+
+    def _check_order(self, page: Batch, after: RowKey, end: int) -> Batch:
         misplaced_time = batches.find_misplaced_time(page, after, end)
         if misplaced_time is not None:
             raise out_of_order(self._id, misplaced_time)
@@ -113,7 +132,10 @@ class ColumnShard:
             yield from split_batch(batches.keep_newest(batches.to_batch(block)), as_rows=False, limit=limit)
 
     def _read(self, after: RowKey, end: int, limit: int) -> Batch:
-        page = _take_first_rows(self.storage.scan(self._id, after, end, min(limit, self._fitting_rows)))
+        return self._load(self.storage.scan(self._id, after, end, min(limit, self._fitting_rows)))
+
+    def _load(self, result: Any) -> Batch:
+        page = _take_first_rows(result)
         if batches.has_nulls(page):
             raise ShardDamaged("scan() returned a row with a null", value=self._id)
         return batches.drop_unused_names(page)

@@ -9,23 +9,35 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
+from typing import NamedTuple
 
 import pyarrow as pa
 
 from etcdmeta.durable_files import sync_folder
-from etcdmeta.errors import ShardDamaged, ShardUnavailable
+from etcdmeta.errors import EtcdMetaError, ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
-from etcdmeta.node.batches import TRUE, Batch, count_until, last_key, replace_column, time_range
+from etcdmeta.node.batches import (
+    NO_ROWS,
+    TRUE,
+    Batch,
+    count_until,
+    drop_unused_names,
+    last_key,
+    replace_column,
+    time_range,
+)
 from etcdmeta.node.column_digests import RANGES_FOR_COPY, RangeMatcher, describe_page
 from etcdmeta.node.digests import Comparison, RowDigest
 from etcdmeta.node.pages import COLUMN_FACTOR, split_batch
 from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.selection import EVERYTHING, Selection
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.forms import ColumnShard
 from etcdmeta.node.storage.full_disk import ProblemReports
 from etcdmeta.node.storage.hangs import Call
+from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.storage.room import require_room
 from etcdmeta.node.storage.salvage import Steps, has_valid_rows, read_valid_page, salvage
 from etcdmeta.node.storage.scan_end import ScanEnd
@@ -40,6 +52,13 @@ _SHARDS_PER_SECOND = 1000
 """With many shards, a listing may take longer, and the search for vanished files pauses for longer."""
 _SLOWEST_BYTES_PER_SECOND = 1_000_000
 """A merge of large values gets the extra time that they would need at this speed."""
+
+
+class _ScanStep(NamedTuple):
+    """The selected rows up to the key ``reached``."""
+
+    rows: Batch
+    reached: RowKey
 
 
 class LocalShards:
@@ -63,6 +82,7 @@ class LocalShards:
         self._times = times
         self._checked = CheckedStorage(storage, on_damage)
         self._calls = StorageCalls(reports, on_failure, times, require_disk)
+        self.queries = QueryCalls(storage, self._calls, times)
         self._newest_times: dict[int, int] = {}
         """By shard id, the greatest time of a row that this process has stored."""
         self._stored_at: dict[int, float] = {}
@@ -73,6 +93,7 @@ class LocalShards:
     def close(self) -> None:
         """All methods fail from now on, also those that are waiting. Calls of the storage that are running continue."""
         self._calls.close()
+        self.queries.close()
 
     def join(self) -> None:
         """Blocks until no call of the storage is running. Any thread may call this after `close`."""
@@ -132,10 +153,15 @@ class LocalShards:
     # --- Reading
 
     def pages(
-        self, shard_id: int, start: int, end: int, purpose: Purpose = Purpose.READ
+        self, shard_id: int, start: int, end: int, purpose: Purpose = Purpose.READ, selection: Selection = EVERYTHING
     ) -> AsyncGenerator[Batch, None]:
-        """The rows of a time range, in the order of their keys. Writes continue between the pages."""
-        return self._scan(Call("scan", shard_id, purpose), key_before(start), self.make_scan_end(shard_id, end))
+        """The rows of a time range, in the order of their keys. Writes continue between the pages.
+
+        With a selection, a page may be empty.
+        """
+        return self._scan(
+            Call("scan", shard_id, purpose), key_before(start), self.make_scan_end(shard_id, end), selection
+        )
 
     async def pages_between(self, shard_id: int, after: RowKey, last: RowKey | None) -> AsyncGenerator[Batch, None]:
         """Like `pages` in the background, for the rows with ``after < key <= last``. None is the end of the shard."""
@@ -149,19 +175,27 @@ class LocalShards:
                     yield rows
                 return
 
-    async def _scan(self, call: Call, start: RowKey, end: ScanEnd) -> AsyncGenerator[Batch, None]:
-        def read_page(after: RowKey) -> Batch:
+    async def _scan(
+        self, call: Call, start: RowKey, end: ScanEnd, selection: Selection = EVERYTHING
+    ) -> AsyncGenerator[Batch, None]:
+        shard_id = end.shard_id
+
+        def read_page(after: RowKey) -> _ScanStep | None:
             if after != start:
                 end.narrow()
-            rows = self._checked.scan(end.shard_id, after, end.time, self._count_page_rows(end.shard_id))
-            if not rows and after == start:
-                self._checked.check_not_emptied(end.shard_id)
-            return rows
+            found = self._checked.scan_selected(shard_id, after, end.time, self._count_page_rows(shard_id), selection)
+            if isinstance(found, RowKey):
+                return _ScanStep(NO_ROWS, found)
+            if found:
+                return _ScanStep(_keep_selected(found, selection), last_key(found))
+            if after == start:
+                self._checked.check_not_emptied(shard_id)
+            return None
 
         after = start
-        while rows := await self._calls.run(call, partial(read_page, after)):
-            after = last_key(rows)
-            yield rows
+        while step := await self._calls.run(call, partial(read_page, after)):
+            after = step.reached
+            yield step.rows
 
     async def valid_pages(self, shard_id: int) -> AsyncGenerator[Batch, None]:
         """All rows of a shard that can be read and are intact. Damage is reported, and raises no error."""
@@ -185,6 +219,22 @@ class LocalShards:
         """See `ScanEnd.narrow`."""
         if end.may_narrow:
             await self._calls.run(_make_background_scan(end.shard_id), end.narrow)
+
+    # --- Around a query
+
+    async def may_query_files(self, shard_id: int) -> bool:
+        """See `CheckedStorage.may_query_files`."""
+        return await self._calls.run(_make_query_check(shard_id), partial(self._checked.may_query_files, shard_id))
+
+    async def probe(self, shard_id: int) -> None:
+        """Returns unless the disk is missing, or a call for the shard hangs."""
+        await self._calls.run(_make_query_check(shard_id), lambda: None)
+
+    async def confirm_query(self, shard_id: int, failure: EtcdMetaError | None = None) -> None:
+        """See `CheckedStorage.confirm_query`."""
+        await self._calls.run(
+            Call("scan", shard_id, Purpose.READ), partial(self._checked.confirm_query, shard_id, failure)
+        )
 
     # --- Comparing
 
@@ -400,6 +450,16 @@ class LocalShards:
 
     def _estimate_listing_seconds(self) -> float:
         return self._checked.count_opened() / _SHARDS_PER_SECOND
+
+
+def _keep_selected(page: Batch, selection: Selection) -> Batch:
+    rows = selection.filter(page)
+    return page if len(rows) == len(page) else drop_unused_names(rows)
+
+
+def _make_query_check(shard_id: int) -> Call:
+    """It does not count as a scan, because these quick calls would make a slow scan look like a hang."""
+    return Call("stat", shard_id, Purpose.READ)
 
 
 def _make_merge_call(shard_id: int, rows: Batch, purpose: Purpose) -> Call:

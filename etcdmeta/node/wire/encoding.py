@@ -1,7 +1,7 @@
 """How requests and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
 Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences,
-`CAN_WAIT_HEADER` or `COLUMNS_TYPE`.
+selections and queries, `CAN_WAIT_HEADER` or `COLUMNS_TYPE`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from etcdmeta.node.rows import RowKey
 
 WRITE_PATH = "/shard/write"
 READ_PATH = "/shard/read"
+SELECT_PATH = "/shard/select"
+QUERY_PATH = "/shard/query"
 EXPORT_PATH = "/shard/export"
 READ_DIFFERENCES_PATH = "/shard/read-differences"
 EXPORT_DIFFERENCES_PATH = "/shard/export-differences"
@@ -40,6 +42,8 @@ MAX_BODY_BYTES = 500_000_000
 _LENGTH_BYTES = 8
 END_OF_PAGES = bytes(_LENGTH_BYTES)
 """An empty page ends a stream, so that a part is never taken for the whole."""
+KEEP_ALIVE = b"[]"
+"""The content of a page by which an owner shows that it is still working on a selection or a query."""
 
 _MAX_DIGESTS = 256
 _MAX_ROWS_PER_DIGEST = 1024
@@ -73,6 +77,7 @@ _STATUSES = (
     (errors.MessageTooLarge, HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
     (errors.InvalidInput, HTTPStatus.BAD_REQUEST),
     (errors.NotFound, HTTPStatus.NOT_FOUND),
+    (errors.QueriesUnsupported, HTTPStatus.NOT_IMPLEMENTED),
 )
 
 

@@ -6,9 +6,10 @@ import math
 import os
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, suppress
 from http import HTTPStatus
+from typing import TypeVar
 
 from aiohttp import (
     ClientConnectorCertificateError,
@@ -21,18 +22,21 @@ from aiohttp import (
     TCPConnector,
 )
 from aiohttp.http import HttpProcessingError
+from pydantic import ValidationError
 
 from etcdmeta.agent.open_files import PAUSED_READS_PART, count_files
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
+from etcdmeta.errors import EtcdMetaError, PointsRefused, QueriesUnsupported, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import row_arrow, row_json
-from etcdmeta.node.batches import Batch, find_misplaced_time, last_key
+from etcdmeta.node.batches import NO_ROWS, Batch, drop_unused_names, find_misplaced_time, last_key
 from etcdmeta.node.digests import Comparison
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
 from etcdmeta.node.pages import count_first_page
+from etcdmeta.node.queries import Answering, Question
 from etcdmeta.node.rows import key_before
-from etcdmeta.node.wire import encoding
+from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.paused_reads import PausedReads
 from etcdmeta.replication import Destination, remote_error
 
@@ -42,14 +46,21 @@ _JSON_TYPE = "application/json"
 _MAX_ERROR_BYTES = 4096
 _ROW_OWNER_MEMORY_SECONDS = 60.0
 _UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
+_SELECTING_PATHS = (encoding.SELECT_PATH, encoding.QUERY_PATH)
 _COMPARING_PATHS = (encoding.READ_DIFFERENCES_PATH, encoding.EXPORT_DIFFERENCES_PATH)
 
 
+T = TypeVar("T")
 OnProgress = Callable[[int], None]
+_ConvertError = Callable[[str, str], EtcdMetaError]
 
 
 class CannotCompare(Exception):
     """The other node does not know digests. It is of an older release, or in another language."""
+
+
+class _PathUnknown(Exception):
+    """The other node does not know selections or queries."""
 
 
 class _ColumnsUnknown(Exception):
@@ -137,11 +148,19 @@ class Peers:
                 if progress is not None:
                     on_progress(progress)
 
-    def read(self, owner: Destination, start: int, end: int) -> Pages:
+    def read(self, owner: Destination, start: int, end: int, selection: Selection = EVERYTHING) -> Pages:
         """Also raises `ReadInterrupted`."""
         if owner.node_id == self._node_id:
-            return self._read_own(owner, start, end)
-        return self._read_remote(owner, start, end)
+            return _relay(self._own.read(owner.ticket, start, end, selection), remote_error)
+        if selection == EVERYTHING:
+            return self._read_remote(owner, encoding.READ_PATH, start, end)
+        return self._select_remote(owner, start, end, selection)
+
+    def query(self, owner: Destination, question: Question, timeout: float) -> Answering:
+        """Also raises `InvalidQuery` and `QueriesUnsupported`."""
+        if owner.node_id == self._node_id:
+            return _relay(self._own.query(owner.ticket, question), questions.owner_error)
+        return self._query_remote(owner, question, timeout)
 
     async def export(self, source: Destination) -> Pages:
         """All rows of a shard, for a copy. A copy needs no order, so that is not checked."""
@@ -169,28 +188,52 @@ class Peers:
             async with aclosing(_receive_rows(owner, response, row_json.decode_checked_rows)) as pages:
                 yield Differences(ranges, pages)
 
-    async def _read_own(self, owner: Destination, start: int, end: int) -> Pages:
-        with _as_remote_errors():
-            async with aclosing(self._own.read(owner.ticket, start, end)) as pages:
+    async def _select_remote(self, owner: Destination, start: int, end: int, selection: Selection) -> Pages:
+        body = questions.encode_selection(selection)
+        try:
+            async with aclosing(self._read_remote(owner, encoding.SELECT_PATH, start, end, body)) as pages:
                 async for page in pages:
                     yield page
+        except _PathUnknown:
+            async with aclosing(self._read_remote(owner, encoding.READ_PATH, start, end)) as pages:
+                async for page in pages:
+                    yield drop_unused_names(selection.filter(page))
 
-    async def _read_remote(self, owner: Destination, start: int, end: int) -> Pages:
+    async def _query_remote(self, owner: Destination, question: Question, timeout: float) -> Answering:
+        body = questions.encode_query(question, timeout)
+        times = f"&start={question.start}&end={question.end}"
+        try:
+            async with (
+                self._request("POST", owner, encoding.QUERY_PATH, query=times, body=body) as response,
+                aclosing(questions.receive_answer(response.content)) as steps,
+            ):
+                async for step in steps:
+                    yield step
+        except _PathUnknown:
+            raise QueriesUnsupported(f"{owner.host} does not know queries; upgrade it") from None
+        except (PointsRefused, ValidationError):
+            raise ShardUnavailable(f"{owner.host} sent an invalid answer") from None
+
+    async def _read_remote(
+        self, owner: Destination, path: str, start: int, end: int, body: bytes | None = None
+    ) -> Pages:
         after = key_before(start)
-        async with self._download(owner, encoding.READ_PATH, start, end) as (response, pages):
+        async with self._download(owner, path, start, end, body) as (response, pages):
             async for page in pages:
                 if find_misplaced_time(page, after, end) is not None:
                     raise ShardUnavailable(f"{owner.host} sent rows that are out of order, or outside of the range")
-                after = last_key(page)
+                if page:
+                    after = last_key(page)
                 with self._paused_reads.pausing(response):
                     yield page
 
     @asynccontextmanager
     async def _download(
-        self, owner: Destination, path: str, start: int, end: int
+        self, owner: Destination, path: str, start: int, end: int, body: bytes | None = None
     ) -> AsyncIterator[tuple[ClientResponse, Pages]]:
+        method = "GET" if body is None else "POST"
         async with (
-            self._request("GET", owner, path, query=f"&start={start}&end={end}") as response,
+            self._request(method, owner, path, query=f"&start={start}&end={end}", body=body) as response,
             aclosing(_receive_rows(owner, response, row_json.decode_rows)) as pages,
         ):
             yield response, pages
@@ -227,6 +270,8 @@ class Peers:
             ) as response:
                 has_answer = True
                 self._note_answer(to, response, body_type)
+                if path in _SELECTING_PATHS and not _knows_selections(response):
+                    raise _PathUnknown
                 if on_progress is not None:
                     _report_progress_header(response, on_progress)
                 if response.status not in good_statuses:
@@ -238,6 +283,8 @@ class Peers:
             was_turned_away = not has_answer and not isinstance(error, ClientConnectorError | TimeoutError)
             if may_not_know_path and was_turned_away:
                 raise CannotCompare from error
+            if path == encoding.SELECT_PATH and was_turned_away:
+                raise _PathUnknown from error
             if body_type == encoding.COLUMNS_TYPE and was_turned_away:
                 raise _ColumnsUnknown from error
             raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
@@ -249,6 +296,11 @@ class Peers:
         self._column_nodes.discard(to.node_id)
         if body_type == encoding.COLUMNS_TYPE:
             raise _ColumnsUnknown
+
+
+def _knows_selections(response: ClientResponse) -> bool:
+    """At an older node, the author's routes get the request, and may answer it in any way."""
+    return encoding.KEEPS_HEADER in response.headers and response.status not in _UNKNOWN_PATH
 
 
 async def _read_error(
@@ -290,6 +342,9 @@ async def _await_result(owner: Destination, response: ClientResponse, on_progres
 async def _receive_rows(owner: Destination, response: ClientResponse, decode_json: Callable[[bytes], Batch]) -> Pages:
     decode = row_arrow.decode_batch if response.content_type == encoding.COLUMNS_TYPE else decode_json
     while page := await encoding.receive_page(response.content):
+        if page == encoding.KEEP_ALIVE and response.url.path == encoding.SELECT_PATH:
+            yield NO_ROWS
+            continue
         try:
             rows = decode(page)
         except PointsRefused:
@@ -298,13 +353,20 @@ async def _receive_rows(owner: Destination, response: ClientResponse, decode_jso
             yield rows
 
 
+async def _relay(own: AsyncGenerator[T, None], convert: _ConvertError) -> AsyncGenerator[T, None]:
+    with _as_remote_errors(convert):
+        async with aclosing(own):
+            async for page in own:
+                yield page
+
+
 @contextmanager
-def _as_remote_errors() -> Iterator[None]:
+def _as_remote_errors(convert: _ConvertError = remote_error) -> Iterator[None]:
     """The router must judge this node like any other. A closed gate, for example, is a reason to mark it."""
     try:
         yield
     except EtcdMetaError as error:
-        raise remote_error(error.reason, str(error)) from error
+        raise convert(error.reason, str(error)) from error
 
 
 def _describe(error: Exception) -> str:

@@ -17,6 +17,7 @@ from etcdmeta.agent.http.connection import find_connection, follow_request
 from etcdmeta.agent.http.listener import Listener
 from etcdmeta.agent.http.server import ServerLog
 from etcdmeta.agent.open_files import NODE_PORT_PART, count_files
+from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, NodeBusy, PermissionDenied, Unavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -24,7 +25,8 @@ from etcdmeta.node import row_arrow, row_json
 from etcdmeta.node.batches import Batch
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
 from etcdmeta.node.pages import split_batch
-from etcdmeta.node.wire import encoding
+from etcdmeta.node.queries import Answering, Question
+from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.access import PortAccess
 from etcdmeta.node.wire.busy_answers import BusyAnswers
 from etcdmeta.node.write_queue import LOOK_SECONDS, Reports, WriteQueue
@@ -38,6 +40,8 @@ _SHUTDOWN_TIMEOUT_SECONDS = 0.5
 _NODE_PATHS = (
     encoding.WRITE_PATH,
     encoding.READ_PATH,
+    encoding.SELECT_PATH,
+    encoding.QUERY_PATH,
     encoding.EXPORT_PATH,
     encoding.READ_DIFFERENCES_PATH,
     encoding.EXPORT_DIFFERENCES_PATH,
@@ -68,6 +72,8 @@ class NodeServer:
         application = web.Application(middlewares=middlewares, client_max_size=_MAX_ROUTE_BODY_BYTES)
         application.router.add_post(encoding.WRITE_PATH, self._write)
         application.router.add_get(encoding.READ_PATH, self._read, allow_head=False)
+        application.router.add_post(encoding.SELECT_PATH, self._select)
+        application.router.add_post(encoding.QUERY_PATH, self._query)
         application.router.add_get(encoding.EXPORT_PATH, self._export, allow_head=False)
         application.router.add_post(encoding.READ_DIFFERENCES_PATH, self._read_differences)
         application.router.add_post(encoding.EXPORT_DIFFERENCES_PATH, self._export_differences)
@@ -176,6 +182,18 @@ class NodeServer:
         shards = await self._wait_for_shards()
         return await _stream(request, shards.read(_get_ticket(request), *get_time_range(request)))
 
+    async def _select(self, request: web.Request) -> web.StreamResponse:
+        # Many thousands of keys take long to check, and the event loop must keep answering writes.
+        selection = await run_in_daemon_thread(questions.decode_selection, await _read_body(request))
+        shards = await self._wait_for_shards()
+        return await _stream(request, shards.read(_get_ticket(request), *get_time_range(request), selection))
+
+    async def _query(self, request: web.Request) -> web.StreamResponse:
+        body = questions.decode_query(await _read_body(request))
+        question = Question(body.request, *get_time_range(request), await run_in_daemon_thread(body.to_selection))
+        shards = await self._wait_for_shards()
+        return await _stream_answer(request, shards.query(_get_ticket(request), question), body.timeout)
+
     async def _export(self, request: web.Request) -> web.StreamResponse:
         shards = await self._wait_for_shards()
         return await _stream(request, shards.export(_get_ticket(request), *get_time_range(request)))
@@ -266,6 +284,8 @@ async def _stream(
     response = web.StreamResponse(headers={"Content-Type": encoding.COLUMNS_TYPE} if as_columns else None)
 
     def encode(page: Batch) -> Iterable[bytes]:
+        if not page:
+            return [encoding.KEEP_ALIVE]
         return [row_arrow.encode_batch(page)] if as_columns else map(encode_json, split_batch(page, as_rows=True))
 
     async with aclosing(pages):
@@ -281,6 +301,23 @@ async def _stream(
                     await response.write(encoding.frame(content))
                 page = await anext(pages, None)
             await response.write(encoding.END_OF_PAGES)
+    return response
+
+
+async def _stream_answer(request: web.Request, answering: Answering, timeout: float) -> web.StreamResponse:
+    """If the asker has left, the next page cannot be written, which ends the query. The timeout is for a frozen one."""
+    response = web.StreamResponse()
+    with suppress(ConnectionError, TimeoutError):
+        async with aclosing(answering), asyncio.timeout(timeout):
+            await response.prepare(request)
+            try:
+                while (answer := await anext(answering)) is None:
+                    await response.write(encoding.frame(encoding.KEEP_ALIVE))
+                for content in questions.encode_answer(answer):
+                    await response.write(encoding.frame(content))
+            except EtcdMetaError as error:
+                await response.write(encoding.frame(questions.encode_failure(error)))
+            await response.write_eof(encoding.END_OF_PAGES)
     return response
 
 

@@ -1,0 +1,144 @@
+"""`QueryCalls`: runs `answer_query` in threads of its own, and outside of the turns, so that no write waits for it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncGenerator, Iterator
+from functools import partial
+
+import pyarrow as pa
+
+from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported, ShardDamaged
+from etcdmeta.node.batches import ROW_SCHEMA, Batch
+from etcdmeta.node.calls import LoopCalls
+from etcdmeta.node.queries import Answering, Question, ShardQuery, check_answer_size
+from etcdmeta.node.storage.base import AnyStorage
+from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal, submit_call
+from etcdmeta.node.storage.hangs import Call
+from etcdmeta.node.storage.threads import StorageThreads
+from etcdmeta.node.storage.turns import Purpose
+from etcdmeta.node.times import NodeTimes
+
+MAX_RUNNING_QUERIES = 8
+
+
+class QueryCalls:
+    """Belongs to one event loop."""
+
+    def __init__(self, storage: AnyStorage, calls: StorageCalls, times: NodeTimes) -> None:
+        self._storage = storage
+        self._calls = calls
+        self._times = times
+        self._threads = StorageThreads(MAX_RUNNING_QUERIES)
+        self._running: set[threading.Event] = set()
+        """The `ShardQuery.ended` of each call that has a thread."""
+        self._is_closed = False
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._threads.close()
+
+    async def answer(
+        self, question: Question, pages: AsyncGenerator[Batch, None], shard_id: int | None = None
+    ) -> Answering:
+        """Raises the errors of ``pages``, `InvalidQuery`, `QueriesUnsupported` and `ShardUnavailable`."""
+        self._require_open()
+        rows = _RowFeed(pages)
+        query = ShardQuery(**question._asdict(), rows=rows.open(), shard_id=shard_id)
+        result = submit_call(self._threads, partial(self._run, query, rows))
+        try:
+            with rows.calls.closing(pages):
+                while not await self._wait_for(result):
+                    if not self._is_clogged():  # Otherwise the silence makes the asker turn to another owner.
+                        yield None
+                yield result.result()
+        finally:
+            query.ended.set()
+            if not result.cancel() and not result.cancelled():
+                result.exception()  # Otherwise asyncio would log an error that nobody has waited for.
+            await rows.calls.close(timeout=0)
+
+    async def _wait_for(self, result: asyncio.Future[pa.Table]) -> bool:
+        await asyncio.wait([result], timeout=self._times.keep_alive)
+        self._require_open()
+        return result.done()
+
+    def _require_open(self) -> None:
+        if self._is_closed:
+            raise make_stopping_refusal()
+
+    def _is_clogged(self) -> bool:
+        """Whether all threads are in calls that go on although their queries have ended."""
+        return sum(ended.is_set() for ended in self._running.copy()) >= MAX_RUNNING_QUERIES
+
+    def _run(self, query: ShardQuery, rows: _RowFeed) -> pa.Table:
+        self._running.add(query.ended)
+        try:
+            answer = _load_answer(self._storage.answer_query(query))
+        except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
+            rows.raise_failure()
+            raise self._explain(error, query) from error
+        finally:
+            self._running.discard(query.ended)
+        rows.raise_failure()
+        return answer
+
+    def _explain(self, error: BaseException, query: ShardQuery) -> EtcdMetaError:
+        if isinstance(error, InvalidInput):
+            return InvalidQuery(error.message, value=error.value, rule=error.rule, remedy=error.remedy)
+        if isinstance(error, QueriesUnsupported | ShardDamaged):
+            return error
+        if query.ended.is_set():  # Any error is a proper way to stop, and does not belong in the log.
+            return make_stopping_refusal()
+        return self._calls.explain_failure(Call("answer_query", query.shard_id, Purpose.READ), error)
+
+
+class _RowFeed:
+    """Brings pages from the event loop to the storage's threads."""
+
+    def __init__(self, pages: AsyncGenerator[Batch, None]) -> None:
+        self.calls = LoopCalls()
+        self._pages = pages
+        self._failure: Exception | None = None
+
+    def open(self) -> pa.RecordBatchReader:
+        return pa.RecordBatchReader.from_batches(ROW_SCHEMA, self._read())
+
+    def raise_failure(self) -> None:
+        """The storage's library may have turned the error into one of its own, or taken it for the end of the rows."""
+        if self._failure is not None:
+            raise self._failure
+
+    def _read(self) -> Iterator[Batch]:
+        try:
+            while page := self.calls.call(self._fetch_rows()):
+                yield page
+        except Exception as error:
+            self._failure = error
+            raise
+
+    async def _fetch_rows(self) -> Batch | None:
+        async for page in self._pages:
+            if page:
+                return page
+        return None
+
+
+def _load_answer(answer: object) -> pa.Table:
+    if not hasattr(answer, "__arrow_c_stream__"):
+        raise QueriesUnsupported(
+            f"answer_query() has returned an object of the type {type(answer).__name__}",
+            value=type(answer).__name__,
+            rule="it returns an Arrow table or stream",
+            remedy="build one, for example with pyarrow.table()",
+        )
+    # The conversion would turn a `ShardDamaged` of the stream into an error of Arrow.
+    stream = answer if isinstance(answer, pa.RecordBatchReader) else pa.RecordBatchReader.from_stream(answer)
+    batches, size = [], 0
+    with stream:
+        for batch in stream:
+            size += batch.nbytes
+            check_answer_size(size)
+            batches.append(batch)
+        return pa.Table.from_batches(batches, stream.schema)

@@ -1,0 +1,176 @@
+"""Reads the parameters of requests. All functions raise `InvalidInput`."""
+
+import difflib
+import re
+from collections.abc import AsyncGenerator, AsyncIterable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple, TypeVar
+
+import pyarrow as pa
+from aiohttp import web
+
+from etcdmeta.errors import InvalidInput
+from etcdmeta.model.durations import SECOND, parse_typed_duration
+from etcdmeta.model.times import MAX_TIME, MIN_TIME, parse_typed_time
+from etcdmeta.node import Selection
+from etcdmeta.node.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.node.series_keys import find_tag
+from etcdmeta.reference.aggregates import FUNCTIONS, Aggregation
+
+_Choice = TypeVar("_Choice", bound=str)
+
+_TAG_PREFIX = "tag."
+_OF_SELECTION = ("measurement", "series", "field")
+_OF_READ = ("db", "rp", "start", "end", "consistent", "format", *_OF_SELECTION)
+_OF_AGGREGATION = ("every", "by", "function", "timeout")
+_OF_CLIENTS = ("u", "p", "_")
+"""Libraries add these to each request: InfluxDB's credentials, and a number that defeats caches."""
+_SELECTING_WORDS = (*_OF_SELECTION, "tag", "host", "metric", "select", "match", "filter", "where", "query", "q")
+_MIN_SIMILARITY = 0.8
+
+
+class Scope(NamedTuple):
+    """The points that a read or an aggregation is about."""
+
+    database: str
+    policy: str
+    start: int
+    end: int
+    selection: Selection
+    consistent: bool
+
+
+def get_database(parameters: Mapping[str, str]) -> str:
+    database = parameters.get("db")
+    if not database:
+        raise InvalidInput("database is required", remedy="add ?db=NAME")
+    return database
+
+
+def get_min_copies(parameters: Mapping[str, str]) -> int:
+    text = parameters.get("min_copies") or "1"
+    with suppress(ValueError):
+        if int(text) >= 1:
+            return int(text)
+    raise _invalid("min_copies", text, "it is an integer of at least 1", "for example min_copies=2; leave it out for 1")
+
+
+def get_scope(request: web.Request, now: int) -> Scope:
+    return Scope(
+        database=get_database(request.query),
+        policy=request.query.get("rp", ""),
+        start=_parse_time(request.query.get("start") or str(MIN_TIME), now),
+        end=_parse_time(request.query.get("end") or str(MAX_TIME), now),
+        selection=_get_selection(request),
+        consistent=request.query.get("consistent") != "false",
+    )
+
+
+def wants_arrow(request: web.Request, default_format: str) -> bool:
+    return _choose("format", _get_one(request, "format") or default_format, (default_format, "arrow")) == "arrow"
+
+
+def get_aggregation(request: web.Request) -> Aggregation:
+    for name in _find_unknown(request, (*_OF_READ, *_OF_AGGREGATION)):
+        raise _unknown(request, name)
+    if _get_one(request, "field") is None:
+        raise InvalidInput("field is required", remedy="add &field=NAME")
+    by = _get_one(request, "by")
+    if by == "":
+        raise _invalid("by", by, "it is the name of a tag", "for example by=host; leave it out to join all series")
+    functions = tuple(_choose("function", name, FUNCTIONS) for name in request.query.getall("function", FUNCTIONS))
+    return Aggregation(every=_get_duration(request, "every"), by=by, functions=functions)
+
+
+def get_timeout(request: web.Request) -> float:
+    """Returns seconds."""
+    timeout = _get_duration(request, "timeout")
+    return DEFAULT_QUERY_TIMEOUT_SECONDS if timeout is None else timeout / SECOND
+
+
+def _get_selection(request: web.Request) -> Selection:
+    query = request.query
+    return Selection(
+        _get_one(request, "measurement"),
+        tags={name.removeprefix(_TAG_PREFIX): query.getall(name) for name in query if name.startswith(_TAG_PREFIX)},
+        series=query.getall("series", None),
+        fields=query.getall("field", None),
+    )
+
+
+def _parse_time(text: str, now: int) -> int:
+    with suppress(ValueError):
+        return max(MIN_TIME, min(int(text), MAX_TIME))
+    # In a URL, the plus of "now+1h" or of a time zone arrives as a space.
+    return parse_typed_time(re.sub(r"(^now|:[0-9.]+) ", r"\1+", text), now=now)
+
+
+def _get_duration(request: web.Request, name: str) -> int | None:
+    text = _get_one(request, name)
+    if text is None:
+        return None
+    duration = int(parse_typed_duration(text, allow_forever=False))
+    if duration <= 0:
+        raise _invalid(name, text, "it is longer than 0", f"for example {name}=1m")
+    return duration
+
+
+def _get_one(request: web.Request, name: str) -> str | None:
+    values: list[str] = request.query.getall(name, [])
+    if len(values) > 1:
+        raise _invalid(name, values, f"{request.path} takes one {name}", "send a request for each")
+    return request.query.get(name)
+
+
+def _choose(name: str, text: str, choices: Sequence[_Choice]) -> _Choice:
+    for choice in choices:
+        if text == choice:
+            return choice
+    raise _invalid(name, text, f"it is one of {', '.join(choices)}", f"for example {name}={choices[-1]}")
+
+
+def _invalid(name: str, value: object, rule: str, remedy: str) -> InvalidInput:
+    return InvalidInput(f"invalid value for {name}: {value!r}", value=value, rule=rule, remedy=remedy)
+
+
+# --- Unknown parameters
+
+
+async def refuse_false_selections(
+    request: web.Request, batches: AsyncIterable[pa.RecordBatch]
+) -> AsyncGenerator[pa.RecordBatch, None]:
+    """Passes on the rows of a read, unless an unknown parameter seems to ask for fewer of them.
+
+    Other unknown parameters are ignored, because programs that were written against a release may send them.
+    """
+    unknown = _find_unknown(request, _OF_READ)
+    has_selection = _get_selection(request) != Selection()
+    for name in unknown:
+        if has_selection or _resembles_selection(name):
+            raise _unknown(request, name)
+    async for batch in batches:
+        for name in unknown:
+            is_tag = find_tag(batch["series"].dictionary, name).is_valid().true_count > 0
+            if is_tag:
+                raise _unknown(request, name)
+        yield batch
+
+
+def _find_unknown(request: web.Request, known: Collection[str]) -> list[str]:
+    names = set(request.query).difference(known, _OF_CLIENTS)
+    return sorted(name for name in names if not name.startswith(_TAG_PREFIX))
+
+
+def _resembles_selection(name: str) -> bool:
+    """Such as ``Series``, ``feild``, ``tags``, ``tag[host]`` or ``_measurement``."""
+    first_word, *_ = re.split("[^a-z]", name.lower().lstrip("_ "))
+    return bool(difflib.get_close_matches(first_word, _SELECTING_WORDS, cutoff=_MIN_SIMILARITY))
+
+
+def _unknown(request: web.Request, name: str) -> InvalidInput:
+    return InvalidInput(
+        f"{request.path} has no parameter {name!r}",
+        value=name,
+        rule="a selection consists of measurement, tag.NAME, series and field",
+        remedy="write it like &measurement=cpu&tag.host=a&field=load; `etcdmeta help reference` has all parameters",
+    )
