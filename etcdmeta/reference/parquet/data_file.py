@@ -7,12 +7,14 @@ and the footer has that of each row group. A reader can check one row group with
 from __future__ import annotations
 
 import errno
+import hashlib
 import io
 import json
 import os
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -174,7 +176,7 @@ def noticing_damage(shard_id: int, what: str) -> Iterator[None]:
 
 
 class DataFile:
-    """Reads an open file. The constructor and all methods raise `ShardDamaged`."""
+    """Reads an open file, which may be closed after `check`. The constructor and all methods raise `ShardDamaged`."""
 
     def __init__(self, shard_id: int, name: str, file: io.BufferedReader) -> None:
         self._shard_id = shard_id
@@ -188,6 +190,7 @@ class DataFile:
         if metadata["shard"] != shard_id:
             raise ShardDamaged(f"{self._what} is that of another shard", value=shard_id)
         self._groups = [_RowGroup(*group) for group in metadata["row_groups"]]
+        self._loaded: set[_RowGroup] = set()
 
     @property
     def row_groups(self) -> range:
@@ -209,6 +212,34 @@ class DataFile:
         self._load_group(self._groups[index])
         return self._decode([index])
 
+    def read_columns(self, index: int, columns: Sequence[str]) -> pa.RecordBatch:
+        """Of one row group. Values that the file has as a dictionary stay one, which is faster to decode and filter."""
+        self._load_group(self._groups[index])
+        table = self._with_dictionaries.read_row_group(index, columns, use_threads=False)
+        (rows,) = table.combine_chunks().to_batches()
+        return rows
+
+    def hash_column(self, index: int, column: str) -> bytes:
+        """Row groups with the same hash have the same entries in this column, row by row. Decodes nothing."""
+        self._load_group(self._groups[index])
+        chunk = self._describe_column(index, column)
+        start = chunk.dictionary_page_offset or chunk.data_page_offset
+        return hashlib.sha256(self._content[start : start + chunk.total_compressed_size]).digest()
+
+    @cached_property
+    def _with_dictionaries(self) -> pq.ParquetFile:
+        if not self._describe_column(0, "value").has_dictionary_page:
+            return self._parquet
+        return pq.ParquetFile(
+            pa.BufferReader(self._content),
+            metadata=self._parquet.metadata,
+            read_dictionary=[*_NAME_COLUMNS, "value"],
+            pre_buffer=False,
+        )
+
+    def _describe_column(self, index: int, column: str) -> pq.ColumnChunkMetaData:
+        return self._parquet.metadata.row_group(index).column(ROW_SCHEMA.get_field_index(column))
+
     def _decode(self, indexes: Sequence[int]) -> list[Batch]:
         table = self._parquet.read_row_groups(indexes, use_threads=False)
         return [pa.RecordBatch.from_arrays(batch.columns, schema=ROW_SCHEMA) for batch in table.to_batches()]
@@ -222,8 +253,11 @@ class DataFile:
             raise self._mismatch()
 
     def _load_group(self, group: _RowGroup) -> None:
+        if group in self._loaded:
+            return
         if zlib.crc32(self._load(group.start, group.end)) != group.checksum:
             raise self._mismatch()
+        self._loaded.add(group)
 
     def _load(self, start: int, end: int) -> memoryview:
         part = self._content[start:end]

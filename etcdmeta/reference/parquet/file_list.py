@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import zlib
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -55,6 +56,11 @@ class FileList(NamedTuple):
 
     next_number: int = 1
     files: tuple[ListedFile, ...] = ()
+
+
+def select_files(files: Iterable[ListedFile], first_time: int, last_time: int) -> list[ListedFile]:
+    """Those that may have rows in this range, which includes both times."""
+    return [file for file in files if file.last_time >= first_time and file.first_time <= last_time]
 
 
 def encode_list(shard_id: int, listed: FileList) -> bytes:

@@ -7,9 +7,9 @@ pages come from the same window.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
 from dataclasses import dataclass
 from operator import attrgetter
+from time import monotonic
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -18,21 +18,26 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.batches import NO_ROWS, Batch, count_until, drop_unused_names, int64, last_key
 from etcdmeta.node.rows import RowKey, key_before
+from etcdmeta.node.selection import EVERYTHING, Selection
 from etcdmeta.reference.parquet.data_file import measure_memory
-from etcdmeta.reference.parquet.file_list import ListedFile
+from etcdmeta.reference.parquet.file_list import ListedFile, select_files
+from etcdmeta.reference.parquet.selecting import SelectedFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_TIME, sort_newest
 
 _MAX_WINDOWS = 32
 _CACHED_FILES = 5
 """The windows of all shards together take as much memory as so many full files."""
+_SEARCH_SECONDS = 0.05
+"""A selection may need all files to fill a page. After this time its window ends, because writes wait for the scan."""
 
 
 @dataclass(frozen=True, eq=False)
 class _Window:
-    """The rows with ``after < key <= last``. ``files`` were the shard's files for that time."""
+    """The selected rows with ``after < key <= last``. ``files`` were the shard's files for that time."""
 
     shard_id: int
+    selection: Selection
     after: RowKey
     last: RowKey
     files: list[ListedFile]
@@ -43,7 +48,7 @@ class _Window:
 
     def is_valid_from(self, time: int, folder: ShardFolder) -> bool:
         """Changes before that time do not matter. A copy that catches up stores rows just behind its own scan."""
-        return _select_files(self.files, time, self.last.time) == _select_files(folder.files, time, self.last.time)
+        return select_files(self.files, time, self.last.time) == select_files(folder.files, time, self.last.time)
 
 
 class Scanner:
@@ -57,27 +62,38 @@ class Scanner:
 
     def scan(self, folder: ShardFolder, after: RowKey, end: int, limit: int) -> Batch:
         """See `ColumnStorage.scan`."""
+        return self.scan_selected(SelectedFiles(folder, EVERYTHING), after, end, limit)
+
+    def scan_selected(self, selected: SelectedFiles, after: RowKey, end: int, limit: int) -> Batch | RowKey:
+        """See `ColumnStorage.scan_selected`. The result is never a key if everything is selected."""
         if after.time >= end or limit <= 0:
             return NO_ROWS
-        page = _cut_page(self._read_next_rows(folder, after, end, limit), end, limit)
+        window = self._find_or_read_window(selected, after, end, limit)
+        page = _cut_page(window.rows[count_until(window.rows, after) :], end, limit)
+        reached = last_key(page) if page else window.last
         # A window saves the decoding, but it must not hide damage from a verification.
-        for file in _select_files(folder.files, after.time, last_key(page).time if page else end - 1):
-            folder.check(file)
+        for file in select_files(selected.folder.files, after.time, min(reached.time, end - 1)):
+            if key_before(file.first_time) < reached:
+                selected.folder.check(file)
+        if not page and reached.time < end:
+            return reached
         return page
 
-    def _read_next_rows(self, folder: ShardFolder, after: RowKey, end: int, limit: int) -> Batch:
-        previous = None
-        while window := self._find_window(folder, after):
-            rows = window.rows[count_until(window.rows, after) :]
-            if rows or window.last.time >= end:
-                return rows
-            previous, after = window, window.last
+    def _find_or_read_window(self, selected: SelectedFiles, after: RowKey, end: int, limit: int) -> _Window:
+        """Skips the windows whose rows the scan has passed."""
+        previous = self._find_window(selected, after)
+        while previous and after < previous.last:
+            is_passed = previous.rows and last_key(previous.rows) <= after
+            if not is_passed or previous.last.time >= end:
+                return previous
+            after = previous.last
+            previous = self._find_window(selected, after)
         if previous:
             self._forget_predecessor(previous)
-        window = _WindowReader(folder, after, previous, self._file_bytes).read(end, limit)
-        if window.rows:
+        window = _WindowReader(selected, after, previous, self._file_bytes).read(end, limit)
+        if window.rows or window.last.time < end:
             self._keep(window)
-        return window.rows
+        return window
 
     def forget(self, shard_id: int) -> None:
         with self._lock:
@@ -86,19 +102,24 @@ class Scanner:
     def _forget_predecessor(self, passed: _Window) -> None:
         """A sequential scan keeps only the window that it has just left, because a comparison steps back a little."""
         with self._lock:
-            self._windows = [
-                window for window in self._windows if (window.shard_id, window.last) != (passed.shard_id, passed.after)
-            ]
-
-    def _find_window(self, folder: ShardFolder, after: RowKey) -> _Window | None:
-        with self._lock:
-            for window in self._windows[::-1]:
-                if window.shard_id == folder.shard_id and window.after <= after < window.last:
+            for window in self._list_windows(passed.shard_id, passed.selection):
+                if window.last == passed.after:
                     self._windows.remove(window)
-                    if window.is_valid_from(after.time, folder):
+
+    def _find_window(self, selected: SelectedFiles, after: RowKey) -> _Window | None:
+        """The one that reaches farthest from this key. It may end just there."""
+        with self._lock:
+            windows = self._list_windows(selected.folder.shard_id, selected.selection)
+            for window in sorted(windows, key=attrgetter("last"), reverse=True):
+                if window.after <= after <= window.last:
+                    self._windows.remove(window)
+                    if window.is_valid_from(after.time, selected.folder):
                         self._windows.append(window)
                         return window
         return None
+
+    def _list_windows(self, shard_id: int, selection: Selection) -> list[_Window]:
+        return [window for window in self._windows if window.shard_id == shard_id and window.selection == selection]
 
     def _keep(self, window: _Window) -> None:
         with self._lock:
@@ -110,8 +131,10 @@ class Scanner:
 class _WindowReader:
     """Collects the rows of one window, file by file. Whenever they become too many, the window ends earlier."""
 
-    def __init__(self, folder: ShardFolder, after: RowKey, previous: _Window | None, file_bytes: int) -> None:
-        self._folder = folder
+    def __init__(self, selected: SelectedFiles, after: RowKey, previous: _Window | None, file_bytes: int) -> None:
+        self._selected = selected
+        self._folder = selected.folder
+        self._deadline = monotonic() + _SEARCH_SECONDS
         self._after = after
         self._last = key_before(MAX_TIME + 1)
         self._file_bytes = file_bytes
@@ -125,25 +148,41 @@ class _WindowReader:
         self._collect(end, limit)
         rows = self._take_sorted_rows()
         count = count_until(rows, self._last)
-        files = _select_files(self._folder.files, self._after.time, self._last.time)
+        files = select_files(self._folder.files, self._after.time, self._last.time)
         rest, finished = rows[count:], frozenset(self._finished.intersection(files))
         if self._has_dropped_rows:
             rest, finished = NO_ROWS, frozenset()
-        return _Window(self._folder.shard_id, self._after, self._last, files, rows[:count], rest, finished)
+        return _Window(
+            shard_id=self._folder.shard_id,
+            selection=self._selected.selection,
+            after=self._after,
+            last=self._last,
+            files=files,
+            rows=rows[:count],
+            rest=rest,
+            finished=finished,
+        )
 
     def _collect(self, end: int, limit: int) -> None:
-        files = _select_files(self._folder.files, self._after.time, MAX_TIME)
+        files = select_files(self._folder.files, self._after.time, MAX_TIME)
         for file in sorted(files, key=attrgetter("first_time")):
             if file in self._finished:
                 continue
             if file.first_time > self._last.time:
                 break
-            is_needed = file.first_time < end and not self._has_page_before(file.first_time, limit)
-            if not is_needed or not self._try_to_add(file):
+            if self._can_end_before(file.first_time, end, limit) or not self._try_to_add(file):
                 self._last = key_before(file.first_time)
                 break
             if self._bytes > 3 * self._file_bytes:
                 self._shrink()
+
+    def _can_end_before(self, time: int, end: int, limit: int) -> bool:
+        if time >= end or self._has_page_before(time, limit):
+            return True
+        if self._selected.selection == EVERYTHING:
+            return False
+        makes_progress = time > self._after.time
+        return makes_progress and monotonic() > self._deadline
 
     def _has_page_before(self, time: int, limit: int) -> bool:
         collected = sum(map(len, self._parts))
@@ -157,16 +196,15 @@ class _WindowReader:
     def _try_to_add(self, file: ListedFile) -> bool:
         """False if the file is damaged, but rows precede it. The scan that continues behind those gets the error."""
         try:
-            batches = self._folder.read(file)
+            batches = self._selected.read(file)
         except ShardDamaged:
             if self._count_before(file.first_time):
                 return False
             raise
-        if self._after <= key_before(file.first_time) and file.last_time < self._last.time:
-            self._bytes += file.memory_bytes
-        else:
+        is_inside = self._after <= key_before(file.first_time) and file.last_time < self._last.time
+        if not is_inside:
             batches = [part for part in map(self._trim, batches) if part]
-            self._bytes += sum(map(measure_memory, batches))
+        self._bytes += sum(map(measure_memory, batches))
         self._parts += batches
         self._finished.add(file)
         return True
@@ -186,10 +224,6 @@ class _WindowReader:
     def _take_sorted_rows(self) -> Batch:
         parts, self._parts = self._parts, []
         return sort_newest(parts, BY_TIME)
-
-
-def _select_files(files: Iterable[ListedFile], first_time: int, last_time: int) -> list[ListedFile]:
-    return [file for file in files if file.last_time >= first_time and file.first_time <= last_time]
 
 
 def _copy(rows: Batch) -> Batch:

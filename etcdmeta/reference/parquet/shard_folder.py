@@ -4,12 +4,14 @@ A change takes effect when the list is replaced. Until then, the names of its fi
 never matches an incomplete file, and each file that the list lacks can be explained:
 
 - with ``.new``, it is left from a change that did not take effect,
+- with ``.old``, a compaction has replaced it while a query needed it,
 - with a number that the list has passed, and with all listed files there, a compaction has replaced it,
 - otherwise an older list was put back, which is damage.
 """
 
 from __future__ import annotations
 
+import io
 import os
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -20,14 +22,18 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.batches import Batch, join_batches, time_range
 from etcdmeta.reference.parquet.data_file import DataFile, FileStyle, encode_file, noticing_damage
 from etcdmeta.reference.parquet.file_list import LIST_NAME, FileList, FileName, ListedFile, decode_list, encode_list
+from etcdmeta.reference.parquet.pins import is_pinned
 
 _NEW = ".new"
+_OLD = ".old"
+_SUFFIXES = (_NEW, "", _OLD)
+"""A file gets its names in this order. A query that tries them in the same order finds it even while it is renamed."""
 
 
 class ShardFolder:
     """Serves one call of the storage, so that each call sees what is on the disk. Raises `ShardDamaged` and OSError.
 
-    Only `clean_up` and `add` change files.
+    Only `clean_up` and `add` change files. The other methods may overlap a change if their files are pinned.
     """
 
     def __init__(self, path: Path, shard_id: int) -> None:
@@ -35,7 +41,8 @@ class ShardFolder:
         self.shard_id = shard_id
         self.damaged: set[str] = set()
         """The names of the listed files for which this object has raised `ShardDamaged`."""
-        # In this order, a reader in another process does not take the node's latest file for a sign of an older list.
+        self._checked: set[ListedFile] = set()
+        # In this order, a query or another process does not take the node's latest file for a sign of an older list.
         present = _list_names(path, shard_id)
         with noticing_damage(shard_id, f"its file {LIST_NAME}"):
             self._list = decode_list(shard_id, (path / LIST_NAME).read_bytes())
@@ -43,7 +50,8 @@ class ShardFolder:
         self._unlisted = present - listed
         absent = listed - present
         self._unrenamed = {name for name in absent if name + _NEW in present}
-        self._missing = absent - self._unrenamed
+        # A write may have added files since the folder was listed.
+        self._missing = {name for name in absent if not self._exists(name)}
         for name in filter(None, map(FileName.parse, self._unlisted)):
             # The numbers begin anew when a shard is created again, so a list from before that can have greater ones.
             if name.number >= self._list.next_number or self._missing:
@@ -54,12 +62,23 @@ class ShardFolder:
         return self._list.files
 
     def read(self, file: ListedFile) -> list[Batch]:
-        with self._open(file) as opened:
-            return opened.read()
+        return self.load(file).read()
 
     def check(self, file: ListedFile) -> None:
-        with self._open(file) as opened:
-            opened.check()
+        if file not in self._checked:
+            self.load(file)
+
+    def load(self, file: ListedFile) -> DataFile:
+        """Reads and checks all bytes. The result holds no file descriptor."""
+        try:
+            with noticing_damage(self.shard_id, f"its file {file.name}"), self._open(file.name) as opened:
+                loaded = DataFile(self.shard_id, file.name, opened)
+                loaded.check()
+        except ShardDamaged:
+            self.damaged.add(file.name)
+            raise
+        self._checked.add(file)
+        return loaded
 
     def check_sizes(self) -> None:
         """Finds files that are missing or were cut, without reading any."""
@@ -76,20 +95,21 @@ class ShardFolder:
             self.damaged |= missing
             raise ShardDamaged(f"its file {min(missing)} is missing", value=self.shard_id)
 
-    @contextmanager
-    def _open(self, file: ListedFile) -> Iterator[DataFile]:
-        try:
-            with _open_data_file(self._locate(file), self.shard_id) as opened:
-                yield opened
-        except ShardDamaged:
-            self.damaged.add(file.name)
-            raise
+    def _exists(self, name: str) -> bool:
+        return any(os.path.lexists(self.path / (name + suffix)) for suffix in _SUFFIXES)
+
+    def _open(self, name: str) -> io.BufferedReader:
+        for suffix in _SUFFIXES:
+            with suppress(FileNotFoundError):
+                return (self.path / (name + suffix)).open("rb")
+        raise ShardDamaged(f"its file {name} is missing", value=self.shard_id)
 
     def _locate(self, file: ListedFile) -> Path:
         return self.path / (file.name + _NEW if file.name in self._unrenamed else file.name)
 
     def clean_up(self) -> None:
-        """Finishes or undoes a change that was interrupted. Call it before `add`."""
+        """Finishes or undoes a change that was interrupted, and deletes unpinned old files. Call it before `add`."""
+        self._delete_old_files()
         replaced = []
         for name in filter(_is_data_file, self._unlisted):
             if not name.endswith(_NEW):
@@ -99,6 +119,12 @@ class ShardFolder:
         if self._unrenamed or replaced:
             self._finish(self._unrenamed, replaced)
         self._unrenamed, self._unlisted = set(), set()
+
+    def _delete_old_files(self) -> None:
+        names = [name.removesuffix(_OLD) for name in self._unlisted if name.endswith(_OLD)]
+        for name in filter(FileName.parse, names):
+            if not is_pinned(self.path, name):
+                (self.path / (name + _OLD)).unlink()
 
     def add(self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()) -> None:
         """Durably adds a file for each batch, and deletes ``replaced``. After an error, open the folder again."""
@@ -133,7 +159,11 @@ class ShardFolder:
         for name in added:
             (self.path / (name + _NEW)).replace(self.path / name)
         for name in obsolete:
-            (self.path / name).unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                if is_pinned(self.path, name):
+                    (self.path / name).replace(self.path / (name + _OLD))
+                else:
+                    (self.path / name).unlink()
 
 
 def make_empty_folder(path: Path, shard_id: int) -> None:

@@ -7,7 +7,7 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -18,10 +18,16 @@ from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import ColumnStorage, RowKey, ShardStorage
 from etcdmeta.node.batches import from_rows, to_batch
 from etcdmeta.node.pages import split_pages
+from etcdmeta.node.queries import ShardQuery
 from etcdmeta.node.rows import is_intact
+from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet.compaction import compact
 from etcdmeta.reference.parquet.data_file import FRESH
+from etcdmeta.reference.parquet.pins import pin_files
+from etcdmeta.reference.parquet.querying import QueryReader
 from etcdmeta.reference.parquet.scanning import Scanner
+from etcdmeta.reference.parquet.selecting import SelectedFiles
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, make_empty_folder, read_intact_rows
 from etcdmeta.reference.storage import Storage
 
@@ -85,6 +91,30 @@ class ParquetStorage(ColumnStorage):
         with self._open(shard_id) as folder:
             return self._scanner.scan(folder, after, end, limit)
 
+    def scan_selected(
+        self, shard_id: int, after: RowKey, end: int, limit: int, selection: Selection
+    ) -> pa.RecordBatch | RowKey:
+        if selection == EVERYTHING or self._overrides_scan():
+            return self.scan(shard_id, after, end, limit)
+        with self._open(shard_id) as folder:
+            return self._scanner.scan_selected(SelectedFiles(folder, selection), after, end, limit)
+
+    def answer_query(self, query: ShardQuery) -> pa.Table:
+        aggregation = Aggregation.decode(query.request)
+        columns = ["time", "series", "value"] if aggregation.by else ["time", "value"]
+        with self.open_rows(query, columns) as rows:
+            return aggregation.summarize(rows)
+
+    @contextmanager
+    def open_rows(self, query: ShardQuery, columns: Sequence[str]) -> Iterator[Iterator[pa.RecordBatch]]:
+        """These columns of ``query.rows``, but faster, and in any order. In some batches ``value`` is a dictionary."""
+        if query.shard_id is None or self._overrides_scan():
+            yield (rows.select(columns) for rows in query.rows)
+            return
+        with pin_files(self.shard_path(query.shard_id)) as pin, self._open(query.shard_id) as folder:
+            pin.names = {file.name for file in folder.files}
+            yield QueryReader(folder, query, columns, self.file_bytes).read()
+
     def check_files(self, shard_id: int) -> None:
         with self._open(shard_id) as folder:
             folder.check_sizes()
@@ -147,10 +177,12 @@ class ParquetStorage(ColumnStorage):
             # Release 0.3.0 does not see the folder. If it has run here, each of the two may lack rows of the other.
             raise ShardDamaged("it has both Parquet files and a SQLite file", value=shard_id)
         folder = ShardFolder(self.shard_path(shard_id), shard_id)
+        # If the shard is dropped under a query, this set is forgotten, along with what the query adds to it.
+        known_damage = self._known_damage.setdefault(shard_id, set())
         try:
             yield folder
         except ShardDamaged:
-            self._known_damage.setdefault(shard_id, set()).update(folder.damaged)
+            known_damage.update(folder.damaged)
             raise
 
     def _try_to_compact(self, folder: ShardFolder, known_damage: Collection[str]) -> ShardFolder:
@@ -163,6 +195,10 @@ class ParquetStorage(ColumnStorage):
             folder = ShardFolder(folder.path, folder.shard_id)
             folder.clean_up()
         return folder
+
+    def _overrides_scan(self) -> bool:
+        """The rows of such a subclass may differ from those in its files, for example if it encrypts values."""
+        return type(self).scan is not ParquetStorage.scan
 
     def _forget(self, shard_id: int) -> None:
         self._scanner.forget(shard_id)
