@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import reduce
+from functools import lru_cache, reduce
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -14,8 +14,9 @@ from etcdmeta.reference.parquet.data_file import DataFile
 from etcdmeta.reference.parquet.file_list import ListedFile
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
-_MAX_MASKS = 256
-"""A mask has a bit for each row of a row group, so these take at most 4 MB."""
+_CACHED_SELECTIONS = 8
+_MAX_MASKS = 128
+"""A mask has a bit for each row of a row group, so those of one condition take at most 2 MB."""
 
 
 class SelectedFiles:
@@ -24,11 +25,7 @@ class SelectedFiles:
     def __init__(self, folder: ShardFolder, selection: Selection) -> None:
         self.folder = folder
         self.selection = selection
-        self._conditions: list[_Condition] = []
-        if selection.measurement or selection.tags or selection.series is not None:
-            self._conditions.append(_Condition("series", selection.match_series))
-        if selection.fields is not None:
-            self._conditions.append(_Condition("field", selection.match_fields))
+        self._conditions = _make_conditions(selection)
 
     def read(self, file: ListedFile) -> list[Batch]:
         """Whole rows, in the order of the file."""
@@ -56,8 +53,19 @@ class SelectedFiles:
         return rows
 
 
+@lru_cache(_CACHED_SELECTIONS)
+def _make_conditions(selection: Selection) -> Sequence[_Condition]:
+    """The many short calls of one read share them, and so their masks."""
+    conditions = []
+    if selection.measurement or selection.tags or selection.series is not None:
+        conditions.append(_Condition("series", selection.match_series))
+    if selection.fields is not None:
+        conditions.append(_Condition("field", selection.match_fields))
+    return conditions
+
+
 class _Condition:
-    """The selection's condition on one column.
+    """The selection's condition on one column, for any thread.
 
     While the same series report at a fixed interval, file after file has the same bytes in this column. Those are
     decoded and compared only once.
@@ -71,12 +79,13 @@ class _Condition:
     def make_mask(self, file: DataFile, index: int) -> pa.BooleanArray:
         """For each row of a row group, whether it meets the condition."""
         digest = file.hash_column(index, self._column)
-        if digest not in self._masks:
+        mask = self._masks.get(digest)
+        if mask is None:
             if len(self._masks) >= _MAX_MASKS:
                 self._masks.clear()
             (names,) = file.read_columns(index, [self._column]).columns
-            self._masks[digest] = self._match_rows(names)
-        return self._masks[digest]
+            mask = self._masks[digest] = self._match_rows(names)
+        return mask
 
     def _match_rows(self, names: pa.DictionaryArray) -> pa.BooleanArray:
         matches = self._match(names.dictionary)

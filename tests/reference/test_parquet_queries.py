@@ -1,0 +1,263 @@
+"""Selections and queries in `ParquetStorage`, also while the shard's files change."""
+
+import os
+import pkgutil
+import tempfile
+from concurrent.futures import CancelledError
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.model.times import MAX_TIME, MIN_TIME
+from etcdmeta.node import RowKey
+from etcdmeta.node.batches import from_rows, last_key, to_checked_rows
+from etcdmeta.node.queries import ShardQuery
+from etcdmeta.node.rows import FIRST_KEY, key_before
+from etcdmeta.node.selection import EVERYTHING, Selection
+from etcdmeta.reference.aggregates import Aggregation
+from etcdmeta.reference.parquet import ParquetStorage, compaction, scanning
+from etcdmeta.reference.parquet.data_file import COMPACTED, DataFile
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
+from tests.damage.faults import inflict
+from tests.reference.test_parquet import (
+    SHARD,
+    VERSIONS,
+    data_files,
+    make_storage,
+    no_fsync,  # noqa: F401 - a fixture
+    read,
+    row,
+    write,
+)
+from tests.reference.test_parquet_faults import (
+    FILE_FAULTS,
+    ROWS,
+    assert_no_garbage,
+    before_file_operations,
+    crash_images,
+    list_path,
+)
+from tests.sizes import examples
+
+COLUMNS = ["time", "series", "field", "value"]
+SMALL_GROUPS = COMPACTED._replace(group_rows=4)
+CPU = Selection("cpu")
+
+
+@pytest.fixture
+def storage(tmp_path):
+    """Has a file for each of `ROWS`. The next write compacts them."""
+    storage = make_storage(tmp_path / "shards")
+    for each in ROWS:
+        write(storage, [each])
+    return storage
+
+
+def select(storage, selection, after=FIRST_KEY, end=MAX_TIME, limit=100):
+    found = []
+    while page := storage.scan_selected(SHARD, after, end, limit, selection):
+        if isinstance(page, RowKey):
+            assert page > after
+            after = page
+        else:
+            assert len(page) <= limit
+            found += to_checked_rows(page)
+            after = last_key(page)
+    return found
+
+
+def make_query(selection=EVERYTHING, start=MIN_TIME, end=MAX_TIME, rows=()):
+    request = Aggregation(by="host", functions=("count",)).encode()
+    reader = pa.RecordBatchReader.from_stream(from_rows(rows))
+    return ShardQuery(request=request, start=start, end=end, selection=selection, rows=reader, shard_id=SHARD)
+
+
+def count(storage, query=None):
+    return sum(storage.answer_query(query or make_query())["count"].to_pylist())
+
+
+def assert_same_values(batches, rows):
+    found = [tuple(each.values()) for batch in batches for each in batch.to_pylist()]
+    assert sorted(found) == [(*each.key, each.value) for each in rows]
+
+
+SELECTIONS = {
+    EVERYTHING: lambda _: True,
+    CPU: lambda each: each.series.startswith("cpu"),
+    Selection(fields="v"): lambda each: each.field == "v",
+    Selection(series="cpu"): lambda each: each.series == "cpu",
+    Selection(series=[]): lambda _: False,
+    Selection(tags={"host": "a"}): lambda each: each.series.endswith("=a"),
+    Selection(tags={"host": "b"}): lambda each: each.series.endswith("=b"),
+    Selection(tags={"host": "a"}, fields="w"): lambda each: each.series.endswith("=a") and each.field == "w",
+}
+SERIES = st.sampled_from(["cpu", "cpu,host=a", "cpu,host=b", "mem,host=a"])
+VALUES = st.sampled_from(["1i", "2i", "x" * 200])
+QUESTIONS = st.tuples(
+    st.sampled_from(list(SELECTIONS)),
+    st.just(MIN_TIME) | st.integers(0, 10),
+    st.just(MAX_TIME) | st.integers(5, 20),
+    st.sampled_from([2, 100]),
+)
+
+
+@st.composite
+def writes(draw):
+    """Most cover little time, so that some files overlap and others do not."""
+    start = draw(st.integers(0, 15))
+    times = st.integers(start, start + draw(st.sampled_from([0, 1, 2, 10])))
+    return draw(st.lists(st.builds(row, times, SERIES, st.sampled_from("vw"), VERSIONS, VALUES), max_size=12))
+
+
+@pytest.mark.long
+@settings(max_examples=examples(60))
+@given(
+    file_bytes=st.sampled_from([100, 400, 1500, 100_000]),
+    search_seconds=st.sampled_from([0, 1000]),
+    steps=st.lists(st.tuples(writes(), QUESTIONS), min_size=10, max_size=20),
+)
+def test_they_have_the_rows_that_a_dictionary_had_at_their_start(file_bytes, search_seconds, steps):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        patch.object(compaction, "COMPACTED", SMALL_GROUPS),
+        patch.object(scanning, "_SEARCH_SECONDS", search_seconds),
+    ):
+        storage, model = make_storage(folder, file_bytes), {}
+        for rows, (selection, start, end, limit) in steps:
+            expected = sorted(
+                each for each in model.values() if start <= each.time < end and SELECTIONS[selection](each)
+            )
+            assert select(storage, selection, key_before(start), end, limit) == expected
+            with storage.open_rows(make_query(selection, start, end), COLUMNS) as batches:
+                write(storage, rows)
+                assert_same_values(batches, expected)
+            for each in rows:
+                model[each.key] = max(each, model.get(each.key, each))
+
+
+def test_values_are_decoded_only_in_the_row_groups_of_the_host(tmp_path):
+    storage = make_storage(tmp_path)
+    rows = [row(time, f"cpu,host={host}") for host in "abc" for time in range(4)]
+    ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows(rows)], SMALL_GROUPS)
+    with patch.object(DataFile, "read_columns", autospec=True, side_effect=DataFile.read_columns) as decode:
+        assert select(storage, Selection(tags={"host": "b"})) == rows[4:8]
+    assert [index for (_, index, columns), _ in decode.call_args_list if "value" in columns] == [1]
+
+
+def test_a_long_search_returns_keys_and_continues_behind_them(storage, monkeypatch):
+    monkeypatch.setattr(scanning, "_SEARCH_SECONDS", 0)
+    assert storage.scan_selected(SHARD, key_before(3), MAX_TIME, 9, Selection("mem")) == key_before(4)
+    write(storage, [row(3, "mem")])
+    assert select(storage, Selection("mem"), key_before(3)) == [row(3, "mem")]
+
+
+@pytest.mark.parametrize("fault", FILE_FAULTS)
+def test_they_notice_damage_in_their_range_of_time_even_after_an_answer(storage, fault, rng):
+    assert count(storage, make_query(CPU)) == len(select(storage, CPU)) == 8
+    path = data_files(storage)[3]
+    inflict(fault, path, rng)
+    for selection in (CPU, Selection("mem")):
+        with pytest.raises(ShardDamaged, match=path.name):
+            count(storage, make_query(selection))
+        with pytest.raises(ShardDamaged, match=path.name):
+            select(storage, selection)
+    assert count(storage, make_query(end=3)) == 3
+
+
+def test_a_query_notices_an_older_list(storage):
+    older = list_path(storage).read_bytes()
+    with storage.open_rows(make_query(), COLUMNS):
+        write(storage, [row(8)])
+    list_path(storage).write_bytes(older)
+    with pytest.raises(ShardDamaged, match="is older than"):
+        count(storage)
+
+
+def test_an_open_query_keeps_only_its_own_files_and_no_descriptor(storage):
+    folder = storage.shard_path(SHARD)
+    with storage.open_rows(make_query(), COLUMNS) as batches:
+        first = next(batches)
+        assert folder not in {Path(os.path.realpath(link)).parent for link in Path("/proc/self/fd").iterdir()}
+        for version in range(2, 20):
+            write(storage, [row(7, version=version, value="2i")])
+        storage.check_files(SHARD)
+        assert len(list(folder.glob("*.old"))) == len(ROWS)
+        assert_same_values([first, *batches], ROWS)
+    storage.check_files(SHARD)
+    assert_no_garbage(storage)
+
+
+def test_a_query_can_run_at_each_step_of_a_compaction(storage):
+    counts = set()
+    with before_file_operations(lambda: counts.add(count(storage))):
+        write(storage, [row(8)])
+    assert counts == {8, 9}
+
+
+@pytest.mark.parametrize("step", ["os.listdir", "pathlib.Path.read_bytes"])
+def test_a_compaction_can_follow_each_step_that_opens_a_query(storage, step):
+    def run_and_compact(path):
+        patched.undo()
+        result = pkgutil.resolve_name(step)(path)
+        write(storage, ROWS[:1])
+        return result
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(step, run_and_compact)
+        assert count(storage) == 8
+    assert len(data_files(storage)) == 2
+
+
+def test_a_crash_under_a_query_leaves_no_garbage(storage):
+    with storage.open_rows(make_query(), COLUMNS):
+        images = crash_images(storage.folder, lambda: write(storage, [row(8)]))
+    for restarted in map(ParquetStorage, images):
+        write(restarted, [row(8)])
+        assert read(restarted) == [*ROWS, row(8)]
+        assert_no_garbage(restarted)
+
+
+def test_a_drop_does_not_wait_for_a_query_and_fails_it(storage):
+    with storage.open_rows(make_query(), COLUMNS) as batches:
+        storage.drop(SHARD)
+        with pytest.raises(ShardDamaged):
+            next(batches)
+    assert storage.shards() == []
+
+
+@pytest.mark.parametrize("overwritten", [[], ROWS], ids=["separate files", "overlapping files"])
+def test_a_query_that_has_ended_stops_although_it_finds_no_rows(storage, overwritten):
+    write(storage, overwritten)
+    query = make_query(Selection("mem"))
+    query.ended.set()
+    with pytest.raises(CancelledError):
+        storage.answer_query(query)
+
+
+def test_a_query_keeps_few_overlapping_files_in_memory(tmp_path):
+    storage = make_storage(tmp_path, 100_000)
+    for number in range(20):
+        write(storage, [row(0, f"cpu,host={number}", value="x" * 64_000)])
+    before = pa.total_allocated_bytes()
+    with storage.open_rows(make_query(CPU), COLUMNS) as batches:
+        assert max(pa.total_allocated_bytes() - before for _ in batches) < 800_000
+
+
+def test_a_query_without_a_shard_is_about_its_own_rows(storage):
+    assert count(storage, replace(make_query(rows=ROWS[:2]), shard_id=None)) == 2
+
+
+def test_they_do_not_bypass_the_scan_of_a_subclass(storage):
+    class Hiding(ParquetStorage):
+        def scan(self, shard_id, after, end, limit):
+            return super().scan(shard_id, after, min(end, 2), limit)
+
+    hiding = Hiding(storage.folder)
+    assert select(hiding, CPU) == ROWS[:2]
+    assert count(hiding, make_query(rows=ROWS[:2])) == 2
