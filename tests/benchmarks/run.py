@@ -33,6 +33,7 @@ from tests.benchmarks import (
     writes,
 )
 from tests.benchmarks.ingest import goals as ingest
+from tests.benchmarks.ingest import queries
 from tests.benchmarks.measure import FULL, QUICK, Result, Scale
 from tests.benchmarks.report import as_json, as_line, as_markdown
 
@@ -45,6 +46,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Result]]] = {
     "routing": routing.run,
     "writes": writes.run,
     "ingest": ingest.run,
+    "queries": queries.run,
     "catching_up": catching_up.run,
     "large_rows": large_rows.run,
     "overload": overload.run,
@@ -90,7 +92,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         type=int,
         metavar="N",
         help="number of groups; for shards and scattered, of shards; for catching_up, a tenth of the rows; "
-        "for ingest, a twentieth of the points",
+        "for ingest and queries, a twentieth of the points",
     )
     options = parser.parse_args(arguments)
     scale = QUICK if options.quick else FULL

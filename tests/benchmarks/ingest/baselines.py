@@ -99,6 +99,9 @@ _COMPACT_AT_ONCE = """
 class Influxd(Baseline):
     PROGRAM = "influxd"
 
+    def ask(self, statement: str) -> bytes:
+        return ask(self._address, "/query?" + urlencode({"db": DATABASE, "q": statement, "epoch": "ns"}), b"")
+
     def _start(self, data_settings: str = "") -> None:
         places = {"folder": self._folder, "address": self._address, "backup_address": self._second_address}
         file = self._folder / "influxdb.conf"
@@ -133,8 +136,7 @@ class Influxd(Baseline):
         return sum(counts)
 
     def _query(self, statement: str) -> dict:
-        answer = ask(self._address, "/query?" + urlencode({"db": DATABASE, "q": statement}), b"")
-        (result,) = json.loads(answer)["results"]
+        (result,) = json.loads(self.ask(statement))["results"]
         assert "error" not in result, result
         return result
 

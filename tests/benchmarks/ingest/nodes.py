@@ -79,7 +79,7 @@ class Nodes:
         cpu_before = read_cpu_seconds(*self.pids)
         elapsed = write_all([node.host for node in self.running], bodies)
         cpu_seconds = wait_until_idle(*self.pids) - cpu_before
-        disk_bytes = sum(file.stat().st_size for folder in self._find_copies() for file in folder.iterdir())
+        disk_bytes = sum(file.stat().st_size for folder in self.find_copies() for file in folder.iterdir())
         return Cost(load.values, elapsed, cpu_seconds, self.peak_megabytes, disk_bytes)
 
     def time_copy(self) -> float:
@@ -107,7 +107,7 @@ class Nodes:
 
     def check_values(self, load: Load, bodies: Sequence[bytes]) -> None:
         """Each owner has a row for each value, and a read has the lines of the request in the middle."""
-        for folder in self._find_copies():
+        for folder in self.find_copies():
             stored = sum(pq.read_metadata(file).num_rows for file in folder.glob("*.parquet"))
             assert stored == load.values, f"{folder} has {stored:,} of {load.values:,} values"
         sent = bodies[len(bodies) // 2].splitlines()
@@ -116,7 +116,11 @@ class Nodes:
         missing = set(map(_split_line, sent)).difference(map(_split_line, found))
         assert not missing, f"a read lacks {len(missing):,} of {len(sent):,} points"
 
-    def _find_copies(self) -> list[Path]:
+    def find_non_owner(self) -> ReferenceNode:
+        shard = self._store.read_consistent().shard(self._shard_id)
+        return next(node for node in self.running if not shard.owner(node.id))
+
+    def find_copies(self) -> list[Path]:
         shard = self._store.read_consistent().shard(self._shard_id)
         return [node.shards / str(shard.id) for node in self.running if shard.owner(node.id)]
 
