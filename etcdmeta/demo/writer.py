@@ -23,6 +23,7 @@ class Answer(NamedTuple):
 
     status: int | None
     text: str
+    offers_selections: bool = False
 
     @property
     def is_success(self) -> bool:
@@ -38,7 +39,8 @@ def ask_node(host: str, path: str, body: str | None = None, *, timeout: float) -
         with closing(HTTPConnection(host, timeout=timeout)) as connection:
             connection.request("GET" if body is None else "POST", path, None if body is None else body.encode())
             with connection.getresponse() as response:
-                return Answer(response.status, response.read().decode(errors="replace"))
+                text = response.read().decode(errors="replace")
+                return Answer(response.status, text, offers_selections=response.getheader("X-Selects") == "true")
     except (OSError, HTTPException) as error:
         return Answer(None, repr(error))
 

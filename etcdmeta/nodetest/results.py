@@ -11,7 +11,7 @@ from etcdmeta.model.names import pluralize
 
 _POINTS_SHOWN = 3
 
-RuleStatus = Literal["passed", "failed", "not run", "not tested"]
+RuleStatus = Literal["passed", "failed", "not run", "not tested", "not offered"]
 
 
 class RuleBroken(Exception):
@@ -27,13 +27,18 @@ class NotTestable(Exception):
     """Ends a scenario that does not fit the node. Its text says why, and what the node would need."""
 
 
+class NotOffered(Exception):
+    """Ends a scenario for a feature that the node lacks, and that protects no point. Its text says how that shows."""
+
+
 @dataclass(frozen=True, slots=True)
 class RuleResult:
     """The outcome of one scenario.
 
     - ``name``: for ``only``. ``rule``: what the node must do. ``manual``: the command and heading that explain it.
     - ``seconds``: None if it was not run, because an earlier rule is broken.
-    - ``steps``: what the test did. ``problem``: what went wrong then, or why the rule is "not tested".
+    - ``steps``: what the test did. ``problem``: what went wrong then, or why the rule is "not tested" or
+      "not offered".
     - ``points``: the acknowledged points that are missing or have an old value, in line protocol.
     """
 
@@ -61,7 +66,10 @@ class NodeTestResult:
 
     @property
     def not_tested(self) -> tuple[RuleResult, ...]:
-        """The rules that need an optional part which the node lacks, or files that the test cannot find."""
+        """The rules that need an optional part which the node lacks, or files that the test cannot find.
+
+        Programs require this to be empty. So it leaves out the rules that are "not offered", which protect no point.
+        """
         return tuple(result for result in self.rules if result.status == "not tested")
 
     @property
@@ -84,11 +92,12 @@ class NodeTestResult:
         return "\n".join(lines)
 
     def _describe_success(self) -> str:
-        if not self.not_tested:
+        skipped = [result for result in self.rules if result.status != "passed"]
+        if not skipped:
             return f"The node passed {pluralize(len(self.rules), 'rule')}."
-        lines = [f"The node passed {len(self.rules) - len(self.not_tested)} of {pluralize(len(self.rules), 'rule')}."]
-        for reason in dict.fromkeys(result.problem for result in self.not_tested):
-            results = [result for result in self.not_tested if result.problem == reason]
-            lines += ["", f"Not tested: {', '.join(result.name for result in results)}", f"Reason: {reason}"]
+        lines = [f"The node passed {len(self.rules) - len(skipped)} of {pluralize(len(self.rules), 'rule')}."]
+        for status, reason in dict.fromkeys((result.status, result.problem) for result in skipped):
+            results = [result for result in skipped if result.problem == reason]
+            lines += ["", f"{status.capitalize()}: {', '.join(result.name for result in results)}", f"Reason: {reason}"]
             lines += [f"Manual: {manual}" for manual in dict.fromkeys(result.manual for result in results)]
         return "\n".join(lines)

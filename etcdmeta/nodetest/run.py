@@ -12,7 +12,7 @@ from pathlib import Path
 from etcdmeta.embedded.reaper import Reaper, remove_directory
 from etcdmeta.errors import ConfigurationInvalid, Refused, WaitTimedOut
 from etcdmeta.nodetest.machines import check_command
-from etcdmeta.nodetest.results import NodeTestResult, NotTestable, RuleBroken, RuleResult
+from etcdmeta.nodetest.results import NodeTestResult, NotOffered, NotTestable, RuleBroken, RuleResult
 from etcdmeta.nodetest.scenarios import SCENARIOS, Scenario
 from etcdmeta.nodetest.stage import Stage
 from etcdmeta.replication.sends import check_positive
@@ -101,6 +101,8 @@ def _play(stage: Stage, scenario: Scenario, result: RuleResult) -> RuleResult:
         result = replace(result, status="failed", problem=problem, points=broken.points)
     except NotTestable as reason:
         result = replace(result, status="not tested", problem=str(reason))
+    except NotOffered as reason:
+        result = replace(result, status="not offered", problem=str(reason))
     except Refused as error:  # for example, because a node that should be live counts as down
         result = replace(result, status="failed", problem=f"the metadata refuses the next step: {error.message}")
     else:

@@ -18,6 +18,7 @@ from etcdmeta.nodetest.checked_copies import (
     verify_different_copies,
 )
 from etcdmeta.nodetest.machines import Machine, is_listening
+from etcdmeta.nodetest.selections import select_among_similar_series
 from etcdmeta.nodetest.shard import CountedDatabase, CountedShard, PendingWrite
 from etcdmeta.nodetest.stage import Stage
 
@@ -285,6 +286,13 @@ SCENARIOS = (
         route_points,
         "languages",
         "Find the shard of a point",
+    ),
+    Scenario(
+        "selection",
+        "A read with a selection returns exactly the selected points.",
+        select_among_similar_series,
+        "node-test",
+        "Selections",
     ),
     Scenario(
         "read",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple
 
@@ -22,13 +22,13 @@ from etcdmeta.nodetest.stage import Stage
 
 _FIELDS = ("a", "b", "c")
 _TIMES = 3
-_LINE = re.compile(r"(?P<series>\S+) (?P<fields>\S+) (?P<time>[0-9]{1,19})")
+_LINE = re.compile(r"(?P<series>(?:\\ |\S)+) (?P<fields>\S+) (?P<time>[0-9]{1,19})")
 _BATCH_POINTS = 250
 _REASON = "a step of the node test"
 
 
 class SamplePoint(NamedTuple):
-    """A point whose text no node has a reason to change: one tag, and one field with an integer."""
+    """A point whose text no node has a reason to change: sorted tags, and one field with an integer."""
 
     key: RowKey
     value: int
@@ -70,6 +70,15 @@ class CountedDatabase:
         self._stage.note(f"write a point with the value {value} through {via}")
         self._write(via, [point._replace(value=value)])
 
+    def write_series(self, via: Machine, series: Sequence[str], fields: Sequence[str]) -> list[SamplePoint]:
+        """Write each field of each series at a few times, and return the points."""
+        times = range(self._start, self._start + _TIMES)
+        keys = itertools.starmap(RowKey, itertools.product(times, series, fields))
+        points = [SamplePoint(key, value) for value, key in enumerate(keys, 1)]
+        self._stage.note(f"write {len(points):,} points of {len(series)} series through {via}")
+        self._write(via, points)
+        return points
+
     def overwrite(self, via: Machine, points: Sequence[SamplePoint]) -> None:
         """The new values are smaller as numbers and as text, so that only their versions let them win."""
         self._stage.note(f"write new values for these {len(points)} points through {via}")
@@ -96,34 +105,27 @@ class CountedDatabase:
         """The read may fail, but it must not be incomplete. A later one must succeed."""
         answer = self._stage.receive(read, via)
         if answer.is_success:
-            self._compare(answer.text, f"the read through {via}")
+            _compare(answer.text, self._acknowledged.values(), f"the read through {via}")
         self.read_and_compare(via, f"a later read through {via}")
 
     def read_and_compare(self, via: Machine, where: str) -> None:
-        self._compare(self._stage.ask_until_served(via, f"/read?db={self._name}"), where)
+        answer = self._stage.ask_until_served(via, f"/read?db={self._name}")
+        _compare(answer.text, self._acknowledged.values(), where)
+
+    def select_and_compare(self, via: Machine, selection: str, selected: Collection[SamplePoint]) -> None:
+        """``selection``: parameters of the URL. Raises `RuleBroken` unless the answer has exactly these points."""
+        self._stage.note(f"read through {via} with {selection}")
+        answer = self._stage.ask_until_served(via, f"/read?db={self._name}&{selection}")
+        where = f"the read through {via}"
+        _compare(answer.text, selected, where)
+        if others := _list_unexpected(answer.text, selected):
+            raise RuleBroken(f"{where} has points that are not selected", others)
 
     def compare_damaged(self, text: str, where: str, *, may_lack_points: bool) -> None:
         """For the answer of a read from damaged files, in which a key may have changed, too. Raises `RuleBroken`."""
-        self._compare(text, where, may_lack_points=may_lack_points)
-        if invented := sorted(_parse(text).keys() - self._acknowledged.keys()):
-            points = [f"{key.series} {key.field} {key.time}" for key in invented]
-            raise RuleBroken(f"{where} has points that were never written", points)
-
-    def _compare(self, text: str, where: str, *, may_lack_points: bool = False) -> None:
-        """Raises `RuleBroken` unless the answer of a read has each acknowledged point, with its newest value only."""
-        found = _parse(text)
-        missing, wrong = [], []
-        for point in self._acknowledged.values():
-            values = found.get(point.key)
-            if values is None:
-                missing.append(str(point))
-            elif others := values - {f"{point.value}i"}:
-                wrong.append(f"{point} is returned with the value {min(others)}")
-        total = f"of {len(self._acknowledged):,} acknowledged points"
-        if missing and not may_lack_points:
-            raise RuleBroken(f"{where} lacks {len(missing):,} {total}", missing)
-        if wrong:
-            raise RuleBroken(f"{where} has another value for {len(wrong):,} {total}", wrong)
+        _compare(text, self._acknowledged.values(), where, may_lack_points=may_lack_points)
+        if invented := _list_unexpected(text, self._acknowledged.values()):
+            raise RuleBroken(f"{where} has points that were never written", invented)
 
     def _make_points(self, count: int, age: int = 0) -> list[SamplePoint]:
         """Many share their time, and three their series too. So a page of a scan or a copy ends among such points."""
@@ -254,6 +256,28 @@ class CountedShard(CountedDatabase):
 
     def _read(self) -> Shard:
         return self._stage.store.read_consistent().shard(self.id)
+
+
+def _compare(text: str, expected: Collection[SamplePoint], where: str, *, may_lack_points: bool = False) -> None:
+    """Raises `RuleBroken` unless the answer of a read has each expected point, with its newest value only."""
+    found = _parse(text)
+    missing, wrong = [], []
+    for point in expected:
+        values = found.get(point.key)
+        if values is None:
+            missing.append(str(point))
+        elif others := values - {f"{point.value}i"}:
+            wrong.append(f"{point} is returned with the value {min(others)}")
+    total = f"of {len(expected):,} acknowledged points"
+    if missing and not may_lack_points:
+        raise RuleBroken(f"{where} lacks {len(missing):,} {total}", missing)
+    if wrong:
+        raise RuleBroken(f"{where} has another value for {len(wrong):,} {total}", wrong)
+
+
+def _list_unexpected(text: str, expected: Iterable[SamplePoint]) -> list[str]:
+    keys = _parse(text).keys() - {point.key for point in expected}
+    return [f"{key.series} {key.field} {key.time}" for key in sorted(keys)]
 
 
 def _format(points: Iterable[SamplePoint]) -> str:

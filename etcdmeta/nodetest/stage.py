@@ -129,8 +129,8 @@ class Stage:
         self.wait_until(find_problem)
         return request.result()
 
-    def ask_until_served(self, machine: Machine, path: str, body: str | None = None) -> str:
-        """Repeat a request as a client would, until it succeeds. Returns the body of the answer."""
+    def ask_until_served(self, machine: Machine, path: str, body: str | None = None) -> Answer:
+        """Repeat a request as a client would, until it succeeds."""
         answers: list[Answer] = []
 
         def find_problem() -> str:
@@ -142,7 +142,7 @@ class Stage:
             return "" if answer.is_success else problem
 
         self.wait_until(find_problem)
-        return answers[-1].text
+        return answers[-1]
 
     def update_map(self, machine: Machine) -> None:
         """A correct node answers a read only when its map has everything that was committed before."""

@@ -3,10 +3,13 @@
 import json
 import threading
 from contextlib import contextmanager, nullcontext, suppress
+from fnmatch import fnmatchcase
 from typing import NamedTuple
+from urllib.parse import unquote
 
 from tests.foreign.checked_node import CheckedNode
 from tests.foreign.node import Node, Refusal, ask, decode_pages, keep_newest
+from tests.foreign.selecting_node import SelectingNode
 
 
 def without_gate(ticket):
@@ -157,6 +160,21 @@ class KeyLacksTheField(Node):
             self.replace_file(f"{shard_id}.shard", sorted(by_key.values()))
 
 
+class SelectsByPrefix(SelectingNode):
+    def matches(self, text, wanted):
+        return text.startswith(tuple(wanted))
+
+
+class SelectsByPattern(SelectingNode):
+    def matches(self, text, wanted):
+        return any(fnmatchcase(text, pattern) for pattern in wanted)
+
+
+class DecodesSelectionTwice(SelectingNode):
+    def matches(self, text, wanted):
+        return text in map(unquote, wanted)
+
+
 class SharesOnlyMissingKeys(CheckedNode):
     """It does not compare versions."""
 
@@ -232,6 +250,9 @@ MISTAKES = {
     "ignores-silent-owners": Mistake(IgnoresSilentOwners, "catch-up"),
     "reads-by-its-own-map": Mistake(ReadsByItsOwnMap, "read"),
     "reads-only-its-own-files": Mistake(ReadsOnlyItsOwnFiles, "routing"),
+    "selects-by-prefix": Mistake(SelectsByPrefix, "selection"),
+    "selects-by-pattern": Mistake(SelectsByPattern, "selection"),
+    "decodes-selection-twice": Mistake(DecodesSelectionTwice, "selection"),
     "shares-only-missing-keys": Mistake(SharesOnlyMissingKeys, "verify"),
     "shares-only-while-it-serves": Mistake(SharesOnlyWhileItServes, "hand-over"),
     "write-creates-the-file-again": Mistake(WriteCreatesTheFileAgain, "damage"),

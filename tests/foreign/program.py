@@ -1,6 +1,6 @@
 """The node of `checked_node.py` as a process, for ``etcdmeta node test``: ``python -m tests.foreign.program --help``.
 
-It understands only lines with one field and without escapes. ``--mistake`` switches on one of `MISTAKES`.
+It understands only lines with one field. ``--mistake`` switches on one of `MISTAKES`.
 ``@FILE`` reads options from a file, so that they can change from one start to the next.
 """
 
@@ -8,10 +8,12 @@ import argparse
 import threading
 import time
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
 from tests.foreign.checked_node import CheckedNode, load
 from tests.foreign.mistakes import MISTAKES
 from tests.foreign.node import Node, PeerHandler, Point, compile_service
+from tests.foreign.selecting_node import SelectingNode, parse_series
 
 SCHEMAS = Path(__file__).parents[2] / "schemas"
 
@@ -29,7 +31,7 @@ class OneFileNode(CheckedNode):
         self.replace_file("all", load(self.folder / "all", {}) | {str(shard_id): rows})
 
 
-KINDS = {"checked": CheckedNode, "unchecked": Node, "one-file": OneFileNode}
+KINDS = {"checked": CheckedNode, "unchecked": Node, "one-file": OneFileNode, "selecting": SelectingNode}
 
 
 class ClientHandler(PeerHandler):
@@ -45,14 +47,23 @@ class ClientHandler(PeerHandler):
             rows = node.read(query["db"].encode(), consistent=consistent)
             if not consistent:
                 self.extra_headers["X-May-Be-Incomplete"] = "true"
+            if isinstance(node, SelectingNode):
+                self.extra_headers["X-Selects"] = "true"
+                selection = parse_selection(self.path)
+                rows = [row for row in rows if node.is_selected(row, selection)]
             return "".join(f"{series} {field}={value} {at}\n" for at, series, field, _, value in rows).encode()
         return super().answer(path, query, body)
 
 
+def parse_selection(url):
+    parameters = parse_qs(urlsplit(url).query, keep_blank_values=True)
+    return {name: values for name, values in parameters.items() if name not in ("db", "consistent")}
+
+
 def parse_line(line, version):
-    series, field, at = line.split(" ")
-    measurement, *tags = series.split(",")
-    return Point(int(at), measurement, dict(tag.split("=") for tag in tags), *field.split("="), version)
+    series, field, at = line.rsplit(" ", 2)
+    measurement, tags = parse_series(series)
+    return Point(int(at), measurement, tags, *field.split("="), version)
 
 
 def main():

@@ -19,7 +19,13 @@ from tests.foreign.mistakes import MISTAKES
 
 TIMEOUT = 1200
 """For all tests of one stage."""
-REPETITIONS = {"write-never-enters-gate", "export-is-read", "checksum-is-not-checked"}
+REPETITIONS = {
+    "write-never-enters-gate",
+    "export-is-read",
+    "checksum-is-not-checked",
+    "selects-by-prefix",
+    "decodes-selection-twice",
+}
 """CI has another mistake for each of their rules."""
 
 

@@ -37,8 +37,20 @@ def assert_passes(command, rules):
 
 @pytest.mark.long
 @pytest.mark.xdist_group("foreign-node")
-def test_the_foreign_node_passes():
-    assert_passes(FOREIGN, ALL_RULES)
+def test_the_foreign_node_passes_without_selections():
+    result = run_node_test(FOREIGN, timeout=TIMEOUT)
+    assert result.passed, str(result)
+    assert not result.not_tested, "the manual of each release tells programs to require this"
+    statuses = {rule.name: rule.status for rule in result.rules}
+    assert statuses == dict.fromkeys(ALL_RULES, "passed") | {"selection": "not offered"}
+    assert f"passed {len(ALL_RULES) - 1} of {len(ALL_RULES)} rules.\n\nNot offered: selection" in str(result)
+    assert result.logs is None
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_a_foreign_node_with_selections_passes():
+    assert_passes([*FOREIGN, "--kind", "selecting"], ["selection"])
 
 
 @pytest.mark.long
