@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import sqlite3
 from contextlib import closing
 from operator import itemgetter
+from urllib.parse import urlencode
 
 import pyarrow.parquet as pq
 
@@ -82,6 +84,31 @@ class MixedNodes:
             answer = ask_node(node.host, f"/read?db={self._database}", timeout=SECONDS)
             assert answer.status == 200, answer
             assert answer.text.splitlines() == [line for _, line in sorted(self._lines.items())]
+
+    def check_selections(self, node):
+        """``node`` runs today's code."""
+        lines = sorted(self._lines.items())
+        keys = [_SERIES[2].format(number) for number in range(10)]
+        for parameters, prefixes in (
+            ({"measurement": "plain"}, "plain,"),
+            ({"tag.città": "Zürich1"}, "température,città=Zürich1,"),
+            ({"series": keys}, tuple(f"{key} " for key in keys)),
+        ):
+            expected = [line for _, line in lines if line.startswith(prefixes)]
+            assert self._get(node, "/read", parameters).text.splitlines() == expected != []
+        one_field = [f"plain,host=h1 count={at}i {at}" for at, line in lines if line.startswith("plain,host=h1 ")]
+        assert self._get(node, "/read", {"tag.host": "h1", "field": "count"}).text.splitlines() == one_field
+
+    def aggregate(self, node):
+        """Returns the status. An answer must cover every line."""
+        answer = self._get(node, "/aggregate", {"field": "count", "function": ["count", "sum"]})
+        if answer.is_success:
+            values = [time for time, line in self._lines.items() if ",count=" in line]
+            assert json.loads(answer.text) == [{"count": len(values), "sum": sum(values)}]
+        return answer.status
+
+    def _get(self, node, path, parameters):
+        return ask_node(node.host, f"{path}?db={self._database}&{urlencode(parameters, doseq=True)}", timeout=SECONDS)
 
     def read_files(self):
         """The rows of each owner, with their versions, by the ids of the shard and the node."""

@@ -26,11 +26,14 @@ def test_reference_nodes_side_by_side(release, old, new):
         steps = Steps(release, old, new, store, nodes)
         steps.start_both()
         steps.write_and_read_through_both()
+        steps.select_and_aggregate(status=501)  # Only the release has one of the shards.
         steps.copy_both_ways()
+        steps.select_and_aggregate(status=200)
         steps.catch_up_both_ways()
         steps.verify()
         steps.upgrade_and_go_back()
         steps.finish_the_moves()
+        steps.select_and_aggregate(status=501)  # The leftover files of today's node must not answer.
         if release != V0_2:
             steps.go_back_from_parquet()
 
@@ -78,6 +81,13 @@ class Steps:
         for node in self.nodes:
             (self.first_shards[node],) = (shard.id for shard in self.cluster.shards() if shard.owner(node.id))
         assert min(map(len, self.cluster.read_files().values())) > 5000, "more than one page of the release"
+
+    def select_and_aggregate(self, status):
+        """The release knows neither request. That must not count as a fault of its copies."""
+        before = self.cluster.shards()
+        self.cluster.check_selections(self.newer)
+        assert self.cluster.aggregate(self.newer) == status
+        assert [shard.owners for shard in self.cluster.shards()] == [shard.owners for shard in before]
 
     def copy_both_ways(self):
         for source, target in (self.nodes, reversed(self.nodes)):
@@ -134,6 +144,8 @@ class Steps:
         self.restart(self.older, self.new)
         self.newer.pause()  # so that all points come from the files of the release
         self.cluster.check_reads([self.older])
+        self.cluster.check_selections(self.older)
+        assert self.cluster.aggregate(self.older) == 200
         self.newer.resume()
         self.write_through_both("upgraded")
         assert not list(self.older.shards.rglob("*.parquet"))

@@ -136,6 +136,12 @@ def test_it_routes_points_and_takes_over_a_hot_shard(
     _, lines = python.request("GET", "/read?db=metrics")
     assert len(lines.splitlines()) == len(acknowledged)
 
+    # The only owner knows neither selections nor queries.
+    _, lines = python.request("GET", "/read?db=metrics&tag.n=1")
+    assert lines.decode() == f"cpu,n=1 v=1 {NOW}\n"
+    response, _ = python.request("GET", "/aggregate?db=metrics&field=v")
+    assert (response.status, response.getheader("X-Reason")) == (501, "QUERIES_UNSUPPORTED")
+
     store.begin_copy(shard.id, second.id, python.node_id)
     store.wait_for(lambda snapshot: snapshot.shard(shard.id).owner(python.node_id).serves)
     store.remove_owner(shard.id, second.id)
