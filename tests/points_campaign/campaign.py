@@ -1,7 +1,7 @@
 """Write and read points on four reference nodes with Parquet and SQLite files, through both routers, while shards move,
 files are damaged, the load surges, and disks, nodes, caches, clocks and etcd fail. Check all the time that every
-serving owner and every read has every acknowledged point and no wrong one, that each damage heals, and at the end that
-the cluster becomes OK by itself."""
+serving owner, read, selection and count has every acknowledged point and no wrong one, that each damage heals, and at
+the end that the cluster becomes OK by itself."""
 
 import argparse
 import logging
@@ -64,6 +64,7 @@ class Round:
                         time.sleep(CHECK_SECONDS)
                 if not self.checker.findings:
                     self.checker.findings.extend(self.availability.find_idle_routers(since=began))
+                    self.checker.findings.extend(self.checker.find_unanswered())
                 self._check_progress()
             self._wait_until_settled()  # the last writes may have marked an owner
             if not self.checker.findings:
@@ -173,6 +174,9 @@ def print_figures(rounds, seconds):
         f"points:   {total['acknowledged']:,} acknowledged, {total['missing']:,} missing on a serving owner; "
         f"{total['unacknowledged']:,} not acknowledged; {total['wrong']:,} wrong in a read or a file",
         f"reads:    {total['reads']:,} answered, {total['refused reads']:,} refused",
+        f"selected: {total['selections']:,} answered, {total['refused selections']:,} refused",
+        f"counts:   {total['counts']:,} answered, {total['refused counts']:,} refused; of {total['counted points']:,} "
+        f"points in them, {total['exactly counted points']:,} were in groups with only one right count",
         *format_availability([each.availability for each in rounds]),
         f"excused:  {total['excused reads']} incomplete reads and {total['excused copies']} incomplete files, "
         "between a fault without a trace and the next verification",

@@ -1,16 +1,19 @@
-"""Judges a cluster by the writers' logs, etcd, the shards' files, and the answers to reads."""
+"""Judges a cluster by the writers' logs, etcd, the shards' files, and the answers to reads and counts."""
 
+import json
 import threading
 import time
 from collections import Counter
 from contextlib import suppress
+from http import HTTPStatus
 
 from etcdmeta import errors
 from etcdmeta.demo.census import count_points, read_logs
 from etcdmeta.demo.shard_files import UNREADABLE, find_shard_paths, read_shard_file
 from etcdmeta.model.states import OwnerStatus
 from tests.points_campaign.availability import Availability
-from tests.points_campaign.clients import DATABASE, Outcome
+from tests.points_campaign.clients import DATABASE, NodeClient, Outcome
+from tests.points_campaign.questions import Count, Selection, find_wrong_groups, parse_point
 from tests.points_campaign.writers import log_of_sent
 
 READ_TIMEOUT_SECONDS = 10.0
@@ -36,13 +39,24 @@ class Checker:
             self.figures["checks without etcd"] += 1
 
     def check_at_rest(self, clients=()):
-        """Each of the ``clients`` must answer a read."""
+        """Each of the ``clients`` must answer a read, and each node also a selection and a count."""
         census = self._check_disks(lock_timeout=30)
         if not census.lost and (census.unread or not census.acknowledged):
             self.findings.append(f"the last count proves nothing: {census}")
         for client in clients:
-            if (answer := self.check_read(client, timeout=60)).outcome is not Outcome.OK:
-                self.findings.append(f"{client.name} refuses a read at rest: {answer.text}")
+            answers = {"read": self.check_read(client, timeout=60)}
+            if isinstance(client, NodeClient):
+                answers["selection"] = self.check_selection(client, Selection(field="n"), timeout=60)
+                answers["count"] = self.check_count(client, Count(), timeout=60)
+            for kind, answer in answers.items():
+                if answer.outcome is not Outcome.OK:
+                    self.findings.append(f"{client.name} refuses a {kind} at rest: {answer.text}")
+
+    def find_unanswered(self):
+        """Call it when the faults end. Nodes that refuse everything would break no other rule."""
+        return [
+            f"no {kind} were answered during the faults" for kind in ("selections", "counts") if not self.figures[kind]
+        ]
 
     def _check_disks(self, lock_timeout):
         with self.files_lock:
@@ -86,17 +100,57 @@ class Checker:
         self.figures["reads" if answer.outcome is Outcome.OK else "refused reads"] += 1
         if answer.outcome is Outcome.OK:
             name = f"a read of {span or 'all times'} through {client.name}"
-            self.judge_read(name, set(answer.text.splitlines()), expected, began)
+            self.judge_read(name, answer.text.splitlines(), expected, began)
         return answer
 
-    def judge_read(self, name, found, expected, began):
+    def check_selection(self, client, selection, timeout=READ_TIMEOUT_SECONDS):
+        began, expected = time.monotonic(), selection.filter(read_logs(self.logs))
+        name = f"a read of {selection.parameters} through {client.name}"
+        answer = client.get("/read", selection.parameters, timeout)
+        self._record("selections", name, answer)
+        if answer.outcome is Outcome.OK:
+            lines = answer.text.splitlines()
+            self.judge_read(name, lines, expected, began)
+            valid = self._read_sent().intersection(lines)
+            if others := valid - selection.filter(valid):
+                self.findings.append(f"{name} has {len(others):,} points that are not selected, such as: {min(others)}")
+        return answer
+
+    def check_count(self, client, count, timeout=READ_TIMEOUT_SECONDS):
+        began, expected = time.monotonic(), read_logs(self.logs)
+        name = f"a count of {count.parameters} through {client.name}"
+        answer = client.get("/aggregate", count.parameters, timeout)
+        self._record("counts", name, answer)
+        if answer.outcome is Outcome.OK:
+            required = expected - self._find_excused(expected, began)
+            bounds = count.find_bounds(required, self._read_sent())
+            self.figures["counted points"] += sum(each.min_count for each in bounds.values())
+            exact = [each for each in bounds.values() if each.min_count == each.max_count]
+            self.figures["exactly counted points"] += sum(each.min_count for each in exact)
+            if wrong := list(find_wrong_groups(json.loads(answer.text), bounds)):
+                self.findings.append(f"{name} has {len(wrong):,} wrong groups, such as: {min(wrong)}")
+        return answer
+
+    def _record(self, kind, name, answer):
+        self.figures[kind if answer.outcome is Outcome.OK else f"refused {kind}"] += 1
+        if answer.status not in (None, HTTPStatus.SERVICE_UNAVAILABLE):
+            self.findings.append(f"{name} is valid, but gets a refusal that no client would retry: {answer.text}")
+
+    def judge_read(self, name, lines, expected, began):
         """``expected``: what was acknowledged at ``began``, when the read began."""
-        self._check_sent(found - self._read_sent(), name)
+        found, sent = set(lines), self._read_sent()
+        self._check_sent(found - sent, name)
+        keys = Counter(parse_point(line).key for line in lines if line in sent)
+        if repeated := [key for key, count in keys.items() if count > 1]:
+            self.findings.append(f"{name} has {len(repeated):,} keys more than once, such as: {min(repeated)}")
         lacking = expected - found
-        excused = set().union(*(injury.find_excused(lacking) for injury in self._list_injuries_since(began)))
+        excused = self._find_excused(lacking, began)
         self.figures["excused reads"] += bool(excused)
         if lacking := lacking - excused:
             self.findings.append(f"{name} lacks {len(lacking):,} acknowledged points, such as: {min(lacking)}")
+
+    def _find_excused(self, points, began):
+        return set().union(*(injury.find_excused(points) for injury in self._list_injuries_since(began)))
 
     def _list_injuries_since(self, moment):
         return [injury for injury in self.injuries if injury.ended_at >= moment]

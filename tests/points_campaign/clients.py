@@ -11,6 +11,7 @@ from enum import StrEnum
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from typing import NamedTuple
+from urllib.parse import urlencode
 
 from etcdmeta import errors
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -39,14 +40,15 @@ class Outcome(StrEnum):
 
 
 class Answer(NamedTuple):
-    """``text``: the points of a read, or what went wrong."""
+    """``text``: the points of a read, or what went wrong. ``status``: of a node's refusal."""
 
     outcome: Outcome
     text: str = ""
+    status: int | None = None
 
 
 class NodeClient:
-    """Uses ``/write`` and ``/read`` of a reference node."""
+    """Uses ``/write``, ``/read`` and ``/aggregate`` of a reference node."""
 
     router = "AsyncRouter"
 
@@ -62,6 +64,9 @@ class NodeClient:
         query = "" if span is None else f"&start={span[0]}&end={span[1]}"
         answer = self._ask(f"/read?db={DATABASE}{query}", timeout)
         return answer._replace(outcome=Outcome.ERROR) if answer.outcome is Outcome.BUSY else answer
+
+    def get(self, path, parameters, timeout):
+        return self._ask(f"{path}?db={DATABASE}&{urlencode(parameters, doseq=True)}", timeout)
 
     def begin_read(self, resources):
         """Fetches only the head of a read of all times. Returns a function for the `Answer`, or None after a refusal.
@@ -96,7 +101,7 @@ class NodeClient:
         if _is_success(response):
             return Answer(Outcome.OK, text)
         outcome = Outcome.BUSY if response.getheader("Retry-After") else Outcome.ERROR
-        return Answer(outcome, f"{response.status} {text}")
+        return Answer(outcome, f"{response.status} {text}", response.status)
 
 
 class Point(NamedTuple):
@@ -137,7 +142,7 @@ class RouterClient:
             rows = [row for shard in shards for row in _read_shard(shard, start, end, timeout, problems)]
         except (errors.Unavailable, errors.WaitTimedOut) as error:
             return Answer(Outcome.ERROR, error.message)
-        return Answer(Outcome.OK, "".join(f"{series} {field}={value} {at}\n" for at, series, field, _, value in rows))
+        return Answer(Outcome.OK, _format_newest(rows))
 
     def _send(self, to, points):
         body = json.dumps([point.row for point in points]).encode()
@@ -170,6 +175,12 @@ def _parse(line, version):
     measurement, *tags = series.split(",")
     field, value = assignment.split("=")
     return Point(int(at), measurement, dict(tag.split("=") for tag in tags), (int(at), series, field, version, value))
+
+
+def _format_newest(rows):
+    """After a truncation, two shards can have the same key. The row with the greater version sorts last."""
+    values = {(at, series, field): value for at, series, field, _, value in sorted(rows)}
+    return "".join(f"{series} {field}={value} {at}\n" for (at, series, field), value in values.items())
 
 
 def _read_shard(shard, start, end, timeout, problems):

@@ -3,13 +3,13 @@
 import itertools
 import random
 import threading
-import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
 from etcdmeta import errors
+from etcdmeta.demo.census import read_logs
 from etcdmeta.demo.shard_files import find_shard_paths
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement.planners import plan_decommission
@@ -18,9 +18,11 @@ from tests.points_campaign.disks import Disk, DiskFault
 from tests.points_campaign.jumping_clock import JumpingClock
 from tests.points_campaign.lost_disk import LostDisk
 from tests.points_campaign.node_damage import NodeDamage
+from tests.points_campaign.questions import draw_count, draw_selection
 from tests.points_campaign.shard_damage import ShardDamage
 from tests.points_campaign.stage import Aborted, Finding
 from tests.points_campaign.stalled_reader import StalledReader
+from tests.points_campaign.truncation import Truncation
 
 LANES = {
     "move": 3,
@@ -44,13 +46,16 @@ LANES = {
 """The longest rest between two events, in seconds."""
 TARGETED_REST = 4
 READ_REST = 8
-"""For each client. Each has a lane of its own, so that a stuck read does not hide the others."""
+"""For the reads, the selections and the counts of each client.
+
+Each has a lane of its own, so that a stuck read does not hide the others.
+"""
 
 
 class Faults:
     """``proxies``: by node, those through which it reaches etcd. A node without any lags when its agent does.
 
-    ``router_proxies``: the same for the threaded router. ``clients``: each gets a reader.
+    ``router_proxies``: the same for the threaded router. ``clients``: those of the nodes, and then that router.
     ``wide_log``: has the points in which a reader stalls. ``overwrite_log``: for those that are written twice.
     """
 
@@ -62,6 +67,7 @@ class Faults:
         """Whoever kills or freezes members of etcd holds it."""
         damage_shards = partial(ShardDamage, stage, keepers=list(proxies))
         endings = (LostDisk.restart_and_replace, LostDisk.mount_again, LostDisk.restart_and_mount)
+        *node_clients, router = clients
         self._events = {
             "move": self._move,
             "kill": self._kill,
@@ -72,7 +78,7 @@ class Faults:
             "overload": self._burst,
             "slow-disk": _in_turns(self._slow_all_disks, self._slow_one_disk),
             "hanging-disk": _in_turns(self._hang_disk, self._hang_shard),
-            "truncate": self._truncate,
+            "truncate": Truncation(stage, router, overwrite_log).cause,
             "shard-file": damage_shards(decks["shard-file"]).cause,
             "gate-file": NodeDamage(stage, decks["gate-file"]).cause,
             "agent-file": NodeDamage(stage, decks["agent-file"]).cause,
@@ -81,6 +87,8 @@ class Faults:
             "stalled-reader": StalledReader(stage, damage_shards(decks["stalled-reader"]), wide_log).cause,
             "clock": JumpingClock(stage, clients, overwrite_log).cause,
             **{f"read through {client.name}": partial(self._read, client) for client in clients},
+            **{f"select through {client.name}": partial(self._select, client) for client in node_clients},
+            **{f"count through {client.name}": partial(self._count, client) for client in node_clients},
         }
 
     @contextmanager
@@ -121,6 +129,14 @@ class Faults:
 
     def _read(self, client, dice):
         self.stage.checker.check_read(client, dice.choice((dice, None)))
+
+    def _select(self, client, dice):
+        checker = self.stage.checker
+        checker.check_selection(client, draw_selection(read_logs(checker.logs), dice))
+
+    def _count(self, client, dice):
+        checker = self.stage.checker
+        checker.check_count(client, draw_count(read_logs(checker.logs), dice))
 
     def _last(self, kind, victim, seconds):
         self.stage.count(kind, f"{victim} for {seconds:.1f} s")
@@ -228,11 +244,6 @@ class Faults:
             for node in nodes:
                 impaired.enter_context(Disk(node.folder).suffering(fault))
             self._last(kind, f"nodes {[node.id for node in nodes]}, {fault}", dice.uniform(3, 16))
-
-    def _truncate(self, _dice):
-        with self._as_operator():
-            self.store.truncate_shard_groups(time.time_ns())
-            self.stage.count("truncation", "the hot groups end now")
 
     def _move(self, dice):
         """Drain a node, take it back and rebalance, and so on. Some plans are aborted on their way."""

@@ -11,6 +11,7 @@ import random
 import socket
 import sys
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -19,7 +20,7 @@ from etcdmeta import errors
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.model.routing import Route
-from etcdmeta.node import pages, row_json
+from etcdmeta.node import pages, querying, row_json
 from etcdmeta.node.healing import RowHealing
 from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.sharing import RowSharing
@@ -143,9 +144,14 @@ def never_return():
 
 
 def trust_every_row():
+    def load_group(original, file, group):
+        with suppress(errors.ShardDamaged):
+            original(file, group)
+        file._loaded.add(group)
+
     for module in (forms, damage, pages, storage, row_json):
         wrap(module, "is_intact", lambda *_: True)
-    wrap(DataFile, "_load_group", lambda _, file, group: file._load(group.start, group.end))
+    wrap(DataFile, "_load_group", load_group)
 
 
 def overlook_lost_files():
@@ -153,8 +159,8 @@ def overlook_lost_files():
         files.create(shard_id)
         return original(files, shard_id)
 
-    def open_folder(original, folder, path, shard_id):
-        original(folder, path, shard_id)
+    def open_folder(original, folder, *arguments):
+        original(folder, *arguments)
         present = tuple(file for file in folder.files if file.name not in folder._missing)
         folder._list = folder._list._replace(files=present)
         folder._missing.clear()
@@ -202,6 +208,13 @@ def trust_the_own_clock():
     wrap(ClusterClock, "version_time", lambda *_: time.time_ns())
 
 
+def query_each_shard_alone():
+    async def divide(_original, whole, _trim):
+        return [whole._replace(shards=[shard]) for shard in whole.shards]
+
+    wrap(querying, "divide", divide)
+
+
 REMOVALS = {
     "write-to-all": skip_copying_owners,
     "mark": acknowledge_without_mark,
@@ -217,6 +230,7 @@ REMOVALS = {
     "shard-names": trust_every_block,
     "leave-gate": stay_inside_the_gate,
     "cluster-time": trust_the_own_clock,
+    "count-once": query_each_shard_alone,
 }
 
 

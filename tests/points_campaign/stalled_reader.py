@@ -54,7 +54,7 @@ class StalledReader:
         detail = f"node {node.id}, after {time.monotonic() - began:.1f} s"
         if answer.outcome is Outcome.OK:
             name = f"a stalled read through node {node.id}"
-            checker.judge_read(name, set(answer.text.splitlines()), expected, began)
+            checker.judge_read(name, answer.text.splitlines(), expected, began)
             stage.count("stalled read answered", detail)
         else:
             stage.count("stalled read failed visibly", f"{detail}: {answer.text}")

@@ -1,5 +1,6 @@
 """The checker, on metadata and files that the tests make. No node runs."""
 
+import json
 import sqlite3
 import time
 from contextlib import closing
@@ -13,8 +14,9 @@ from etcdmeta.node.batches import from_rows
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.points_campaign.checker import Checker, find_unsettled
-from tests.points_campaign.clients import DATABASE
+from tests.points_campaign.clients import DATABASE, Answer, Outcome
 from tests.points_campaign.injuries import Injury
+from tests.points_campaign.questions import Count, Selection
 from tests.points_campaign.writers import log_of_sent
 
 
@@ -197,3 +199,54 @@ def test_after_a_truncation_one_of_the_groups_must_be_complete(checker, meta_sto
         put(checker, node, [20], shard=shard.id)
     checker.check_at_rest()
     assert checker.figures["missing"] == missing
+
+
+class FixedClient:
+    name = "a node"
+
+    def __init__(self, text, outcome=Outcome.OK, status=None):
+        self._answer = Answer(outcome, text, status)
+
+    def get(self, *_):
+        return self._answer
+
+
+def test_a_selection_has_each_selected_point_once_and_no_other(checker):
+    def judge(*times):
+        text = "".join(f"m,host=a n=1i {at}\n" for at in times)
+        checker.check_selection(FixedClient(text), Selection(hosts=("a",), start=20))
+        return take_findings(checker)
+
+    assert judge(20) == judge(20, 30) == ""
+    assert "lacks 1" in judge(30)
+    assert "more than once" in judge(20, 20)
+    assert "not selected" in judge(10, 20)
+    assert "nobody sent" in judge(20, 40)
+
+
+def test_a_count_may_differ_only_by_the_unacknowledged_points_of_its_group(checker):
+    def is_accepted(*groups):
+        rows = [{"time": 0, "tag": host, "count": count, "sum": total} for host, count, total in groups]
+        checker.check_count(FixedClient(json.dumps(rows)), Count(Selection(field="n", end=30)))
+        return not take_findings(checker)
+
+    with log_of_sent(checker.logs[0]).open("a") as log:
+        log.write("m,host=a n=2i 10\nm,host=b n=5i 10\n")  # The first one was overwritten.
+    right = "a", 2, 2
+    assert is_accepted(right)
+    assert is_accepted(right, ("b", 1, 5))
+    for wrong in ([], [("a", 1, 2)], [("a", 3, 2)], [("a", 2, 3)], [right, right], [right, ("c", 1, 0)]):
+        assert not is_accepted(*wrong)
+
+    injure(checker, victim=2, keeper=1, may_lack_rows=True)
+    assert is_accepted(("a", 1, 1))
+    assert not is_accepted(("a", 3, 3))
+
+
+def test_a_count_may_be_refused_but_not_for_good(checker):
+    checker.check_selection(FixedClient(""), Selection("other"))
+    checker.check_count(FixedClient("no owner", Outcome.ERROR, 503), Count())
+    assert take_findings(checker) == ""
+    assert checker.find_unanswered() == ["no counts were answered during the faults"]
+    checker.check_count(FixedClient("not a number", Outcome.ERROR, 400), Count())
+    assert "not a number" in take_findings(checker)

@@ -1,12 +1,18 @@
 """A fault that does not reach the storage would let the campaign pass without proving anything."""
 
+import pyarrow as pa
 import pytest
 
 from etcdmeta.model.times import MAX_TIME
-from etcdmeta.node.batches import from_rows
+from etcdmeta.node.batches import ROW_SCHEMA, from_rows
+from etcdmeta.node.queries import ShardQuery
 from etcdmeta.node.rows import FIRST_KEY, Row
+from etcdmeta.node.selection import Selection
+from etcdmeta.reference.aggregates import Aggregation
 from tests.points_campaign import disks
 from tests.points_campaign.disks import Disk, DiskFault, ParquetOnDisk, SqliteOnDisk
+
+SELECTION = Selection("m", fields="n")
 
 
 def merge(storage, shard_id):
@@ -14,10 +20,30 @@ def merge(storage, shard_id):
     storage.merge(shard_id, from_rows(rows) if isinstance(storage, ParquetOnDisk) else rows)
 
 
+def scan_selected(storage, shard_id):
+    return storage.scan_selected(shard_id, FIRST_KEY, MAX_TIME, 1, SELECTION)
+
+
+def answer_query(storage, shard_id):
+    """SQLite's rows come from the node, which scans for them. The Parquet storage opens its files itself."""
+
+    def feed_rows():
+        assert isinstance(storage, SqliteOnDisk), "the campaign must not turn off the fast way"
+        yield from_rows(list(scan_selected(storage, shard_id)))
+
+    rows = pa.RecordBatchReader.from_batches(ROW_SCHEMA, feed_rows())
+    request = Aggregation(functions=("count",)).encode()
+    storage.answer_query(
+        ShardQuery(request=request, start=0, end=MAX_TIME, selection=SELECTION, rows=rows, shard_id=shard_id)
+    )
+
+
 CALLS = {
     "create": lambda storage, shard_id: storage.create(shard_id),
     "merge": merge,
     "scan": lambda storage, shard_id: storage.scan(shard_id, FIRST_KEY, MAX_TIME, 1),
+    "scan_selected": scan_selected,
+    "answer_query": answer_query,
     "digests": lambda storage, shard_id: list(storage.digests(shard_id, FIRST_KEY, [1])),
     "recover": lambda storage, shard_id: list(storage.recover(shard_id)),
     "set_aside": lambda storage, shard_id: storage.set_aside(shard_id),
