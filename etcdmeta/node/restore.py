@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pyarrow as pa
 
-from etcdmeta.errors import EtcdMetaError, InvalidInput, NodeBusy, NotAcknowledged, NotFound, PointsRefused
+from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidTime, NodeBusy, NotAcknowledged, NotFound, PointsRefused
 from etcdmeta.node.row_streams import STREAM_SCHEMA, StreamDecoder
 
 STEP_BYTES = 2_000_000
@@ -89,12 +89,12 @@ class Restore:
         to_repeat: list[int] = []
         causes = []
         for positions, cause in error.failures:
-            if isinstance(cause, NotFound):
-                raise self._explain(cause) from error
-            if isinstance(cause, InvalidInput):
+            if isinstance(cause, PointsRefused | InvalidTime):
                 # The oldest rows come first. If they have expired, they must not keep all the others out.
                 self._refused_rows += len(positions)
                 self._first_refusal = self._first_refusal or cause
+            elif isinstance(cause, InvalidInput | NotFound):
+                raise self._explain(cause) from error
             else:
                 to_repeat += positions
                 causes.append(cause)

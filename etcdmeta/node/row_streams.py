@@ -43,7 +43,7 @@ GZIP_MARK = b"\x1f\x8b"
 _SHOWN_BYTES = 200
 _WRITING = pa.ipc.IpcWriteOptions(use_threads=False)
 _READING = pa.ipc.IpcReadOptions(use_threads=False)
-_ANOTHER_COPY = "use another copy of the file, or save the points again"
+ANOTHER_COPY = "use another copy of the file, or save the points again"
 
 
 class StreamEncoder:
@@ -110,7 +110,7 @@ class StreamDecoder:
         size = self._position + len(self._data)
         problem = f"cut off after {size:,} bytes" if size else "empty"
         rule = "it has a mark at its end, even if it has no rows"
-        raise PointsRefused(f"the backup is {problem}", value=size, rule=rule, remedy=_ANOTHER_COPY)
+        raise PointsRefused(f"the backup is {problem}", value=size, rule=rule, remedy=ANOTHER_COPY)
 
     def _take_batches(self) -> list[pa.RecordBatch]:
         if not self._schema_message:
@@ -130,7 +130,7 @@ class StreamDecoder:
                 f"the backup has other data behind its last batch, which ends at byte {self._position:,}",
                 value=self._position,
                 rule="a file has one stream, and nothing else",
-                remedy=f"if you have joined files, restore each by itself; otherwise {_ANOTHER_COPY}",
+                remedy=f"if you have joined files, restore each by itself; otherwise {ANOTHER_COPY}",
             )
         return batches
 
@@ -179,7 +179,7 @@ class StreamDecoder:
 
     def _refuse_damage(self, rule: str) -> PointsRefused:
         message = f"the backup is damaged behind byte {self._position:,}"
-        return PointsRefused(message, value=self._position, rule=rule, remedy=_ANOTHER_COPY)
+        return PointsRefused(message, value=self._position, rule=rule, remedy=ANOTHER_COPY)
 
 
 # --- Arrow's messages

@@ -5,21 +5,26 @@ tests/reference/test_secured.py continues with the database nodes.
 
 import http.client
 import json
+import os
 import re
+import shlex
 import socket
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from threading import Thread
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
+import pyarrow as pa
 import pytest
 import yaml
 
 from etcdmeta import MetaStore
 from etcdmeta.demo.writer import ask_node
 from etcdmeta.errors import PermissionDenied
+from etcdmeta.model.durations import DAY
 from tests.docs.pages import ROOT, CommandLine
 from tests.reference.guide import ETCD_USER, PASSWORDS, SECONDS, ask, find_block, install_site, start_etcd
+from tests.reference.test_secured import SecuredWriter
 from tests.store.worlds import wait_until
 
 GUIDE = (ROOT / "etcdmeta" / "docs" / "production.md").read_text()
@@ -147,7 +152,7 @@ def test_the_trial_restore_needs_a_role_that_agents_do_not_get(tmp_path, etcd_cl
         site.start()
         site.operate("etcdmeta db create weather")
         store.wait_for(lambda now: now.is_live(1), timeout=SECONDS)
-        machine.run(find_block("config.toml <<") + find_block("cron.daily"))
+        machine.run(find_block("config.toml <<") + find_block("cron.daily/etcdmeta-backup"))
         [backup] = (machine.etc / "backups").iterdir()
         epoch = store.read_consistent().cluster.epoch
 
@@ -169,6 +174,79 @@ def test_the_trial_restore_needs_a_role_that_agents_do_not_get(tmp_path, etcd_cl
         be_refused(CommandLine(site.variables(ETCD_USER)))
         real = store.read_consistent()
         assert (real.cluster.epoch, [database.name for database in real.databases()]) == (epoch, ["weather"])
+
+
+def install_backup_of_points(machine):
+    """The step also makes the first backup."""
+    settings_of_operator, _, _ = find_block("config.toml <<").partition("etcdmeta health")
+    machine.run(settings_of_operator + find_block("cron.daily/etcdmeta-points"))
+
+
+def read_rows(machine, database, policy=""):
+    """With their versions."""
+    client = machine.as_client()
+    with closing(http.client.HTTPSConnection(machine.node.host, timeout=SECONDS, context=client)) as connection:
+        connection.request("GET", "/read?" + urlencode({"db": database, "rp": policy, "format": "arrow"}))
+        table = pa.ipc.open_stream(connection.getresponse().read()).read_all()
+    return {tuple(row.values()) for row in table.to_pylist()}
+
+
+@pytest.mark.long
+def test_points_saved_under_writes_are_restored_in_a_cluster_of_another_size(tmp_path, etcd_cluster_factory):
+    odd_name = '-a "b.&\u00fc'
+    with install_site(tmp_path, etcd_cluster_factory, 3) as site:
+        *old, new = site.machines
+        site.administer_etcd(find_block("grant-role operator").replace("operator", ETCD_USER))
+        settings = new.etc / "agent.toml"
+        settings.write_text(settings.read_text().replace('"prod"', '"prod-again"'))
+        site.start()
+        for cluster in ("prod", "prod-again"):
+            with site.open_store(ETCD_USER, cluster=cluster) as store:
+                store.create_database("weather")
+                store.create_database(odd_name)
+                store.create_policy(odd_name, "one week", duration="7d", replicas=1)
+        client, hosts = old[0].as_client(), [machine.node.host for machine in old]
+        assert ask(client, hosts[0], "/write?" + urlencode({"db": odd_name, "rp": "one week"}), "air v=1").status == 204
+        ages = range(0, 140 * DAY, 7 * DAY)  # So new shard groups appear during the backup.
+        with SecuredWriter(client, hosts, "weather", tmp_path / "air.points", ages=ages) as writer:
+            writer.wait_for_more(50)
+            count = writer.acknowledged
+            install_backup_of_points(old[0])
+            writer.wait_for_more(10)
+        acknowledged_before = set(writer.log.read_text().splitlines()[:count])
+
+        [folder] = (old[0].etc / "backups-points").glob("2*")
+        printed = new.run(f"cd {shlex.quote(str(folder))}\n" + find_block("*.arrows.gz") + find_block("--upload-file"))
+
+        assert (printed.count(": complete"), printed.count("restored ")) == (3, 3), printed
+        assert acknowledged_before <= set(ask(client, new.node.host, "/read?db=weather").text.splitlines())
+        assert read_rows(new, "weather") <= read_rows(old[1], "weather")
+        [row] = read_rows(old[1], odd_name, "one week")
+        assert read_rows(new, odd_name, "one week") == {row}
+
+
+@pytest.mark.soak
+def test_a_failed_backup_of_points_says_why_and_deletes_no_older_one(tmp_path, etcd_cluster_factory):
+    with install_site(tmp_path, etcd_cluster_factory, 2) as site:
+        first, second = site.machines
+        site.start()
+        site.operate("etcdmeta db create weather")
+        assert ask(first.as_client(), first.node.host, "/write?db=weather", "air v=1").status == 204
+        install_backup_of_points(first)
+        [older] = (first.etc / "backups-points").glob("2*")
+        os.utime(older, (0, 0))
+
+        second.node.kill()
+        failure = first.run("/etc/cron.daily/etcdmeta-points 2>&1 || echo FAILED")
+        assert "the read has failed with this error" in failure
+        assert failure.endswith("FAILED\n")
+        assert list(older.parent.glob("2*")) == [older]
+
+        second.start()
+        second.node.wait_until_ready()
+        assert first.run("/etc/cron.daily/etcdmeta-points 2>&1") == ""
+        [newer] = older.parent.glob("2*")
+        assert newer != older
 
 
 def test_the_files_that_the_guide_installs_are_those_of_scripts():
