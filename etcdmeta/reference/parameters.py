@@ -59,8 +59,8 @@ def get_scope(request: web.Request, now: int) -> Scope:
     return Scope(
         database=get_database(request.query),
         policy=request.query.get("rp", ""),
-        start=_parse_time(request.query.get("start") or str(MIN_TIME), now),
-        end=_parse_time(request.query.get("end") or str(MAX_TIME), now),
+        start=_get_time(request, "start", MIN_TIME, now),
+        end=_get_time(request, "end", MAX_TIME, now),
         selection=_get_selection(request),
         consistent=request.query.get("consistent") != "false",
     )
@@ -98,11 +98,15 @@ def _get_selection(request: web.Request) -> Selection:
     )
 
 
-def _parse_time(text: str, now: int) -> int:
+def _get_time(request: web.Request, name: str, default: int, now: int) -> int:
+    text = request.query.get(name) or str(default)
     with suppress(ValueError):
         return max(MIN_TIME, min(int(text), MAX_TIME))
-    # In a URL, the plus of "now+1h" or of a time zone arrives as a space.
-    return parse_typed_time(re.sub(r"(^now|:[0-9.]+) ", r"\1+", text), now=now)
+    try:
+        # In a URL, the plus of "now+1h" or of a time zone arrives as a space.
+        return parse_typed_time(re.sub(r"(^now|:[0-9.]+) ", r"\1+", text), now=now)
+    except InvalidInput as error:
+        raise _invalid(name, text, error.rule, error.remedy) from None
 
 
 def _get_duration(request: web.Request, name: str) -> int | None:
@@ -129,7 +133,7 @@ def _choose(name: str, text: str, choices: Sequence[_Choice]) -> _Choice:
     raise _invalid(name, text, f"it is one of {', '.join(choices)}", f"for example {name}={choices[-1]}")
 
 
-def _invalid(name: str, value: object, rule: str, remedy: str) -> InvalidInput:
+def _invalid(name: str, value: object, rule: str | None, remedy: str | None) -> InvalidInput:
     return InvalidInput(f"invalid value for {name}: {value!r}", value=value, rule=rule, remedy=remedy)
 
 

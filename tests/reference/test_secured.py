@@ -81,6 +81,11 @@ def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tm
     assert census.is_complete, str(census)
     assert census.acknowledged == writer.acknowledged >= 100
 
+    for node in nodes:  # The drained one must ask the others.
+        mean = ask(first.as_client(), node.host, "/aggregate?db=weather&field=temperature&function=mean")
+        assert json.loads(mean.text) == [{"mean": 9.0}]
+        assert ask(first.as_client(), node.host, f"{READ}&measurement=air") == (200, points)
+
     browser = site.client()
     for machine in site.machines:
         assert ask(browser, machine.page, "/").status == 401
@@ -106,6 +111,8 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
     ticket = make_destination(snapshot, group, shard, target.node.id).ticket
     rows = json.dumps([[2, "forged", "v", 1, "1i"]])
     requests = [(f"/shard/{name}?ticket={ticket}", None) for name in ("read", "export")]
+    requests += [(f"/shard/select?ticket={ticket}", "{}")]
+    requests += [(f"/shard/query?ticket={ticket}", '{"request": "e30=", "timeout": 60}')]
     requests += [(f"/shard/write?ticket={ticket}", rows)]
 
     def try_all(client):
@@ -114,11 +121,11 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
         return [answer.status for answer in answers]
 
     foreign = write(tmp_path / "foreign", Authority().client(peer.name, "127.0.0.1"), None)
-    assert try_all(site.client()) == [None] * 3
-    assert try_all(site.client(foreign.cert, foreign.key)) == [None] * 3
-    assert [ask_node(target.node.host, *request, timeout=SECONDS).status for request in requests] == [None] * 3
+    assert try_all(site.client()) == [None] * 5
+    assert try_all(site.client(foreign.cert, foreign.key)) == [None] * 5
+    assert [ask_node(target.node.host, *request, timeout=SECONDS).status for request in requests] == [None] * 5
     for name in ("reader.app.example", "alice.ops.example", "db-2.db.example.org", "*", "*.0.0.1", "127.0.0.*"):
-        assert try_all(site.issue(name)) == [403] * 3, name
+        assert try_all(site.issue(name)) == [403] * 5, name
 
     operator = site.issue("alice.ops.example")
     assert "--allow-join" in ask(operator, target.node.host, *requests[0]).text
@@ -130,8 +137,8 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
     assert read_shard_file(file) == {OLD_POINT}
 
     # The same requests work for a node. Without the rule, only the address in a certificate makes it a node's.
-    assert try_all(site.issue("db-9.db.example")) == ([200, 200, 204] if allow_join else [403] * 3)
-    assert try_all(peer.as_client()) == [200, 200, 204]
+    assert try_all(site.issue("db-9.db.example")) == ([200, 200, 200, 200, 204] if allow_join else [403] * 5)
+    assert try_all(peer.as_client()) == [200, 200, 200, 200, 204]
     assert read_shard_file(file) == {OLD_POINT, "forged v=1i 2"}
 
 

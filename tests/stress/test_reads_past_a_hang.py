@@ -4,13 +4,14 @@ import asyncio
 import threading
 from collections import Counter
 from itertools import islice
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
 
 from etcdmeta import errors
 from etcdmeta.model.entities import Shard, ShardGroup, StorageProblemKind
-from etcdmeta.node import Row, shard_reader, slow_owners
+from etcdmeta.node import Row, failover, slow_owners
 from etcdmeta.node.batches import from_rows, to_rows
 from etcdmeta.node.shard_reader import ShardReader
 from etcdmeta.node.slow_owners import MAX_EXTRA_REQUESTS, SlowOwners
@@ -167,7 +168,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
 def simulate(monkeypatch):
     """Runs a coroutine, and returns the simulated seconds that it took."""
     clock = Clock()
-    monkeypatch.setattr(shard_reader, "time", clock)
+    monkeypatch.setattr(failover, "time", clock)
     monkeypatch.setattr(slow_owners, "time", clock)
 
     def run(work):
@@ -205,6 +206,23 @@ def test_many_open_streams_wait_once_for_an_owner_that_begins_to_hang(simulate):
             assert [row.time async for page in stream for row in to_rows(page)] == [1]
 
     assert simulate(read_shards()) < 1
+
+
+def test_owner_that_is_still_searching_neither_fails_nor_gets_a_rival(simulate):
+    owners = Owners()
+    owners.works[1].set()
+    read_from = owners._read_from
+
+    async def search_first(owner, start):
+        for _ in range(600):
+            await asyncio.sleep(DEFAULT_TIMES.keep_alive)
+            yield from_rows([])
+        async for page in read_from(owner, start):
+            yield page
+
+    owners._read_from = Mock(wraps=search_first)
+    assert simulate(owners.read_times()) > DEFAULT_TIMES.page_timeout
+    assert owners._read_from.call_count == 1
 
 
 def test_loaded_owners_get_few_extra_requests_and_then_none(simulate):
