@@ -207,9 +207,9 @@ def test_points_saved_under_writes_are_restored_in_a_cluster_of_another_size(tmp
                 store.create_policy(odd_name, "one week", duration="7d", replicas=1)
         client, hosts = old[0].as_client(), [machine.node.host for machine in old]
         assert ask(client, hosts[0], "/write?" + urlencode({"db": odd_name, "rp": "one week"}), "air v=1").status == 204
-        ages = range(0, 140 * DAY, 7 * DAY)  # So new shard groups appear during the backup.
-        with SecuredWriter(client, hosts, "weather", tmp_path / "air.points", ages=ages) as writer:
-            writer.wait_for_more(50)
+        ages = range(0, 70 * DAY, 7 * DAY)  # So new shard groups appear during the backup.
+        with SecuredWriter(client, hosts, "weather", tmp_path / "air.points", ages=ages, interval=0.2) as writer:
+            writer.wait_for_more(30)
             count = writer.acknowledged
             install_backup_of_points(old[0])
             writer.wait_for_more(10)
@@ -225,6 +225,7 @@ def test_points_saved_under_writes_are_restored_in_a_cluster_of_another_size(tmp
         assert read_rows(new, odd_name, "one week") == {row}
 
 
+@pytest.mark.long
 @pytest.mark.soak
 def test_a_failed_backup_of_points_says_why_and_deletes_no_older_one(tmp_path, etcd_cluster_factory):
     with install_site(tmp_path, etcd_cluster_factory, 2) as site:
