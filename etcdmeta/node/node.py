@@ -508,6 +508,7 @@ class DatabaseNode(Agent):
             shards.join()
             if self._gate is not None:
                 self._gate.close()
+            shards.queries.join()
 
         shards.close()
         await self._run_with_timeout("a call of the storage", close_gate_when_idle, _STORAGE_DRAIN_SECONDS)

@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from types import MappingProxyType
 from typing import TypeAlias
 
 import pyarrow as pa
@@ -24,6 +23,12 @@ _Texts: TypeAlias = str | Iterable[str]
 _MAX_TAG_NAME_CHARACTERS = 10_000
 """The name becomes a part of a pattern, whose size is limited."""
 _EXCERPT_CHARACTERS = 200
+
+
+class CheckedKeys(tuple[str, ...]):
+    """Series keys that a `Selection` has accepted, here or on the asking node. Many take long to check again."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, init=False)
@@ -53,7 +58,7 @@ class Selection:
         if measurement is not None:
             _check_name("the measurement", measurement)
         object.__setattr__(self, "measurement", measurement)
-        object.__setattr__(self, "tags", MappingProxyType({} if tags is None else _copy_tags(tags)))
+        object.__setattr__(self, "tags", {} if tags is None else _copy_tags(tags))
         object.__setattr__(self, "series", None if series is None else _copy_keys(series))
         object.__setattr__(self, "fields", None if fields is None else _copy_fields(fields))
 
@@ -127,12 +132,14 @@ def _copy_tags(tags: object) -> dict[str, tuple[str, ...]]:
 
 
 def _copy_keys(given: object) -> tuple[str, ...]:
+    if isinstance(given, CheckedKeys):
+        return given
     keys = _copy_texts("the series", given)
     for key in keys:
         if not may_be_series_key(key):
             rule = "a series key has its escapes, and its tags are sorted, not repeated and not empty"
             raise _refusal("the series", key, rule, "copy it from a read, or select by the measurement and tags")
-    return keys
+    return CheckedKeys(keys)
 
 
 def _copy_fields(given: object) -> tuple[str, ...]:

@@ -12,9 +12,9 @@ from etcdmeta.node.table_column import string
 from etcdmeta.node.wide import SEPARATORS, escape_name
 
 _MEASUREMENT = r"(?:\\,|[^,])*(?:\\,|[^,\\])"
-# A value that ends with a backslash seems to escape the next comma. It then runs into an "=", and gives way.
-_TEXT = r"(?:\\[,=]|[^,=])*"
-_TAGS = f"(?:,{_TEXT}={_TEXT})*"
+_TEXT = r"(?:(?:\\[,=]|[^,=])*(?:\\[,=]|[^,=\\]))?"
+_LENIENT_TEXT = r"(?:\\[,=]|[^,=])*"
+"""It may end with a backslash, which then only seems to escape the next comma."""
 
 
 def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:
@@ -32,10 +32,18 @@ def find_tag(keys: pa.StringArray, name: str) -> pa.StringArray:
     has_escapes = pc.match_substring_regex(keys, r"\\").true_count > 0
     if not has_escapes:  # This pattern is many times faster.
         return _extract(keys, f"{label}(?P<value>[^,]*)")
-    values = _extract(keys, f"^{_MEASUREMENT}{_TAGS}{label}(?P<value>{_TEXT}){_TAGS}$")
+    is_well_formed = pc.match_substring_regex(keys, f"^{_MEASUREMENT}(?:,{_TEXT}={_TEXT})*$")
+    values = _extract_escaped(keys, label, _TEXT)
+    if is_well_formed.false_count:
+        values = pc.if_else(is_well_formed, values, _extract_escaped(keys, label, _LENIENT_TEXT))
     for separator in SEPARATORS:
         values = pc.replace_substring(values, "\\" + separator, separator)
     return values
+
+
+def _extract_escaped(keys: pa.StringArray, label: str, text: str) -> pa.StringArray:
+    tags = f"(?:,{text}={text})*"
+    return _extract(keys, f"^{_MEASUREMENT}{tags}{label}(?P<value>{text}){tags}$")
 
 
 def _extract(keys: pa.StringArray, pattern: str) -> pa.StringArray:

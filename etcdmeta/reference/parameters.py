@@ -25,7 +25,13 @@ _OF_READ = ("db", "rp", "start", "end", "consistent", "format", *_OF_SELECTION)
 _OF_AGGREGATION = ("every", "by", "function", "timeout")
 _OF_CLIENTS = ("u", "p", "_")
 """Libraries add these to each request: InfluxDB's credentials, and a number that defeats caches."""
-_SELECTING_WORDS = (*_OF_SELECTION, "tag", "host", "metric", "select", "match", "filter", "where", "query", "q")
+_SELECTING_WORDS = (
+    *_OF_SELECTION,
+    *("tag", "host", "hostname", "metric", "name"),
+    *("select", "match", "filter", "where", "query", "q"),
+    *("start", "end", "stop", "from", "to", "time"),
+    *("every", "by", "function"),
+)
 _MIN_SIMILARITY = 0.8
 
 

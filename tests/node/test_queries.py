@@ -262,7 +262,7 @@ def test_query_follows_a_shard_whose_files_are_deleted_under_it(site, answer_wit
         assert query.ended.wait(TIMEOUT)
 
 
-def test_owner_whose_threads_are_stuck_is_passed(site, answer_with):
+def test_owner_without_a_free_thread_is_passed(site, answer_with):
     shard = site.create_shard(replicas=2, points=5)
     (stuck, _) = shard.owners
     only_there = site.create_shard(replicas=1).database

@@ -44,6 +44,7 @@ def test_texts_match_only_themselves(all_series):
         (r"cpu,host=a\,b,x=1", "a,b"),
         (r"cpu,dir=C:\\,host=a", "a"),
         (r"cpu,host=C:\,x=1", "C:\\"),
+        (r"cpu,host=a,x\=\,host=b", "a"),
         ("cpu,host=a\nb", "a\nb"),
     ],
 )

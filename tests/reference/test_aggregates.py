@@ -110,7 +110,7 @@ def test_aggregate(nodes, parameters, expected):
     assert pa.ipc.open_stream(stream).read_all().to_pylist() == expected
 
 
-LOOKALIKES = ("tags", "tag", "tag[host]", "Series", "feild", "_measurement", "where", "q", "host", "region")
+LOOKALIKES = ("tags", "tag", "tag[host]", "Series", "feild", "_measurement", "where", "q", "host", "stop", "region")
 
 
 @pytest.mark.parametrize(

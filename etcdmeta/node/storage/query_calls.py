@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import AsyncGenerator, Iterator
 from functools import partial
 
@@ -20,7 +21,8 @@ from etcdmeta.node.storage.threads import StorageThreads
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
 
-MAX_RUNNING_QUERIES = 8
+MAX_RUNNING_QUERIES = 12
+"""It is more than `MAX_PARALLEL_SHARDS`, so that one query cannot take all threads."""
 
 
 class QueryCalls:
@@ -31,13 +33,15 @@ class QueryCalls:
         self._calls = calls
         self._times = times
         self._threads = StorageThreads(MAX_RUNNING_QUERIES)
-        self._running: set[threading.Event] = set()
-        """The `ShardQuery.ended` of each call that has a thread."""
         self._is_closed = False
 
     def close(self) -> None:
         self._is_closed = True
         self._threads.close()
+
+    def join(self) -> None:
+        """Blocks until no query is in the storage. An engine can crash if the process ends under it."""
+        self._threads.join()
 
     async def answer(
         self, question: Question, pages: AsyncGenerator[Batch, None], shard_id: int | None = None
@@ -46,18 +50,22 @@ class QueryCalls:
         self._require_open()
         rows = _RowFeed(pages)
         query = ShardQuery(**question._asdict(), rows=rows.open(), shard_id=shard_id)
-        result = submit_call(self._threads, partial(self._run, query, rows))
+        has_begun = threading.Event()
+        result = submit_call(self._threads, partial(self._run, query, rows, has_begun))
+        shown_at = time.monotonic()
         try:
             with rows.calls.closing(pages):
                 while not await self._wait_for(result):
-                    if not self._is_clogged():  # Otherwise the silence makes the asker turn to another owner.
+                    # Without a thread, it is silent for so long that the asker tries another owner as well.
+                    if has_begun.is_set() or time.monotonic() - shown_at >= self._times.page_timeout / 2:
+                        shown_at = time.monotonic()
                         yield None
                 yield result.result()
         finally:
             query.ended.set()
             if not result.cancel() and not result.cancelled():
                 result.exception()  # Otherwise asyncio would log an error that nobody has waited for.
-            await rows.calls.close(timeout=0)
+            await rows.close()
 
     async def _wait_for(self, result: asyncio.Future[pa.Table]) -> bool:
         await asyncio.wait([result], timeout=self._times.keep_alive)
@@ -68,19 +76,13 @@ class QueryCalls:
         if self._is_closed:
             raise make_stopping_refusal()
 
-    def _is_clogged(self) -> bool:
-        """Whether all threads are in calls that go on although their queries have ended."""
-        return sum(ended.is_set() for ended in self._running.copy()) >= MAX_RUNNING_QUERIES
-
-    def _run(self, query: ShardQuery, rows: _RowFeed) -> pa.Table:
-        self._running.add(query.ended)
+    def _run(self, query: ShardQuery, rows: _RowFeed, has_begun: threading.Event) -> pa.Table:
+        has_begun.set()
         try:
             answer = _load_answer(self._storage.answer_query(query))
         except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
             rows.raise_failure()
             raise self._explain(error, query) from error
-        finally:
-            self._running.discard(query.ended)
         rows.raise_failure()
         return answer
 
@@ -101,9 +103,14 @@ class _RowFeed:
         self.calls = LoopCalls()
         self._pages = pages
         self._failure: Exception | None = None
+        self._is_closed = False
 
     def open(self) -> pa.RecordBatchReader:
         return pa.RecordBatchReader.from_batches(ROW_SCHEMA, self._read())
+
+    async def close(self) -> None:
+        self._is_closed = True
+        await self.calls.close(timeout=0)
 
     def raise_failure(self) -> None:
         """The storage's library may have turned the error into one of its own, or taken it for the end of the rows."""
@@ -119,10 +126,16 @@ class _RowFeed:
             raise
 
     async def _fetch_rows(self) -> Batch | None:
-        async for page in self._pages:
-            if page:
-                return page
-        return None
+        try:
+            async for page in self._pages:
+                if page:
+                    return page
+            return None
+        finally:
+            if (
+                self._is_closed
+            ):  # The page has overtaken the cancellation, and `close` could not end a running generator.
+                await self._pages.aclose()
 
 
 def _load_answer(answer: object) -> pa.Table:
@@ -141,4 +154,4 @@ def _load_answer(answer: object) -> pa.Table:
             size += batch.nbytes
             check_answer_size(size)
             batches.append(batch)
-        return pa.Table.from_batches(batches, stream.schema)
+        return pa.Table.from_batches(batches, stream.schema).combine_chunks()

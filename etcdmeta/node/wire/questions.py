@@ -13,7 +13,7 @@ from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUn
 from etcdmeta.node import row_arrow
 from etcdmeta.node.pages import PAGE_BYTES
 from etcdmeta.node.queries import Answering, Question
-from etcdmeta.node.selection import Selection
+from etcdmeta.node.selection import CheckedKeys, Selection
 from etcdmeta.node.wire import encoding
 from etcdmeta.replication import remote_error
 
@@ -37,7 +37,8 @@ class _SelectionBody(BaseModel):
     fields: tuple[str, ...] | None = None
 
     def to_selection(self) -> Selection:
-        return Selection(self.measurement, tags=self.tags, series=self.series, fields=self.fields)
+        series = None if self.series is None else CheckedKeys(self.series)
+        return Selection(self.measurement, tags=self.tags, series=series, fields=self.fields)
 
 
 class QueryBody(_SelectionBody):

@@ -183,7 +183,7 @@ class NodeServer:
         return await _stream(request, shards.read(_get_ticket(request), *get_time_range(request)))
 
     async def _select(self, request: web.Request) -> web.StreamResponse:
-        # Many thousands of keys take long to check, and the event loop must keep answering writes.
+        # Many thousands of values take long to check, and the event loop must keep answering writes.
         selection = await run_in_daemon_thread(questions.decode_selection, await _read_body(request))
         shards = await self._wait_for_shards()
         return await _stream(request, shards.read(_get_ticket(request), *get_time_range(request), selection))
