@@ -10,6 +10,7 @@ from time import sleep
 from typing import NamedTuple
 
 from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.reference.parquet.scanning import Scanner
 from etcdmeta.reference.storage import Storage
 
 _POLL_SECONDS = 0.05
@@ -103,3 +104,9 @@ class SmallParquetOnDisk(ParquetOnDisk):
     """Even the small shards of a campaign go through each kind of compaction here."""
 
     file_bytes = 30_000
+
+    def __init__(self, folder, disk):
+        super().__init__(folder, disk)
+        # With windows as small as the files, a scan would decode a whole file for every four wide values. On a busy
+        # machine, the readers would then keep a healing from ending before the next fault.
+        self._scanner = Scanner(5 * self.file_bytes)
