@@ -42,7 +42,7 @@ def encode_table(table: pa.Table | pa.RecordBatch) -> bytes:
 def decode_table(body: bytes) -> pa.Table:
     """For the answer to a query, which has any columns. Raises `PointsRefused`."""
     with _opening(body) as stream:
-        if any(map(_may_be_compressed, pa.ipc.MessageReader.open_stream(stream))):
+        if any(map(may_be_compressed, pa.ipc.MessageReader.open_stream(stream))):
             raise _refusal("they are not compressed")
         table = pa.ipc.open_stream(stream, options=_READING).read_all()
         table.validate(full=True)
@@ -75,7 +75,7 @@ def _opening(body: bytes) -> Iterator[pa.Buffer]:
 
 def _read_stream(stream: pa.Buffer) -> Batch:
     for message, expected in zip(pa.ipc.MessageReader.open_stream(stream), _MESSAGES, strict=True):
-        if message.type != expected or _may_be_compressed(message):
+        if message.type != expected or may_be_compressed(message):
             raise _refusal("they are one record batch with its two dictionaries, and are not compressed")
     reader = pa.ipc.open_stream(stream, options=_READING)
     if reader.schema != ROW_SCHEMA:
@@ -85,7 +85,7 @@ def _read_stream(stream: pa.Buffer) -> Batch:
     return batch
 
 
-def _may_be_compressed(message: pa.ipc.Message) -> bool:
+def may_be_compressed(message: pa.ipc.Message) -> bool:
     """pyarrow would unpack a message to any size, and has no way to ask this."""
     if message.metadata_version != pa.ipc.MetadataVersion.V5:
         return True

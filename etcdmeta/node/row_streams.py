@@ -19,7 +19,7 @@ import pyarrow as pa
 from etcdmeta.errors import PointsRefused
 from etcdmeta.node.batches import drop_unused_names, has_nulls
 from etcdmeta.node.pages import count_text_bytes, split_batch
-from etcdmeta.node.row_arrow import _may_be_compressed as may_be_compressed
+from etcdmeta.node.row_arrow import may_be_compressed
 from etcdmeta.node.tables import KeyedShaper
 
 STREAM_SCHEMA = KeyedShaper.schema.with_metadata({"etcdmeta.format": "1"})

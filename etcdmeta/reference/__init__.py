@@ -10,6 +10,7 @@
   and `arrow_bodies`. `parsing` combines the fast `simple_lines` with the plain `line_protocol`. `formatting` writes
   the answers.
 - `aggregates` has the query that the front sends and both storages answer.
+- `check_points` is a program that checks backups.
 
 `main` runs the same program on another storage.
 """

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable
 from contextlib import aclosing
+from functools import partial
 
 import pyarrow as pa
 from aiohttp import web
@@ -12,6 +13,7 @@ from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.restore import Restore
 from etcdmeta.node.row_streams import StreamEncoder
+from etcdmeta.reference.bodies import has_left
 
 ARROW_TYPE = "application/vnd.apache.arrow.stream"
 
@@ -30,9 +32,6 @@ async def write_arrow(node: DatabaseNode, request: web.Request, database: str, p
     def may_pause() -> bool:
         return write.may_pause()
 
-    def has_left() -> bool:
-        return request.transport is None or request.transport.is_closing()
-
     restore = Restore()
     async with aclosing(stream_body(request, may_pause)) as chunks:
         while not restore.is_done:
@@ -43,6 +42,6 @@ async def write_arrow(node: DatabaseNode, request: web.Request, database: str, p
                         chunk = await anext(chunks, b"")
                         restore.add(chunk)  # This comes first, so that a busy node does not lose the chunk.
                         write.grow(len(chunk))
-                await write.wait_for_turn(has_left)
+                await write.wait_for_turn(partial(has_left, request))
                 rows = await run_in_daemon_thread(restore.take_rows)
                 await node.write_columns_async(database, rows, policy=policy, min_copies=min_copies)

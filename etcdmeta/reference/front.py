@@ -37,7 +37,7 @@ from etcdmeta.node import DatabaseNode
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.node.write_queue import LOOK_SECONDS
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE, format_arrow, write_arrow
-from etcdmeta.reference.bodies import ParserThreads, receive_body
+from etcdmeta.reference.bodies import ParserThreads, has_left, receive_body
 from etcdmeta.reference.formatting import format_arrow_table, format_batches, format_json
 from etcdmeta.reference.line_protocol import TimeScale
 from etcdmeta.reference.parameters import (
@@ -98,7 +98,7 @@ class Front:
             body = await receive_body(request, write)
             scale = TimeScale.from_precision(parameters.get("precision") or "ns", self._node.now())
             await self._check_policy_exists(database, policy)
-            await write.wait_for_turn(partial(_has_left, request))
+            await write.wait_for_turn(partial(has_left, request))
             points = await self._parsers.parse(body, scale)
             del body  # A large write would keep this memory for a long time.
             try:
@@ -162,14 +162,10 @@ async def _answering(request: web.Request, scope: Scope) -> AsyncIterator[None]:
 
 async def _cancel_when_client_leaves(request: web.Request, handler: asyncio.Task[Any] | None) -> None:
     """aiohttp tells a handler of that only when it writes, and a search may write nothing for a long time."""
-    while not _has_left(request):
+    while not has_left(request):
         await asyncio.sleep(LOOK_SECONDS)
     if handler is not None:
         handler.cancel()
-
-
-def _has_left(request: web.Request) -> bool:
-    return request.transport is None or request.transport.is_closing()
 
 
 def _make_headers(scope: Scope, content_type: str) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """Each acknowledged point counts exactly once in a query, or the query fails."""
 
 import asyncio
+import hashlib
 import threading
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -20,7 +21,7 @@ from etcdmeta.node.parallel import MAX_PARALLEL_SHARDS, map_in_parallel
 from etcdmeta.node.query_parts import Part, divide
 from etcdmeta.node.storage.query_calls import MAX_RUNNING_QUERIES
 from tests.node.test_columns import Columns
-from tests.rigs.nodes import HOUR, NOW, TIMEOUT, make_points, shared_rig, times
+from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
 from tests.rigs.times import patient_times
 
 pytestmark = pytest.mark.xdist_group("node-queries")
@@ -276,6 +277,25 @@ def test_owner_without_a_free_thread_is_passed(site, answer_with):
         for _ in range(MAX_RUNNING_QUERIES):
             asyncio.run(abandon_query(begun))
         assert len(ask(stuck, shard.database, timeout=TIMEOUT / 2)) == 5
+
+
+def test_stopping_node_ends_its_queries_and_waits_for_them(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
+    monkeypatch.setattr("etcdmeta.node.node._STORAGE_DRAIN_SECONDS", TIMEOUT)
+    threads = SimpleQueue()
+
+    def answer(query):
+        threads.put(threading.current_thread())
+        query.ended.wait(2 * TIMEOUT)
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 1_000_000)  # An engine needs some time to stop.
+
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=patient_times(drain=0.01)) as site:
+        (node,) = site.start_nodes(1)
+        node.storage.answer_query = answer
+        asking = site.background.submit(node.query, site.create_shard(replicas=1).database, b"")
+        thread = threads.get(timeout=TIMEOUT)
+        node.stop(TIMEOUT)
+        assert not thread.is_alive()
+        assert isinstance(asking.exception(TIMEOUT), errors.StoreClosed)
 
 
 def test_shards_run_in_parallel_within_a_bound():

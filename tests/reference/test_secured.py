@@ -111,8 +111,8 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
     ticket = make_destination(snapshot, group, shard, target.node.id).ticket
     rows = json.dumps([[2, "forged", "v", 1, "1i"]])
     requests = [(f"/shard/{name}?ticket={ticket}", None) for name in ("read", "export")]
-    requests += [(f"/shard/select?ticket={ticket}", "{}")]
-    requests += [(f"/shard/query?ticket={ticket}", '{"request": "e30=", "timeout": 60}')]
+    requests += [(f"/shard/read-selected?ticket={ticket}", "{}")]
+    requests += [(f"/shard/answer-query?ticket={ticket}", '{"request": "e30=", "timeout": 60}')]
     requests += [(f"/shard/write?ticket={ticket}", rows)]
 
     def try_all(client):

@@ -22,8 +22,8 @@ from etcdmeta.node.rows import RowKey
 
 WRITE_PATH = "/shard/write"
 READ_PATH = "/shard/read"
-SELECT_PATH = "/shard/select"
-QUERY_PATH = "/shard/query"
+SELECT_PATH = "/shard/read-selected"
+QUERY_PATH = "/shard/answer-query"
 EXPORT_PATH = "/shard/export"
 READ_DIFFERENCES_PATH = "/shard/read-differences"
 EXPORT_DIFFERENCES_PATH = "/shard/export-differences"
