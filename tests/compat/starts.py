@@ -12,6 +12,7 @@ import pytest
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
 from tests.compat.versions import V0_2, V0_3
+from tests.sizes import soak
 
 FLAGS = "--data-dir {folder} --host {host} --endpoints {etcd}"
 
@@ -55,10 +56,13 @@ ENVIRONMENTS = {
         cluster="{name}",
     ),
 }
+REPETITIONS = {"file of a running agent"}
+"""CI has the same settings in ``test_shared_settings.py``."""
 
 
-@pytest.mark.parametrize("environment", ENVIRONMENTS.values(), ids=ENVIRONMENTS)
-def test_start(environment, new, check_out):
+@pytest.mark.parametrize("name", [soak(name) if name in REPETITIONS else name for name in ENVIRONMENTS])
+def test_start(name, new, check_out):
+    environment = ENVIRONMENTS[name]
     with reference_nodes(1, new.directory) as (node,), socket.create_server(("127.0.0.1", 0)) as taken:
         values = {"folder": node.folder, "host": node.host, "free": node.agent, "name": new.cluster}
         values |= {"etcd": new.endpoints[0], "taken": f"127.0.0.1:{taken.getsockname()[1]}"}

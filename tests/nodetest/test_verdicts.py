@@ -21,6 +21,19 @@ FOREIGN = [sys.executable, "-m", "tests.foreign.program", "{host}", "{folder}", 
 TIMEOUT = 290
 """More than the default, for busy machines."""
 ALL_RULES = [scenario.name for scenario in SCENARIOS]
+ROUTING_RULES = [
+    "read",
+    "partial-read",
+    "failed-copy",
+    "write-to-all",
+    "token",
+    "refusal",
+    "export",
+    "catch-up",
+    "mark",
+]
+"""No storage has a part in these. CI plays them on the foreign node, and tests the library in tests/replication."""
+OTHER_RULES = [name for name in ALL_RULES if name not in ROUTING_RULES]
 
 
 @pytest.fixture(autouse=True)
@@ -55,9 +68,10 @@ def test_a_foreign_node_with_selections_passes():
 
 @pytest.mark.long
 @pytest.mark.xdist_group("manual-node")
-def test_the_node_of_the_manual_passes(tmp_path):
+@pytest.mark.parametrize("rules", [OTHER_RULES, soak(ROUTING_RULES)], ids=["storage", "routing"])
+def test_the_node_of_the_manual_passes(tmp_path, rules):
     (tmp_path / "my_node.py").write_text(next(read_blocks(DOCS / "storage.md")).text)
-    assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], ALL_RULES)
+    assert_passes([sys.executable, str(tmp_path / "my_node.py"), *EMBEDDED], rules)
 
 
 @pytest.mark.long
