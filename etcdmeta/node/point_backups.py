@@ -97,7 +97,7 @@ def _read_chunks(file: BufferedReader) -> Iterator[bytes]:
             yield chunk
     except (EOFError, gzip.BadGzipFile, zlib.error) as error:
         problem = "cut off" if isinstance(error, EOFError) else "damaged"
-        rule = "gzip can unpack all of it"
+        rule = "gzip must be able to unpack all of it"
         raise PointsRefused(f"the backup is {problem}", value=file.name, rule=rule, remedy=ANOTHER_COPY) from None
 
 

@@ -101,7 +101,7 @@ class StreamDecoder:
         except PointsRefused:
             raise
         except (pa.ArrowException, OSError, ValueError, struct.error):
-            raise self._refuse_damage("it is valid Arrow, in batches of at most 100 MB") from None
+            raise self._refuse_damage("it must be valid Arrow, in batches of at most 100 MB") from None
 
     def finish(self) -> None:
         """Call this after the last `take_rows`. Raises `PointsRefused` unless the stream is complete."""
@@ -109,7 +109,7 @@ class StreamDecoder:
             return
         size = self._position + len(self._data)
         problem = f"cut off after {size:,} bytes" if size else "empty"
-        rule = "it has a mark at its end, even if it has no rows"
+        rule = "it must have a mark at its end, even if it has no rows"
         raise PointsRefused(f"the backup is {problem}", value=size, rule=rule, remedy=ANOTHER_COPY)
 
     def _take_batches(self) -> list[pa.RecordBatch]:
@@ -153,7 +153,7 @@ class StreamDecoder:
             raise _refuse_other_writer()
         self._crc = _extend_crc(self._crc, self._data, slice(0, message.end), digits)
         if int(self._data[digits], 16) != self._crc:
-            raise self._refuse_damage("each batch matches its checksum")
+            raise self._refuse_damage("each batch must match its checksum")
         batch = self._read_batch(pa.py_buffer(self._schema_message + self._data[: message.end]))
         self._advance(message.end)
         return batch
@@ -162,13 +162,13 @@ class StreamDecoder:
         """Any program can compute a checksum, so a matching one does not make the batch safe to use."""
         _, *messages = pa.ipc.MessageReader.open_stream(stream)
         if tuple(message.type for message in messages) != _MESSAGES_OF_BATCH:
-            raise self._refuse_damage("each batch follows its two dictionaries")
+            raise self._refuse_damage("each batch must follow its two dictionaries")
         if any(map(may_be_compressed, messages)):
-            raise self._refuse_damage("its batches are not compressed")
+            raise self._refuse_damage("its batches must not be compressed")
         batch = pa.ipc.open_stream(stream, options=_READING).read_next_batch()
         batch.validate(full=True)
         if has_nulls(batch):
-            raise self._refuse_damage("it has no null")
+            raise self._refuse_damage("it must have no null")
         if count_text_bytes(batch) > _MAX_BATCH_BYTES:
             raise self._refuse_damage(f"the texts of a batch's rows have at most {_MAX_BATCH_BYTES:,} bytes")
         return batch
@@ -250,6 +250,7 @@ def _refuse_other_format(beginning: bytes) -> PointsRefused:
     if beginning.startswith((b"ARROW1", b"PAR1")):
         return _refuse_other_writer()
     if beginning.startswith(GZIP_MARK):
+        beginning = GZIP_MARK  # The rest would only hide the remedy.
         remedy = "unpack it, or send it with the header Content-Encoding: gzip"
     elif beginning.startswith(b'{"error"'):
         remedy = "the read has failed with this error, so save the points again"

@@ -29,12 +29,12 @@ def has_measurement(keys: pa.StringArray, measurement: str) -> pa.BooleanArray:
 def find_tag(keys: pa.StringArray, name: str) -> pa.StringArray:
     """The tag's value in each key, or null. Neither ``name`` nor the result is escaped."""
     label = re.escape(f",{escape_name(name)}=")
-    has_escapes = pc.match_substring_regex(keys, r"\\").true_count > 0
+    has_escapes = pc.any(pc.match_substring_regex(keys, r"\\")).as_py()
     if not has_escapes:  # This pattern is many times faster.
         return _extract(keys, f"{label}(?P<value>[^,]*)")
     is_well_formed = pc.match_substring_regex(keys, f"^{_MEASUREMENT}(?:,{_TEXT}={_TEXT})*$")
     values = _extract_escaped(keys, label, _TEXT)
-    if is_well_formed.false_count:
+    if not pc.all(is_well_formed).as_py():
         values = pc.if_else(is_well_formed, values, _extract_escaped(keys, label, _LENIENT_TEXT))
     for separator in SEPARATORS:
         values = pc.replace_substring(values, "\\" + separator, separator)

@@ -29,7 +29,7 @@ _SELECTING_WORDS = (
     *_OF_SELECTION,
     *("tag", "host", "hostname", "metric", "name"),
     *("select", "match", "filter", "where", "query", "q"),
-    *("start", "end", "stop", "from", "to", "time"),
+    *("start", "end", "stop", "from", "to", "time", "since", "until", "last", "policy"),
     *("every", "by", "function"),
 )
 _MIN_SIMILARITY = 0.8
@@ -121,14 +121,14 @@ def _get_duration(request: web.Request, name: str) -> int | None:
         return None
     duration = int(parse_typed_duration(text, allow_forever=False))
     if duration <= 0:
-        raise _invalid(name, text, "it is longer than 0", f"for example {name}=1m")
+        raise _invalid(name, text, "it must be longer than 0", f"for example {name}=1m")
     return duration
 
 
 def _get_one(request: web.Request, name: str) -> str | None:
     values: list[str] = request.query.getall(name, [])
     if len(values) > 1:
-        raise _invalid(name, values, f"{request.path} takes one {name}", "send a request for each")
+        raise _invalid(name, values, f"{request.path} takes one {name}", "leave out the others")
     return request.query.get(name)
 
 
@@ -181,6 +181,6 @@ def _unknown(request: web.Request, name: str) -> InvalidInput:
     return InvalidInput(
         f"{request.path} has no parameter {name!r}",
         value=name,
-        rule="a selection consists of measurement, tag.NAME, series and field",
+        rule="points are chosen by db, rp, start, end, measurement, tag.NAME, series and field",
         remedy="write it like &measurement=cpu&tag.host=a&field=load; `etcdmeta help reference` has all parameters",
     )

@@ -112,7 +112,7 @@ def test_a_refusal_names_the_cause(file, content, words):
 
 def test_a_compressed_batch_is_not_unpacked(monkeypatch):
     monkeypatch.setattr(row_streams, "_WRITING", pa.ipc.IpcWriteOptions(compression="zstd"))
-    with pytest.raises(PointsRefused, match="not compressed"):
+    with pytest.raises(PointsRefused, match="not be compressed"):
         list(decode(*encode(ROWS)))
 
 

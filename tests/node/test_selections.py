@@ -49,7 +49,7 @@ def test_texts_match_only_themselves(all_series):
     ],
 )
 def test_what_only_looks_like_a_tag_is_none(key, host):
-    assert find_tag(pa.array([key]), "host").to_pylist() == [host]
+    assert find_tag(pa.chunked_array([[key]]), "host").to_pylist() == [host]
 
 
 @pytest.mark.parametrize(

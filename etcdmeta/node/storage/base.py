@@ -60,9 +60,9 @@ class BaseStorage(ABC):
         This may take long, and overlaps all other calls, even `drop`. Raise `InvalidQuery` if no node could answer.
         """
         raise QueriesUnsupported(
-            f"the storage {type(self).__name__} answers no queries",
+            f"the storage {type(self).__name__} does not answer this query",
             value=type(self).__name__,
-            remedy="give it the method answer_query; see `etcdmeta help queries`",
+            remedy="implement it in answer_query, on all nodes; see `etcdmeta help queries`",
         )
 
     def set_aside(self, shard_id: int) -> None:
