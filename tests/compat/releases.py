@@ -39,11 +39,10 @@ from tests.cli.small_cluster import simulated_copies, small_cluster
 from tests.compat.mixed_nodes import MixedNodes, make_lines
 from tests.compat.newest_cluster import LATER_KEY, fill_newest_cluster
 from tests.compat.surface import read_surface
-from tests.compat.versions import FIRST, NEWEST, RELEASES, ROOT, SECONDS, V0_1, V0_2, V0_3
+from tests.compat.versions import FIRST, NEWEST, ROOT, SECONDS, V0_1, V0_2, V0_3
 from tests.docs.pages import read_blocks, read_steps
 from tests.docs.reference import NOT_RUN, parse
 from tests.influxdb.fixture_files import FIXTURES
-from tests.sizes import soak
 from tests.store.every_command import create_base
 
 RICH = FIXTURES / "v0.9-owners" / "rich.bin"
@@ -176,9 +175,7 @@ def has_snapshot(store):
         return False
 
 
-@only(*(soak(release) if release == V0_2 else release for release in RELEASES))
 def test_stored_data(old, new):
-    """The next release only adds to the records of `V0_2`, and other tests open its backup and its node's folder."""
     with old.agent("db-1", "--services", "none"):
         old.run(*FILL)
     written = old.run(*LISTINGS, "export old.json", "backup old.backup")

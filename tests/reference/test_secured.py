@@ -11,7 +11,7 @@ import pytest
 
 from etcdmeta.demo.census import count_points
 from etcdmeta.demo.shard_files import read_shard_file
-from etcdmeta.demo.writer import Writer, ask_node
+from etcdmeta.demo.writer import Answer, Writer, ask_node
 from etcdmeta.replication.tickets import make_destination
 from tests.agent.certs import Authority, write
 from tests.reference.guide import PASSWORDS, SECONDS, ask, find_block, install_site
@@ -84,7 +84,7 @@ def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tm
     for node in nodes:  # The drained one must ask the others.
         mean = ask(first.as_client(), node.host, "/aggregate?db=weather&field=temperature&function=mean")
         assert json.loads(mean.text) == [{"mean": 9.0}]
-        assert ask(first.as_client(), node.host, f"{READ}&measurement=air") == (200, points)
+        assert ask(first.as_client(), node.host, f"{READ}&measurement=air") == Answer(200, points)
 
     browser = site.client()
     for machine in site.machines:
@@ -171,7 +171,7 @@ def test_rights_of_clients(install):
     login = f"&u=sensor&p={quote(PASSWORDS['sensor'])}"
     assert ask(browser, limited.page, WRITE + login, "air v=2i 2").status == 204
     assert ask(browser, limited.page, WRITE + login, "malformed").status == 400
-    assert ask(limited.as_client(), unlimited.node.host, READ) == (200, f"{OLD_POINT}\nair v=2i 2\n")
+    assert ask(limited.as_client(), unlimited.node.host, READ) == Answer(200, f"{OLD_POINT}\nair v=2i 2\n")
 
 
 @pytest.mark.long

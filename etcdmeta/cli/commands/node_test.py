@@ -38,7 +38,7 @@ code is 10 if a rule is broken; then the logs are kept. `etcdmeta help node-test
 
 
 class RuleItem(Item, kind="NodeTestList", plural="rules"):
-    """The outcome of the scenario for one rule: passed, failed, not run or not tested."""
+    """The outcome of the scenario for one rule: passed, failed, not run, not tested or not offered."""
 
     name: str
     status: str
