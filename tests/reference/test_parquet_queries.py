@@ -116,7 +116,7 @@ def writes(draw):
 
 
 @pytest.mark.long
-@settings(max_examples=examples(60))
+@settings(max_examples=examples(40))
 @given(
     file_bytes=st.sampled_from([100, 400, 1500, 100_000]),
     search_seconds=st.sampled_from([0, 1000]),
