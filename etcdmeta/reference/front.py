@@ -34,6 +34,7 @@ from etcdmeta.errors import (
     WaitTimedOut,
 )
 from etcdmeta.node import DatabaseNode
+from etcdmeta.node.reading import WantedRows
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.node.write_queue import LOOK_SECONDS
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE, format_arrow, write_arrow
@@ -41,12 +42,11 @@ from etcdmeta.reference.bodies import ParserThreads, has_left, receive_body
 from etcdmeta.reference.formatting import format_arrow_table, format_batches, format_json
 from etcdmeta.reference.line_protocol import TimeScale
 from etcdmeta.reference.parameters import (
-    Scope,
     get_aggregation,
     get_database,
     get_min_copies,
-    get_scope,
     get_timeout,
+    get_wanted_rows,
     refuse_false_selections,
     wants_arrow,
 )
@@ -120,39 +120,39 @@ class Front:
             snapshot.policy(database, policy)
 
     async def read(self, request: web.Request) -> web.StreamResponse:
-        scope = get_scope(request, self._node.now())
+        wanted = get_wanted_rows(request, self._node.now())
         as_arrow = wants_arrow(request, default_format="lines")
-        batches = self._node.read_columns_async(**scope._asdict())
-        async with _answering(request, scope), aclosing(batches):
+        batches = self._node.read_columns_async(**wanted._asdict())
+        async with _answering(request, wanted), aclosing(batches):
             checked = refuse_false_selections(request, batches)
             if as_arrow:
-                return await _stream(request, format_arrow(checked), _make_headers(scope, ARROW_TYPE))
-            return await _stream(request, format_batches(checked), _make_headers(scope, _LINES_TYPE))
+                return await _stream(request, format_arrow(checked), _make_headers(wanted, ARROW_TYPE))
+            return await _stream(request, format_batches(checked), _make_headers(wanted, _LINES_TYPE))
 
     async def aggregate(self, request: web.Request) -> web.StreamResponse:
-        scope = get_scope(request, self._node.now())
+        wanted = get_wanted_rows(request, self._node.now())
         aggregation = get_aggregation(request)
         timeout = get_timeout(request)
         as_arrow = wants_arrow(request, default_format="json")
-        async with _answering(request, scope):
-            answers = await self._node.query_async(request=aggregation.encode(), timeout=timeout, **scope._asdict())
+        async with _answering(request, wanted):
+            answers = await self._node.query_async(request=aggregation.encode(), timeout=timeout, **wanted._asdict())
         result = await run_in_daemon_thread(aggregation.combine, answers)
         if as_arrow:
-            return web.Response(body=format_arrow_table(result), headers=_make_headers(scope, ARROW_TYPE))
-        return await _stream(request, format_json(result), _make_headers(scope, "application/json"))
+            return web.Response(body=format_arrow_table(result), headers=_make_headers(wanted, ARROW_TYPE))
+        return await _stream(request, format_json(result), _make_headers(wanted, "application/json"))
 
 
 # --- Answers
 
 
 @asynccontextmanager
-async def _answering(request: web.Request, scope: Scope) -> AsyncIterator[None]:
+async def _answering(request: web.Request, wanted: WantedRows) -> AsyncIterator[None]:
     """Ends the work of the block if the client leaves, and adds advice to the errors of etcd."""
     watching = asyncio.create_task(_cancel_when_client_leaves(request, asyncio.current_task()))
     try:
         yield
     except (Unavailable, WaitTimedOut, ClusterDestroyed) as error:
-        needs_etcd = scope.consistent and not isinstance(error, ShardUnavailable | QueryTimedOut)
+        needs_etcd = wanted.consistent and not isinstance(error, ShardUnavailable | QueryTimedOut)
         if needs_etcd:
             raise _offer_cache(error) from error
         raise
@@ -168,9 +168,9 @@ async def _cancel_when_client_leaves(request: web.Request, handler: asyncio.Task
         handler.cancel()
 
 
-def _make_headers(scope: Scope, content_type: str) -> dict[str, str]:
+def _make_headers(wanted: WantedRows, content_type: str) -> dict[str, str]:
     headers = {"Content-Type": content_type, SELECTS_HEADER: "true"}
-    if not scope.consistent:
+    if not wanted.consistent:
         headers[INCOMPLETE_HEADER] = "true"
     return headers
 

@@ -4,7 +4,7 @@ import difflib
 import re
 from collections.abc import AsyncGenerator, AsyncIterable, Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import pyarrow as pa
 from aiohttp import web
@@ -14,6 +14,7 @@ from etcdmeta.model.durations import SECOND, parse_typed_duration
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, parse_typed_time
 from etcdmeta.node import Selection
 from etcdmeta.node.queries import DEFAULT_QUERY_TIMEOUT_SECONDS
+from etcdmeta.node.reading import WantedRows
 from etcdmeta.node.series_keys import find_tag
 from etcdmeta.reference.aggregates import FUNCTIONS, Aggregation
 
@@ -35,17 +36,6 @@ _SELECTING_WORDS = (
 _MIN_SIMILARITY = 0.8
 
 
-class Scope(NamedTuple):
-    """The points that a read or an aggregation is about."""
-
-    database: str
-    policy: str
-    start: int
-    end: int
-    selection: Selection
-    consistent: bool
-
-
 def get_database(parameters: Mapping[str, str]) -> str:
     database = parameters.get("db")
     if not database:
@@ -61,8 +51,8 @@ def get_min_copies(parameters: Mapping[str, str]) -> int:
     raise _invalid("min_copies", text, "it is an integer of at least 1", "for example min_copies=2; leave it out for 1")
 
 
-def get_scope(request: web.Request, now: int) -> Scope:
-    return Scope(
+def get_wanted_rows(request: web.Request, now: int) -> WantedRows:
+    return WantedRows(
         database=get_database(request.query),
         policy=request.query.get("rp", ""),
         start=_get_time(request, "start", MIN_TIME, now),
