@@ -35,7 +35,7 @@ CODES = {
     "ClusterHeld": 4, "LeaseHeld": 4,
     "PointsRefused": 2, "StaleRoute": 4, "GateFileLost": 4, "ShardUnavailable": 5, "NotAcknowledged": 8,
     "ShardDamaged": 5,
-    "NodeBusy": 5,
+    "NodeBusy": 5, "QueriesUnsupported": 4, "QueryTimedOut": 124,
     "SchemaTooNew": 7, "OutcomeUnknown": 9, "WaitTimedOut": 124,
     "StoreClosed": 1, "ForkedProcess": 1, "Defect": 1,
 }  # fmt: skip
