@@ -39,6 +39,12 @@ _NEIGHBOUR = """
     ORDER BY time {order}, series {order}, field {order}
     LIMIT 1
 """
+_STEP_BACK = """
+    SELECT time, series, field FROM points
+    WHERE (time, series, field) <= (?, ?, ?)
+    ORDER BY time DESC, series DESC, field DESC
+    LIMIT 1 OFFSET ?
+"""
 _FIND = "SELECT 1 FROM points WHERE (time, series, field) = (?, ?, ?)"
 
 
@@ -95,6 +101,17 @@ def check_place(connection: sqlite3.Connection, last: Row) -> None:
     """
     if is_intact(last) and connection.execute(_FIND, last.key).fetchone() is None:
         raise ShardDamaged(f"a row at the time {last.time} is in the wrong place")
+
+
+def check_row_count(connection: sqlite3.Connection, after: RowKey, last: RowKey, count: int) -> None:
+    """Raises `ShardDamaged` if more rows than ``count`` lie between these keys in the file.
+
+    A scan passes over a misplaced block whose keys are too small, because they fail its condition. The rows that belong
+    there would be missing unnoticed. On the way back, that block does not fail the condition.
+    """
+    before_first = connection.execute(_STEP_BACK, (*after, 0)).fetchone()
+    if connection.execute(_STEP_BACK, (*last, count)).fetchone() != before_first:
+        raise ShardDamaged(f"a row after the time {after.time} is in the wrong place")
 
 
 def _check_neighbour(

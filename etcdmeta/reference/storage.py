@@ -13,8 +13,9 @@ import pyarrow as pa
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node import Row, RowDigest, RowKey, ShardQuery, ShardStorage
+from etcdmeta.node.rows import is_intact, key_before
 from etcdmeta.reference.aggregates import Aggregation
-from etcdmeta.reference.damage import check_neighbours, check_place, explain_damage
+from etcdmeta.reference.damage import check_neighbours, check_place, check_row_count, explain_damage
 from etcdmeta.reference.digests import make_digests
 from etcdmeta.reference.schema import (
     CREATE,
@@ -68,6 +69,10 @@ class Storage(ShardStorage):
             check_neighbours(connection, columns, after, rows, is_last_page=len(rows) < limit)
             if rows:
                 check_place(connection, rows[-1])
+            if len(rows) < limit:
+                check_row_count(connection, after, max(after, key_before(end)), len(rows))
+            elif rows and is_intact(rows[-1]):  # The node notices a changed row by itself.
+                check_row_count(connection, after, rows[-1].key, len(rows))
             return rows
 
     def answer_query(self, query: ShardQuery) -> pa.Table:

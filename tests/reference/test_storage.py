@@ -14,6 +14,7 @@ from etcdmeta.node import Row, RowKey, ShardStorage
 from etcdmeta.node.rows import FIRST_KEY, compute_checksum, is_intact, key_before
 from etcdmeta.reference.damage import explain_damage
 from etcdmeta.reference.storage import Storage
+from tests.points_campaign.foreign_block import _make_leaf, _replace_leaf
 from tests.sizes import examples
 
 END = 2**62
@@ -31,6 +32,20 @@ def make_shard(folder, rows):
     storage.create(1)
     storage.merge(1, rows)
     return storage, folder / "1.sqlite"
+
+
+@pytest.mark.parametrize("place", [150, 299])
+def test_scan_does_not_pass_over_a_block_with_earlier_keys(tmp_path, place):
+    rows = [checked(10**18 + number, "cpu,host=a", "n", 1, "1i") for number in range(300)]
+    storage, path = make_shard(tmp_path, rows)
+    _replace_leaf(path, rows[place].time, _make_leaf([checked(5, "foreign", "n", 1, "1i")]))
+    refusals = 0
+    for index, row in enumerate(rows, 1):
+        try:
+            assert storage.scan(1, row.key, END, 5) == rows[index : index + 5]
+        except ShardDamaged:
+            refusals += 1
+    assert 0 < refusals < len(rows) / 2
 
 
 def test_rows_merge_alike_in_any_order(tmp_path):
