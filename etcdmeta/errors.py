@@ -58,6 +58,8 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── RecordUnreadable
     │   ├── OldAgentsRunning
     │   ├── QueriesUnsupported
+    │   ├── DeletionUnsupported
+    │   ├── ConcurrentDeletion
     │   ├── ClusterHeld
     │   ├── LeaseHeld
     │   ├── StaleRoute
@@ -91,6 +93,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     ├── OperationIdReused                   the operation id belongs to another command
     ├── OutcomeUnknown                      the command may have been committed: ask again with its operation id
     ├── NotAcknowledged                     some points of a write are not safely stored: write them again
+    ├── DeletionIncomplete                  a deletion of points has failed half way: repeat it
     ├── WaitTimedOut (also TimeoutError)
     │   └── QueryTimedOut
     ├── StoreClosed
@@ -375,6 +378,14 @@ class QueriesUnsupported(Refused):
     """A node cannot answer queries about points: its storage lacks the method, or its release is too old."""
 
 
+class DeletionUnsupported(Refused):
+    """A node cannot delete points: its storage lacks the method, or its release is too old."""
+
+
+class ConcurrentDeletion(Refused):
+    """A deletion covers points whose versions the node chose at about the same time. Writing them again stores them."""
+
+
 class StaleRoute(Refused):
     """A gate refuses a ticket: it is for another cluster, epoch or node, or the shard's owners have changed."""
 
@@ -545,6 +556,10 @@ class NotAcknowledged(EtcdMetaError):
     def is_retryable(self) -> bool:
         """Whether writing the points again can help. False if all failures are due to the input itself."""
         return not all(isinstance(cause, InvalidInput | NotFound) for _, cause in self.failures)
+
+
+class DeletionIncomplete(EtcdMetaError):
+    """A deletion of points has failed half way, and can be repeated. ``value`` has the ids of the unfinished shards."""
 
 
 class WaitTimedOut(EtcdMetaError, TimeoutError):

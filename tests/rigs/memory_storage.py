@@ -35,6 +35,13 @@ class MemoryStorage(ShardStorage):
         with self._call("scan", shard_id):
             return sorted(row for key, row in self._find(shard_id).items() if key > after and key.time < end)[:limit]
 
+    def erase_rows(self, shard_id, keys):
+        with self._call("erase_rows", shard_id):
+            shard = self._find(shard_id)
+            for key, version in keys.items():
+                if key in shard and shard[key].version <= version:
+                    del shard[key]
+
     def shards(self):
         self.before.get("shards", lambda _: None)(None)
         return list(self.rows)

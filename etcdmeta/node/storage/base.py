@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -100,6 +100,10 @@ class ShardStorage(BaseStorage):
         """Like `scan`, but it may leave out any row that is not selected. The node filters the result."""
         return self.scan(shard_id, after, end, limit)
 
+    def erase_rows(self, shard_id: int, keys: Mapping[RowKey, int]) -> bool | None:
+        """See `ColumnStorage.erase_rows`. ``keys`` has the version for each key."""
+        raise NotImplementedError
+
     def recover(self, shard_id: int) -> Iterable[Row]:  # noqa: ARG002 - overrides use it
         """Return rows of a damaged shard that `scan` cannot reach, in any order. The node checks them.
 
@@ -157,6 +161,16 @@ class ColumnStorage(BaseStorage):
         """
         return self.scan(shard_id, after, end, limit)
 
+    def erase_rows(self, shard_id: int, keys: pa.RecordBatch) -> bool | None:
+        """Durably remove each row that has one of these keys, and at most the version that is given with the key.
+
+        ``keys`` is in order, and has the columns ``time``, ``series``, ``field`` and ``version``. The last call for a
+        deletion has no keys. After it, no file may have the removed values, or those that they had overwritten.
+
+        Writes wait for this call. To keep it short, do a part and return True. The node then repeats the call.
+        """
+        raise NotImplementedError
+
     def recover(self, shard_id: int) -> Iterable[pa.RecordBatch] | None:  # noqa: ARG002 - overrides use it
         """Return all intact blocks of a damaged shard, in any order. The iteration may continue in another thread.
 
@@ -174,8 +188,8 @@ class ColumnStorage(BaseStorage):
     def row_storage(self, shard_id: int) -> ShardStorage | None:  # noqa: ARG002 - overrides use it
         """Return the storage that has this shard as rows, if it is from before you changed to columns.
 
-        The node then uses the scans, `merge`, `recover` and `digests` of that one. All other methods of this storage
-        must cover such shards, too. The node asks before each use of a shard.
+        The node then uses the scans, `merge`, `erase_rows`, `recover` and `digests` of that one. All other methods of
+        this storage must cover such shards, too. The node asks before each use of a shard.
         """
         return None
 
