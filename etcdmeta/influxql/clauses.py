@@ -67,7 +67,7 @@ class ClauseParser:
         self._filters()
 
     def scope(self) -> str | None:
-        """What follows ``SHOW TAG KEYS``, ``DELETE`` and the like. Returns the database after ``ON``, if any.
+        """What follows ``SHOW TAG KEYS`` and the like. Returns the database after ``ON``, if any.
 
         None stands for ``SHOW MEASUREMENTS ON *``.
         """
@@ -92,6 +92,16 @@ class ClauseParser:
                 self.parts.append(self._measurement() if subject != "KEY" else scanner.accept_regex() or self._name())
         self._filters()
         return database
+
+    def deletion(self) -> None:
+        """What follows ``DELETE`` or ``DROP SERIES``. With `scope`, a ``LIMIT 0`` would vanish from the text."""
+        scanner = self._scanner
+        if scanner.next.kind not in ("FROM", "WHERE"):
+            raise scanner.unexpected("FROM", "WHERE")
+        if scanner.accept("FROM"):
+            self._sources()
+        if scanner.accept("WHERE"):
+            self.parts.append(f" WHERE {self._expression()}")
 
     def _sources(self) -> None:
         scanner = self._scanner

@@ -61,7 +61,7 @@ class _Parser:
         # In the order in which InfluxDB's errors list the keywords.
         self._rules: dict[str, Callable[[str], Statement]] = {
             "SELECT": self._select,
-            "DELETE": self._series,
+            "DELETE": self._delete,
             "SHOW CONTINUOUS QUERIES": self._show_continuous_queries,
             "SHOW DATABASES": self._show_databases,
             "SHOW DIAGNOSTICS": self._show_module,
@@ -90,7 +90,7 @@ class _Parser:
             "DROP DATABASE": self._drop_database,
             "DROP MEASUREMENT": self._drop_measurement,
             "DROP RETENTION POLICY": self._drop_policy,
-            "DROP SERIES": self._series,
+            "DROP SERIES": self._delete,
             "DROP SHARD": self._drop_shard,
             "DROP SUBSCRIPTION": self._drop_subscription,
             "DROP USER": self._drop_user,
@@ -319,13 +319,18 @@ class _Parser:
 
     def _series(self, head: str) -> Statement:
         query = ClauseParser(self._scanner, head)
-        named, is_read_only = query.scope(), head.startswith("SHOW")
+        named = query.scope()
         if named is None:  # only for admins, because the agent cannot filter the answer
-            return Statement(query.text, DataAccess(head, is_read_only))
+            return Statement(query.text, DataAccess(head, is_read_only=True))
         database = named or self._database
-        privilege = Privilege.READ if is_read_only else Privilege.WRITE
-        privileges = ((privilege, database), *_privileges(query, database, privilege))
-        return Statement(query.text, DataAccess(head, is_read_only), privileges)
+        privileges = ((Privilege.READ, database), *_privileges(query, database))
+        return Statement(query.text, DataAccess(head, is_read_only=True), privileges)
+
+    def _delete(self, head: str) -> Statement:
+        query = ClauseParser(self._scanner, head)
+        query.deletion()
+        privileges = ((Privilege.WRITE, self._database), *_privileges(query, self._database, Privilege.WRITE))
+        return Statement(query.text, DataAccess(head, is_read_only=False), privileges)
 
     def _drop_measurement(self, head: str) -> Statement:
         return Statement(f"{head} {quote(self._scanner.identifier())}", DataAccess(head, is_read_only=False))

@@ -23,7 +23,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class StatementResult:
-    """The result of one statement. Only ``SHOW`` has ``series``."""
+    """The result of one statement. Of those about metadata, only ``SHOW`` has ``series``."""
 
     series: Sequence[Series] = ()
     warnings: tuple[str, ...] = ()

@@ -101,6 +101,10 @@ class Statement:
         return self.action.is_read_only if isinstance(self.action, DataAccess) else isinstance(self.action, Show)
 
     @property
+    def deletes_points(self) -> bool:
+        return isinstance(self.action, DataAccess) and self.action.name in ("DELETE", "DROP SERIES", "DROP MEASUREMENT")
+
+    @property
     def has_secret(self) -> bool:
         action = self.action
         return action.has_token if isinstance(action, CreateSubscription) else isinstance(action, NewPassword)

@@ -9,6 +9,7 @@
 - `front` serves ``/write``, ``/read`` and ``/aggregate`` to clients. It reads their `parameters`, and receives `bodies`
   and `arrow_bodies`. `parsing` combines the fast `simple_lines` with the plain `line_protocol`. `formatting` writes
   the answers.
+- `deleting` serves ``/query``, which deletes points. `senders` finds the author for the history.
 - `aggregates` has the query that the front sends and both storages answer.
 - `check_points` is a program that checks backups.
 

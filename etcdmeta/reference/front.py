@@ -4,6 +4,7 @@ POST /write?db=&rp=&precision=&min_copies=     takes line protocol or Arrow
 POST /api/v2/write?bucket=&precision=          does the same for the clients of InfluxDB 2
 GET  /read?db=&start=&end=&tag.host=           returns the selected points, as line protocol or Arrow
 GET  /aggregate?db=&field=&every=&by=          returns their count, sum, minimum, maximum and mean, as JSON or Arrow
+POST /query?db=&q=&dry_run=&min_copies=        deletes points with InfluxQL
 
 A handler may raise any `EtcdMetaError`. The node answers it with a fitting status and ``{"error": "…"}``.
 """
@@ -39,6 +40,7 @@ from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.node.write_queue import LOOK_SECONDS
 from etcdmeta.reference.arrow_bodies import ARROW_TYPE, format_arrow, write_arrow
 from etcdmeta.reference.bodies import ParserThreads, has_left, receive_body
+from etcdmeta.reference.deleting import delete_points
 from etcdmeta.reference.formatting import format_arrow_table, format_batches, format_json
 from etcdmeta.reference.line_protocol import TimeScale
 from etcdmeta.reference.parameters import (
@@ -73,6 +75,7 @@ def make_routes(node: DatabaseNode) -> list[web.RouteDef]:
         web.get("/read", front.read),
         web.post(WRITE_V2_PATH, front.write),
         web.get("/aggregate", front.aggregate),
+        web.post("/query", partial(delete_points, node)),  # A certificate that may only read can send any GET.
         web.route("*", "/query", _refuse_query),
         web.route("*", r"/{path:[\s\S]*}", _refuse_other_request),  # aiohttp's own refusals are not JSON
     ]
@@ -212,9 +215,11 @@ def _offer_cache(error: EtcdMetaError) -> EtcdMetaError:
     return offer
 
 
-async def _refuse_query(_: web.Request) -> web.Response:
+async def _refuse_query(request: web.Request) -> web.Response:
     raise InvalidInput(
-        "the reference node has no SELECT or other statements",
+        f"the reference node has no SELECT, and takes no statements with {request.method}",
+        value=request.method,
+        rule="DELETE, DROP SERIES and DROP MEASUREMENT need POST",
         remedy="use its /read?db=NAME or /aggregate for points, and /query at the port of --metrics for metadata",
     )
 

@@ -24,6 +24,8 @@ _TAG_PREFIX = "tag."
 _OF_SELECTION = ("measurement", "series", "field")
 _OF_READ = ("db", "rp", "start", "end", "consistent", "format", *_OF_SELECTION)
 _OF_AGGREGATION = ("every", "by", "function", "timeout")
+_OF_DELETION = ("q", "db", "rp", "params", "min_copies", "dry_run")
+_OF_INFLUXDB_ANSWERS = ("pretty", "chunked", "chunk_size", "epoch", "precision")
 _OF_CLIENTS = ("u", "p", "_")
 """Libraries add these to each request: InfluxDB's credentials, and a number that defeats caches."""
 _SELECTING_WORDS = (
@@ -134,6 +136,20 @@ def _invalid(name: str, value: object, rule: str | None, remedy: str | None) -> 
 
 
 # --- Unknown parameters
+
+
+def check_deletion_parameters(form: Mapping[str, str]) -> None:
+    """A parameter that is ignored might have been meant to spare points, like ``dryrun`` or ``end``."""
+    for name in sorted(set(form).difference(_OF_DELETION, _OF_INFLUXDB_ANSWERS, _OF_CLIENTS)):
+        raise InvalidInput(
+            f"a deletion has no parameter {name!r}",
+            value=name,
+            rule="it takes db, q, params, min_copies and dry_run, and only the statement selects points",
+            remedy="correct it or leave it out; encode q for the URL, as `curl --data-urlencode` does",
+        )
+    if form.get("rp"):
+        rule = "a statement deletes from all retention policies of the database"
+        raise _invalid("rp", form["rp"], rule, "if you want that, leave out rp; in the influx shell, enter `clear rp`")
 
 
 async def refuse_false_selections(

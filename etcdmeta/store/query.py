@@ -40,6 +40,11 @@ IDEMPOTENT_DROPS = (DropDatabase, DropPolicy, DropContinuousQuery)
 """In InfluxQL these succeed if the object does not exist."""
 _NEWER_PARTS_OF_DROP = (MarkShardDropped, DiscardShardFiles)
 """The commands of ``DROP SHARD`` that an older agent may not know, the newest first."""
+_DATA_REMEDY = "send it to a database node, or to the HTTP port of an agent that runs with --data-url"
+_DELETION_REMEDY = (
+    "POST it to a database node, as in `curl 'http://HOST/query?db=NAME' --data-urlencode \"q=…\"` with a host from "
+    "`etcdmeta node list`; an agent passes it on only if it runs with --data-url"
+)
 
 
 class _Store(Protocol):
@@ -119,7 +124,7 @@ class StatementExecutor:
                     f"{action.name} is a statement for the database",
                     value=action.name,
                     rule="etcdmeta keeps only the metadata",
-                    remedy="send it to a database node, or to the HTTP port of an agent that runs with --data-url",
+                    remedy=_DELETION_REMEDY if statement.deletes_points else _DATA_REMEDY,
                 )
             case NewPassword(creates_user=True):
                 return [CreateUser(name=action.user, password_hash=hash_password(action.password), admin=action.admin)]

@@ -10,6 +10,7 @@ import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import IO
+from urllib.parse import quote
 
 import aiohttp
 from aiohttp import web
@@ -23,6 +24,8 @@ log = logging.getLogger("etcdmeta.agent")
 CONNECT_TIMEOUT_SECONDS = 10.0
 SILENCE_TIMEOUT_SECONDS = 600.0
 """Time for the database to send the next part of its answer. Queries can take minutes."""
+ACTOR_HEADER = "X-Acting-For"
+"""In a forwarded query: ``USER@ADDRESS`` of the agent's client, with the escapes of a URL."""
 _VIA = "1.1 etcdmeta"
 _REQUEST_HEADERS = ("Accept", "Accept-Encoding", "Authorization", "User-Agent")
 """Without Content-Encoding, because the agent has decompressed the body."""
@@ -54,7 +57,12 @@ class DataForwarder:
             await self._session.close()
 
     async def forward(
-        self, request: web.Request, path: str, parameters: Mapping[str, str], body: IO[bytes] | Mapping[str, str]
+        self,
+        request: web.Request,
+        path: str,
+        parameters: Mapping[str, str],
+        body: IO[bytes] | Mapping[str, str],
+        actor: str = "",
     ) -> web.StreamResponse:
         """Posts to a path of the database, with the client's credentials. Raises `Unavailable`.
 
@@ -70,6 +78,8 @@ class DataForwarder:
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
         headers = {"Via": _VIA, **_select(request.headers, _REQUEST_HEADERS)}
+        if actor:
+            headers[ACTOR_HEADER] = quote(actor, safe="@:", errors="replace")
         if request.path == WRITE_V2_PATH and "Authorization" in headers:
             headers["Authorization"] = _replace_token(headers["Authorization"])
         data = body if isinstance(body, Mapping) else _read_file(body)
@@ -96,7 +106,9 @@ class DataForwarder:
             # Only the name of the error, because its text may contain the URL with a password.
             problem = f"no complete answer from the database at {self._url}: {type(error).__name__}"
             if not response.prepared:
-                raise Unavailable(problem, value=self._url, remedy=_find_remedy(error)) from None
+                was_sent = not isinstance(error, aiohttp.ClientConnectorError)
+                rule = "it may have executed the request, or a part of it" if was_sent else None
+                raise Unavailable(problem, value=self._url, rule=rule, remedy=_find_remedy(error)) from None
             if request.transport is not None and not request.transport.is_closing():
                 log.warning("%s", problem)
                 request.transport.abort()  # so that the client does not take a part for the whole

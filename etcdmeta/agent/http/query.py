@@ -15,16 +15,23 @@ from functools import partial
 from http import HTTPStatus
 from tempfile import SpooledTemporaryFile
 from typing import TypeVar
-from urllib.parse import unquote
 
 from aiohttp import web
-from aiohttp.http import HttpProcessingError
 
 from etcdmeta import __version__
 from etcdmeta.agent.http.auth import Authenticator
-from etcdmeta.agent.http.body import decompress_request, read_body
+from etcdmeta.agent.http.body import read_body
 from etcdmeta.agent.http.forward import DataForwarder
-from etcdmeta.agent.http.server import IDLE_TIMEOUT_SECONDS, Handler, error_response
+from etcdmeta.agent.http.query_forms import (
+    NOT_EXECUTED,
+    encode_results,
+    is_dry_run,
+    make_response,
+    parse_form,
+    read_form,
+    wants_csv,
+)
+from etcdmeta.agent.http.server import Handler, error_response
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.threads import run_in_daemon_thread
@@ -37,15 +44,12 @@ from etcdmeta.errors import (
     MessageTooLarge,
     PermissionDenied,
     TooManyRequests,
-    UnreadableRequest,
 )
 from etcdmeta.influxql.messages import influxdb_message
-from etcdmeta.influxql.parser import parse_query
-from etcdmeta.influxql.results import StatementResult, format_csv, format_json, result_to_dict
+from etcdmeta.influxql.results import StatementResult, format_csv, format_json
 from etcdmeta.influxql.statements import DataAccess, Statement
 from etcdmeta.model.entities import User
 from etcdmeta.model.states import Privilege
-from etcdmeta.reading import decode_text
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Operation, Outcome, make_operation_id
 from etcdmeta.store.query import StatementExecutor
@@ -58,8 +62,6 @@ MAX_OPEN_QUERIES = 100
 MAX_WRITE_BYTES = 256 * 2**20
 _IN_MEMORY_BYTES = 4 * 2**20
 """A larger write waits in a temporary file until it is complete."""
-MAX_STATEMENTS = 1000
-"""In one request. Their results are in memory together."""
 _HEADERS = {
     "X-Influxdb-Version": f"1.6.7+etcdmeta.{__version__}",  # clients choose their dialect by the first numbers
     "X-Influxdb-Build": "etcdmeta",
@@ -102,7 +104,7 @@ class InfluxApi:
 
     async def _ping(self, request: web.Request) -> web.Response:
         if request.query.get("verbose") == "true":
-            return _respond(format_json({"version": _HEADERS["X-Influxdb-Version"]}))
+            return make_response(format_json({"version": _HEADERS["X-Influxdb-Version"]}))
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _write(self, request: web.Request) -> web.StreamResponse:
@@ -110,7 +112,7 @@ class InfluxApi:
         if self._forwarder is None:
             error = "etcdmeta keeps only the metadata; write to a database node, or start the agent with --data-url"
             # Not a status of 4xx, after which clients discard their points.
-            return _respond(format_json({"error": error}), status=HTTPStatus.NOT_IMPLEMENTED)
+            return make_response(format_json({"error": error}), status=HTTPStatus.NOT_IMPLEMENTED)
         parameters = get_write_parameters(request)
         database = parameters.get("db")
         if not database:
@@ -132,25 +134,30 @@ class InfluxApi:
 
     async def _query(self, request: web.Request) -> web.StreamResponse:
         user = await self._authenticator.authenticate(request)
-        form = await _read_form(request)
+        form = await read_form(request)
         statements = await self._run_in_thread(partial(self._parse, form, user))
         # Some clients of InfluxDB make changes with GET. But so could an image in any web page.
         is_browser = request.headers.get("User-Agent", "").startswith("Mozilla/")
         if is_browser and request.method == "GET" and not all(statement.is_read_only for statement in statements):
             raise PermissionDenied("a browser cannot change anything with GET", remedy="use POST")
+        await _check_dry_run(request, form, statements)
         for_database = [isinstance(statement.action, DataAccess) for statement in statements]
         if self._forwarder is None or not any(for_database):
-            return await self._run_in_thread(lambda: _encode(request, form, self._execute(request, statements, user)))
+            return await self._run_in_thread(
+                lambda: encode_results(request, form, self._execute(request, statements, user))
+            )
         if not all(for_database):
             raise InvalidInput("the query has statements about both data and metadata", remedy="send them separately")
         for failed in statements:
             named = [database for _, database in failed.privileges or ()] or [form.get("db", "")]
             if missing := await self._find_missing([name for name in named if name]):
                 error = f"database not found: {missing}"
-                return _encode(request, form, [error if each is failed else "not executed" for each in statements])
+                return encode_results(request, form, [error if each is failed else NOT_EXECUTED for each in statements])
         parameters = {name: value for name, value in form.items() if name not in ("q", "params")}
         text = "; ".join(statement.text for statement in statements)
-        return await self._forwarder.forward(request, request.path, parameters, {"q": text})
+        return await self._forwarder.forward(
+            request, request.path, parameters, {"q": text}, _name_client(request, user)
+        )
 
     async def _run_in_thread(self, work: Callable[[], T]) -> T:
         async def run() -> T:
@@ -166,16 +173,7 @@ class InfluxApi:
 
     def _parse(self, form: Mapping[str, str], user: User | None) -> list[Statement]:
         """Returns the statements, if all of them are valid and allowed."""
-        text = form.get("q", "").strip()
-        if not text:
-            raise InvalidInput('missing required parameter "q"')
-        try:
-            parameters = json.loads(form.get("params") or "{}")
-        except (ValueError, RecursionError):
-            parameters = False
-        if not isinstance(parameters, dict | None):
-            raise InvalidInput("error parsing query parameters", rule="params is a JSON object")
-        statements = parse_query(text, form.get("db", ""), parameters, limit=MAX_STATEMENTS)
+        statements = parse_form(form)
         if user is not None:
             for statement in statements:
                 statement.authorize(user, self._store().snapshot())
@@ -187,7 +185,7 @@ class InfluxApi:
         """Returns the result or the error of each statement. Stops at the first error."""
         store = self._store()
         store.snapshot()  # without usable data, the request fails as a whole, so that a client can try another agent
-        actor = f"{user.name if user else 'anonymous'}@{request.remote} via {self._info.name}"
+        actor = f"{_name_client(request, user)} via {self._info.name}"
 
         def commit(commands: Sequence[Command]) -> tuple[Outcome, ...]:
             now = store.internal.clock.now()
@@ -206,47 +204,25 @@ class InfluxApi:
                 text = f"deprecated use of '{statement.text}' in a read only context, please use a POST request instead"
                 result = replace(result, warnings=(*result.warnings, text))
             results.append(result)
-        return [*results, *["not executed"] * (len(statements) - len(results))]
+        return [*results, *[NOT_EXECUTED] * (len(statements) - len(results))]
 
 
-async def _read_form(request: web.Request) -> dict[str, str]:
-    """The parameters in URL and body. Those in the body win; they may be files, as with ``curl -F q=@file``."""
-    form = dict(request.query)
-    await decompress_request(request)
-    try:
-        async with asyncio.timeout(IDLE_TIMEOUT_SECONDS):
-            body = await request.post()
-        # aiohttp replaces what it cannot decode, which would store another name or password.
-        unquote(request.rel_url.raw_query_string, errors="strict")
-        if body and request.content_type != "multipart/form-data":
-            unquote(await request.text(), request.charset or "utf-8", "strict")
-        for name, field in dict(body).items():
-            value = field.file.read() if isinstance(field, web.FileField) else field
-            form[name] = value.removeprefix("\ufeff") if isinstance(value, str) else decode_text(bytes(value))
-    except (OSError, ValueError, LookupError, RuntimeError, HttpProcessingError, web.RequestPayloadError):
-        raise UnreadableRequest(  # without the error's text, which may contain a password
-            "cannot read the request",
-            rule=f"parameters are UTF-8; the body is a form and arrives within {IDLE_TIMEOUT_SECONDS:g} s",
-        ) from None
-    return form
+def _name_client(request: web.Request, user: User | None) -> str:
+    return f"{user.name if user else 'anonymous'}@{request.remote}"
 
 
-def _encode(request: web.Request, form: Mapping[str, str], results: Sequence[StatementResult | str]) -> web.Response:
-    """As in InfluxDB, ``epoch`` and ``chunk_size`` have no effect on metadata: a chunk is a statement's result."""
-    if _wants_csv(request):
-        return _respond(format_csv(results), "text/csv")
-    items = [result_to_dict(*numbered) for numbered in enumerate(results)]
-    chunks = [[item] for item in items] if form.get("chunked") == "true" else [items]
-    return _respond("".join(format_json({"results": c}, pretty=form.get("pretty") == "true") for c in chunks))
-
-
-def _wants_csv(request: web.Request) -> bool:
-    return request.headers.get("Accept") in ("application/csv", "text/csv")
-
-
-def _respond(text: str, content_type: str = "application/json", status: int = HTTPStatus.OK) -> web.Response:
-    # Imported names may not be valid UTF-8.
-    return web.Response(body=text.encode(errors="replace"), content_type=content_type, status=status)
+async def _check_dry_run(request: web.Request, form: Mapping[str, str], statements: Sequence[Statement]) -> None:
+    """Somebody who knows ``dry_run`` from ``DROP MEASUREMENT`` must not lose a database by trying it there."""
+    if any(statement.deletes_points for statement in statements):
+        await is_dry_run(request)  # The database cannot check this, because it gets only one value of each parameter.
+    changes_metadata = any(not (each.is_read_only or isinstance(each.action, DataAccess)) for each in statements)
+    if changes_metadata and form.get("dry_run", "false") != "false":
+        raise InvalidInput(
+            "statements about metadata have no dry run over HTTP",
+            value=form["dry_run"],
+            rule="dry_run is for DELETE, DROP SERIES and DROP MEASUREMENT",
+            remedy="use `etcdmeta query --dry-run`",
+        )
 
 
 def _as_influxdb(handler: Handler) -> Handler:
@@ -256,7 +232,7 @@ def _as_influxdb(handler: Handler) -> Handler:
         try:
             response = await handler(request)
         except EtcdMetaError as error:
-            message, is_csv, pretty = str(error), _wants_csv(request), request.query.get("pretty") == "true"
+            message, is_csv, pretty = str(error), wants_csv(request), request.query.get("pretty") == "true"
             text = format_csv([message]) if is_csv else format_json({"error": message}, pretty=pretty)
             response = error_response(error)
             # After any other status of 4xx, Telegraf discards its batch.

@@ -17,8 +17,8 @@ from influxdb import InfluxDBClient
 
 from etcdmeta.agent import AgentConfig
 from etcdmeta.agent.http import auth as http_auth
-from etcdmeta.agent.http import query as http_query
 from etcdmeta.agent.http import server as http_server
+from etcdmeta.agent.http.query_forms import MAX_STATEMENTS
 from etcdmeta.errors import ConfigurationInvalid
 from tests.agent import certs
 from tests.agent.client import SECONDS
@@ -76,7 +76,7 @@ def test_requests_of_telegraf_grafana_and_curl(http_agent: StartAgent) -> None:
     assert skipped == {"statement_id": 1, "error": "not executed"}
     file = b'--b\r\nContent-Disposition: form-data; name="q"; filename="q"\r\n\r\nSHOW DATABASES\r\n--b--\r\n'
     assert "telegraf" in ask(port, headers={"Content-Type": "multipart/form-data; boundary=b"}, body=file).text
-    assert ask(port, q="SHOW USERS;" * (http_query.MAX_STATEMENTS + 1)).status == 400
+    assert ask(port, q="SHOW USERS;" * (MAX_STATEMENTS + 1)).status == 400
     assert ask(port, q="SHOW USERS", params="[").status == 400
 
 

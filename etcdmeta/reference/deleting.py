@@ -1,0 +1,172 @@
+"""``POST /query``: executes InfluxQL's ``DELETE``, ``DROP SERIES`` and ``DROP MEASUREMENT``.
+
+It checks no privileges. The node's port has checked the client's certificate, or an agent has checked the user before
+it forwarded the request. Statements and their errors must not be logged, because a tag can name a person.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING, NamedTuple
+
+from aiohttp import web
+
+from etcdmeta.agent.http.query_forms import (
+    MAX_STATEMENTS,
+    NOT_EXECUTED,
+    encode_results,
+    is_dry_run,
+    parse_form,
+    read_form,
+)
+from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.errors import DeletionIncomplete, EtcdMetaError, InvalidInput, MessageTooLarge, PermissionDenied
+from etcdmeta.influxql.deletions import find_scope
+from etcdmeta.influxql.results import Series, StatementResult, format_json, result_to_dict
+from etcdmeta.influxql.statements import DataAccess, Statement
+from etcdmeta.model.times import format_time
+from etcdmeta.node import DatabaseNode, Selection
+from etcdmeta.node.wire.encoding import encode_error
+from etcdmeta.reference.parameters import check_deletion_parameters, get_database, get_min_copies
+from etcdmeta.reference.senders import find_actor, is_from_web_page
+
+if TYPE_CHECKING:
+    from etcdmeta.node import DeletionResult, RemainingFiles
+
+
+class _WantedDeletion(NamedTuple):
+    """What one statement deletes. It has a selection for each measurement, and none if no point can match."""
+
+    selections: list[Selection]
+    start: int
+    end: int
+
+
+async def delete_points(node: DatabaseNode, request: web.Request) -> web.Response:
+    """Checks the whole request, and only then executes its statements, up to the first that fails."""
+    if is_from_web_page(request):
+        refusal = PermissionDenied("a web page cannot delete points at this port", remedy="use a program such as curl")
+        return encode_error(refusal, HTTPStatus.FORBIDDEN)
+    actor = find_actor(request)  # The certificate is no longer known once the client has disconnected.
+    form = await read_form(request)
+    deletions = await run_in_daemon_thread(_parse, form, node.now())
+    check_deletion_parameters(form)
+    deleter = _Deleter(
+        node,
+        database=get_database(form),
+        min_copies=get_min_copies(form),
+        dry_run=await is_dry_run(request),
+        actor=actor,
+    )
+    results: list[StatementResult] = []
+    for deletion in deletions:
+        try:
+            results.append(await deleter.execute(deletion))
+        except EtcdMetaError as error:
+            return _encode_failure(error, results, len(deletions), has_deleted=deleter.has_deleted)
+    return encode_results(request, form, results)
+
+
+def _parse(form: Mapping[str, str], now: int) -> list[_WantedDeletion]:
+    deletions = [_parse_statement(statement, now) for statement in parse_form(form)]
+    count = sum(len(deletion.selections) for deletion in deletions)
+    if count > MAX_STATEMENTS:
+        rule = f"the limit is {MAX_STATEMENTS}"
+        raise MessageTooLarge(f"the query deletes from {count} measurements", value=count, rule=rule, remedy="split it")
+    return deletions
+
+
+def _parse_statement(statement: Statement, now: int) -> _WantedDeletion:
+    if not isinstance(statement.action, DataAccess):
+        raise InvalidInput(
+            "this port takes no statements about metadata",
+            remedy="send them to /query at the port of --metrics, or use `etcdmeta query`",
+        )
+    if not statement.deletes_points:
+        raise InvalidInput(
+            f"the reference node has no {statement.action.name}",
+            value=statement.action.name,
+            rule="its only statements about points are DELETE, DROP SERIES and DROP MEASUREMENT",
+            remedy="read points with /read?db=NAME or /aggregate, at the port of --host",
+        )
+    scope = find_scope(statement, now)
+    if scope.is_empty:
+        selections = []
+    elif scope.measurements is None:
+        selections = [Selection(tags=scope.tags)]
+    else:
+        selections = [Selection(measurement, tags=scope.tags) for measurement in scope.measurements]
+    return _WantedDeletion(selections, scope.start, scope.end)
+
+
+@dataclass
+class _Deleter:
+    """Executes the statements of one request."""
+
+    node: DatabaseNode
+    database: str
+    min_copies: int
+    dry_run: bool
+    actor: str
+    has_deleted: bool = False
+
+    async def execute(self, deletion: _WantedDeletion) -> StatementResult:
+        parts = []
+        for selection in deletion.selections:
+            part = await self.node.delete_async(
+                self.database,
+                deletion.start,
+                deletion.end,
+                selection=selection,
+                policy=None,
+                min_copies=self.min_copies,
+                dry_run=self.dry_run,
+                actor=self.actor,
+            )
+            parts.append(part)
+            self.has_deleted = not self.dry_run
+        return _summarize(parts, dry_run=self.dry_run)
+
+
+# --- Answers
+
+
+def _summarize(parts: Sequence[DeletionResult], *, dry_run: bool) -> StatementResult:
+    """The facts are in tables, because CSV and many of InfluxDB's libraries do not pass on messages."""
+    series = sum(part.series for part in parts)
+    values = sum(part.values for part in parts)
+    tables = [Series("would_delete" if dry_run else "deleted", ["series", "values"], [[series, values]])]
+    remaining = {files.text: files for part in parts for files in part.remaining}
+    if remaining:
+        tables.append(Series("remaining", ["node", "shards", "until"], [_to_row(each) for each in remaining.values()]))
+    warnings = list(remaining)
+    if not parts:
+        warnings.append("no point can match: the range of time is empty, or one tag must have two values")
+    elif not values:
+        warnings.append("no point matches; names are compared exactly, and those after WHERE are tags, never fields")
+    return StatementResult(tables, tuple(warnings))
+
+
+def _to_row(files: RemainingFiles) -> list[object]:
+    until = None if files.until is None else format_time(files.until)
+    return [files.node_id, ",".join(map(str, files.shard_ids)), until]
+
+
+def _encode_failure(
+    error: EtcdMetaError, finished: Sequence[StatementResult], statements: int, *, has_deleted: bool
+) -> web.Response:
+    """InfluxDB would answer 200, which a script that checks only the status takes for a complete deletion."""
+    results: list[StatementResult | str] = [*finished, str(error)]
+    if has_deleted:
+        error = DeletionIncomplete(
+            f"the query has deleted only a part of its points: statement {len(results)} of {statements} failed",
+            rule=str(error),
+            remedy="send the query again",
+        )
+    results += [NOT_EXECUTED] * (statements - len(results))
+    response = encode_error(error)
+    items = [result_to_dict(*numbered) for numbered in enumerate(results)]
+    response.text = format_json({"error": str(error), "results": items})
+    return response
