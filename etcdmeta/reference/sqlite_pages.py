@@ -13,12 +13,12 @@ from pathlib import Path
 from etcdmeta.node import Row
 from etcdmeta.reference.schema import is_foreign_row
 
-_PAGE_BYTES = 4096
+PAGE_BYTES = 4096
 """SQLite's default. The header of the file may be lost, so it is not asked."""
-_INTERIOR, _LEAF = 0x02, 0x0A
-_POINTER_BYTES = 4
-_MAX_LOCAL_BYTES = (_PAGE_BYTES - 12) * 64 // 255 - 23
-_MIN_LOCAL_BYTES = (_PAGE_BYTES - 12) * 32 // 255 - 23
+INTERIOR, LEAF = 0x02, 0x0A
+POINTER_BYTES = 4
+_MAX_LOCAL_BYTES = (PAGE_BYTES - 12) * 64 // 255 - 23
+_MIN_LOCAL_BYTES = (PAGE_BYTES - 12) * 32 // 255 - 23
 _INTEGER_BYTES = {1: 1, 2: 2, 3: 3, 4: 4, 5: 6, 6: 8}
 _CONSTANTS = {0: None, 8: 0, 9: 1}
 _FIRST_TEXT_TYPE = 13
@@ -37,7 +37,7 @@ def read_rows(path: Path, name: int = 0) -> Iterator[Row]:
     except (FileNotFoundError, IsADirectoryError, PermissionError):
         return
     with file:
-        pages = -(-os.fstat(file.fileno()).st_size // _PAGE_BYTES)
+        pages = -(-os.fstat(file.fileno()).st_size // PAGE_BYTES)
         read_page = partial(_read_page, file.fileno())
         for number in range(2, pages + 1):  # the first page has the header and the schema
             yield from _parse_page(read_page(number), read_page, pages, name)
@@ -46,50 +46,55 @@ def read_rows(path: Path, name: int = 0) -> Iterator[Row]:
 def _read_page(descriptor: int, number: int) -> bytes:
     """Empty if the disk cannot return it."""
     try:
-        return os.pread(descriptor, _PAGE_BYTES, (number - 1) * _PAGE_BYTES)
+        return os.pread(descriptor, PAGE_BYTES, (number - 1) * PAGE_BYTES)
     except OSError:
         return b""
 
 
 def _parse_page(page: bytes, read_page: _ReadPage, pages: int, name: int) -> Iterator[Row]:
-    if not page or page[0] not in (_INTERIOR, _LEAF):
+    if not page or page[0] not in (INTERIOR, LEAF):
         return
     # An interior page has a pointer to a child at the end of its header, and at the start of each cell.
-    child_bytes = _POINTER_BYTES if page[0] == _INTERIOR else 0
+    child_bytes = POINTER_BYTES if page[0] == INTERIOR else 0
     cells, header_bytes = int.from_bytes(page[3:5]), 8 + child_bytes
     for at in range(header_bytes, min(header_bytes + 2 * cells, len(page)), 2):
         cell_at = int.from_bytes(page[at : at + 2]) + child_bytes
         with suppress(ValueError, IndexError):
-            yield _parse_record(_read_payload(page, cell_at, read_page, pages), name)
+            yield parse_record(read_payload(page, cell_at, read_page, pages), name)
 
 
-def _read_payload(page: bytes, at: int, read_page: _ReadPage, pages: int) -> bytes:
+def read_payload(page: bytes, at: int, read_page: _ReadPage, pages: int) -> bytes:
     """The record of a cell. The end of a long one is in a chain of further pages."""
-    size, at = _parse_varint(page, at)
-    if size > pages * _PAGE_BYTES:
+    size, at = parse_varint(page, at)
+    if size > pages * PAGE_BYTES:
         raise ValueError("the record is larger than the file")
-    local = size
-    if size > _MAX_LOCAL_BYTES:
-        local = _MIN_LOCAL_BYTES + (size - _MIN_LOCAL_BYTES) % (_PAGE_BYTES - _POINTER_BYTES)
-        local = local if local <= _MAX_LOCAL_BYTES else _MIN_LOCAL_BYTES
+    local = count_local_bytes(size)
     payload = bytearray(page[at : at + local])
-    pointer = page[at + local : at + local + _POINTER_BYTES]
+    pointer = page[at + local : at + local + POINTER_BYTES]
     while len(payload) < size:
         more = read_page(int.from_bytes(pointer))
-        if len(more) <= _POINTER_BYTES:
+        if len(more) <= POINTER_BYTES:
             raise ValueError("the record is cut off")
-        pointer = more[:_POINTER_BYTES]
-        payload += more[_POINTER_BYTES:]
+        pointer = more[:POINTER_BYTES]
+        payload += more[POINTER_BYTES:]
     return bytes(payload[:size])
 
 
-def _parse_record(record: bytes, name: int) -> Row:
+def count_local_bytes(size: int) -> int:
+    """How much of a record of this size is in its cell."""
+    if size <= _MAX_LOCAL_BYTES:
+        return size
+    local = _MIN_LOCAL_BYTES + (size - _MIN_LOCAL_BYTES) % (PAGE_BYTES - POINTER_BYTES)
+    return local if local <= _MAX_LOCAL_BYTES else _MIN_LOCAL_BYTES
+
+
+def parse_record(record: bytes, name: int) -> Row:
     """A record has a header with the type of each column, and then their values."""
-    value_at, type_at = _parse_varint(record, 0)
+    value_at, type_at = parse_varint(record, 0)
     header_bytes = value_at
     values: list[int | str | None] = []
     while type_at < header_bytes:
-        kind, type_at = _parse_varint(record, type_at)
+        kind, type_at = parse_varint(record, type_at)
         value, size = _parse_value(record, value_at, kind)
         values.append(value)
         value_at += size
@@ -118,7 +123,7 @@ def _parse_value(record: bytes, at: int, kind: int) -> tuple[int | str | None, i
     raise ValueError("no column has this type")
 
 
-def _parse_varint(content: bytes, at: int) -> tuple[int, int]:
+def parse_varint(content: bytes, at: int) -> tuple[int, int]:
     """A number with seven bits in each byte, and the position behind it. Sizes never need the special ninth byte."""
     number = 0
     for position in range(at, at + 8):

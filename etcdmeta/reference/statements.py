@@ -7,14 +7,17 @@ would look silent to the other nodes.
 
 import json
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain
+from time import monotonic
 
 from etcdmeta.node import Row, RowKey
 from etcdmeta.reference.schema import TIME_CHECK, ChecksumColumns, read_name
 
 _MAX_ROWS_PER_STATEMENT = 1000
 _ROW_OF_VARIABLES = "(?, ?, ?, ?, ?, ?)"
+_KEY_OF_VARIABLES = "(?, ?, ?, ?)"
+_DELETE_SECONDS = 0.1
 
 # Rows arrive twice and in any order. The greatest version wins, so all owners end with the same value.
 # With OR FAIL, SQLite needs no temporary file to undo half a statement. Without the first WHERE, it would take ON for
@@ -25,6 +28,13 @@ _MERGE = """
     SET received = excluded.received, value = excluded.value,
         checksum = excluded.checksum, time_check = excluded.time_check
     WHERE (excluded.received, excluded.value) > (received, value)
+"""
+# CROSS JOIN makes SQLite look up each key, instead of reading the whole table.
+_DELETE = """
+    DELETE FROM points WHERE (time, series, field) IN (
+        SELECT time, series, field FROM (VALUES {keys}) CROSS JOIN points
+        WHERE (time, series, field) = (column1, column2, column3) AND received <= column4
+    )
 """
 _SELECT = """
     SELECT time, series, field, received, value, {checksum} AS checksum FROM points
@@ -37,13 +47,31 @@ _AS_JSON = "SELECT json_group_array(json_array(time, series, field, received, va
 
 def merge_rows(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
     """See `ShardStorage.merge`. After an error, the caller must roll back its transaction."""
-    max_variables = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
-    size = min(_MAX_ROWS_PER_STATEMENT, max_variables // len(Row._fields))
+    size = _count_rows_per_statement(connection)
     name = read_name(connection)
     for start in range(0, len(rows), size):
         part = rows[start : start + size]
         statement = _MERGE.format(prime=TIME_CHECK, name=name, rows=",".join([_ROW_OF_VARIABLES] * len(part)))
         connection.execute(statement, list(chain.from_iterable(part)))
+
+
+def delete_rows(connection: sqlite3.Connection, keys: Mapping[RowKey, int]) -> bool:
+    """See `ShardStorage.erase_rows`. Returns whether it has stopped early, which it does only after some progress."""
+    deadline = monotonic() + _DELETE_SECONDS
+    size = _count_rows_per_statement(connection)
+    entries = [(*key, version) for key, version in keys.items()]
+    for start in range(0, len(entries), size):
+        part = entries[start : start + size]
+        statement = _DELETE.format(keys=",".join([_KEY_OF_VARIABLES] * len(part)))
+        deleted = connection.execute(statement, list(chain.from_iterable(part))).rowcount
+        if deleted and monotonic() >= deadline:
+            return start + size < len(entries)
+    return False
+
+
+def _count_rows_per_statement(connection: sqlite3.Connection) -> int:
+    max_variables = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
+    return min(_MAX_ROWS_PER_STATEMENT, max_variables // len(Row._fields))
 
 
 def select_rows(

@@ -4,8 +4,8 @@ import itertools
 import os
 import shutil
 import sqlite3
-from collections.abc import Generator, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pyarrow as pa
@@ -27,7 +27,8 @@ from etcdmeta.reference.schema import (
     write_name,
 )
 from etcdmeta.reference.sqlite_pages import read_rows
-from etcdmeta.reference.statements import merge_rows, select_rows
+from etcdmeta.reference.sqlite_wipe import PageFile, Wipe, list_changed_pages
+from etcdmeta.reference.statements import delete_rows, merge_rows, select_rows
 
 _LOCK_TIMEOUT_SECONDS = 30
 """Other programs may read the files while the node runs."""
@@ -35,6 +36,14 @@ _LOCK_TIMEOUT_SECONDS = 30
 
 class Storage(ShardStorage):
     """Keeps shard 7 in the file ``7.sqlite``. A damaged one is set aside in the folder ``7.damaged``."""
+
+    def __init__(self, folder: str | Path) -> None:
+        super().__init__(folder)
+        self._wipes: dict[int, Wipe] = {}
+        """A shard without an entry may have values in its unused bytes that none of its keys leads to.
+
+        That is so after a crash, and after any error, because a rollback does not restore free pages.
+        """
 
     def create(self, shard_id: int) -> None:
         path = self._path(shard_id)
@@ -57,9 +66,25 @@ class Storage(ShardStorage):
         sync_folder(self.folder)
 
     def merge(self, shard_id: int, rows: Sequence[Row]) -> None:
+        wipe = self._wipes.pop(shard_id, Wipe())
+        if wipe.is_among_used_pages:
+            self._wipe_ahead_of_merge(shard_id, rows)
         with self._transaction(shard_id) as connection:
             migrate(connection, shard_id)
             merge_rows(connection, rows)
+        self._wipes[shard_id] = wipe
+
+    def erase_rows(self, shard_id: int, keys: Mapping[RowKey, int]) -> bool:
+        wipe = self._wipes.pop(shard_id, Wipe())
+        if keys:
+            with self._transaction(shard_id) as connection:
+                connection.execute("PRAGMA temp_store = MEMORY")  # No key or value may reach a temporary file.
+                return delete_rows(connection, keys)
+        if not wipe.is_finished:
+            with self._open_pages(shard_id) as file:
+                wipe.step(file)
+        self._wipes[shard_id] = wipe
+        return not wipe.is_finished
 
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> list[Row]:
         with self._transaction(shard_id) as connection:
@@ -85,6 +110,7 @@ class Storage(ShardStorage):
 
     def drop(self, shard_id: int) -> None:
         path = self._path(shard_id)
+        self._wipes.pop(shard_id, None)
         self.drop_set_aside(shard_id)
         for file in (path.with_suffix(".sqlite.new"), path, _journal(path)):
             file.unlink(missing_ok=True)
@@ -103,6 +129,7 @@ class Storage(ShardStorage):
         return read_rows(self._path(shard_id), name)
 
     def set_aside(self, shard_id: int) -> None:
+        self._wipes.pop(shard_id, None)
         path, aside = self._path(shard_id), self._folder_of_damaged_files(shard_id)
         if os.path.lexists(path):
             aside.mkdir(exist_ok=True)
@@ -115,6 +142,33 @@ class Storage(ShardStorage):
     def drop_set_aside(self, shard_id: int) -> None:
         if (aside := self._folder_of_damaged_files(shard_id)).exists():
             shutil.rmtree(aside)
+
+    def _wipe_ahead_of_merge(self, shard_id: int, rows: Sequence[Row]) -> None:
+        """SQLite swaps whole pages, with their unused bytes. A trial of the write shows which pages it can move."""
+        with self._transaction(shard_id) as connection:
+            connection.execute("PRAGMA cache_spill = OFF")
+            migrate(connection, shard_id)
+            merge_rows(connection, rows)
+            numbers = list_changed_pages(_journal(self._path(shard_id))) if connection.total_changes else []
+            connection.rollback()
+        with self._open_pages(shard_id) as file:
+            file.wipe_used_pages(numbers)
+
+    @contextmanager
+    def _open_pages(self, shard_id: int) -> Iterator[PageFile]:
+        path = self._path(shard_id)
+        # The file is closed last, because closing it ends all locks that this process has on it.
+        with ExitStack() as files, self._transaction(shard_id) as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            find_checksum_columns(connection)  # This raises for an empty file.
+            # SQLite has applied any journal that counts. It ignores one from a crash that came before the first change.
+            with suppress(FileNotFoundError):
+                _journal(path).unlink()
+                sync_folder(self.folder)
+            descriptor = files.enter_context(path.open("r+b")).fileno()
+            yield PageFile(path, descriptor)
+            os.fsync(descriptor)
+            connection.rollback()  # A commit would wait for other programs that read the file.
 
     def _folder_of_damaged_files(self, shard_id: int) -> Path:
         return self.folder / f"{shard_id}.damaged"
@@ -133,6 +187,7 @@ class Storage(ShardStorage):
             with closing(self._connect(shard_id)) as connection, connection:
                 # With EXTRA, a commit survives a power failure.
                 connection.execute("PRAGMA synchronous = EXTRA")
+                connection.execute("PRAGMA secure_delete = ON")
                 check_name(connection, shard_id)
                 yield connection
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:

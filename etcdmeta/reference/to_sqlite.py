@@ -1,7 +1,8 @@
 """Converts the Parquet shards of a stopped reference node to SQLite files, which release 0.3.0 can read.
 
 They can need 300 times as much space. The program first checks all shards and the free space. If it is
-interrupted, nothing is lost: run it again before you start the node.
+interrupted, nothing is lost: run it again before you start the node. It refuses a node from whose shards points were
+deleted, because earlier releases would bring those back.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ def convert(data_dir: Path) -> int:
         raise ConfigurationInvalid(f"{data_dir} has no folder named shards", remedy="pass the node's --data-dir")
     with closing(_lock_gate(folder)):
         _give_to_owner_of(folder, folder / "gate.lock")
+        _refuse_after_deletion(folder)
         if salvaged := MarkerFolder(folder / "gate.salvage").list_ids():
             raise Refused(f"the salvage of shard {min(salvaged)} is not finished", remedy=_HEAL_FIRST)
         storage = ParquetStorage(folder)
@@ -75,6 +77,15 @@ def _lock_gate(folder: Path) -> GateFile:
         return GateFile(folder / "gate")
     except NodeAlreadyRunning:
         raise NodeAlreadyRunning(f"a node or another conversion is running on {folder}", remedy="stop it") from None
+
+
+def _refuse_after_deletion(folder: Path) -> None:
+    if shard_ids := MarkerFolder(folder / "gate.tombstones").list_ids():
+        raise Refused(
+            f"points were deleted from shard {min(shard_ids)}, and going back a release is not supported after a "
+            "deletion, because earlier releases would bring the points back",
+            remedy="stay on this release until the shards in gate.tombstones have expired or are dropped",
+        )
 
 
 @contextmanager

@@ -71,6 +71,8 @@ def test_a_refusal_changes_nothing(storage, capsys, monkeypatch):
     assert_refused("shard 7 is damaged")
     MarkerFolder(storage.folder / "gate.salvage").add(SHARD)
     assert_refused("salvage of shard 7")
+    MarkerFolder(storage.folder / "gate.tombstones").add(SHARD)
+    assert_refused("points were deleted from shard 7")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")

@@ -4,8 +4,8 @@ A change takes effect when the list is replaced. Until then, the names of its fi
 never matches an incomplete file, and each file that the list lacks can be explained:
 
 - with ``.new``, it is left from a change that did not take effect,
-- with ``.old``, a compaction has replaced it while a query needed it,
-- with a number that the list has passed, and with all listed files there, a compaction has replaced it,
+- with ``.old``, a compaction or an erasure has replaced it while a query needed it,
+- with a number that the list has passed, and with all listed files there, it was replaced,
 - otherwise an older list was put back, which is damage.
 """
 
@@ -120,9 +120,12 @@ class ShardFolder:
             self._finish(self._unrenamed, replaced)
         self._unrenamed, self._unlisted = set(), set()
 
+    def has_old_files(self) -> bool:
+        """Whether files are left that were replaced while a query needed them."""
+        return bool(_find_old_files(_list_names(self.path, self.shard_id)))
+
     def _delete_old_files(self) -> None:
-        names = [name.removesuffix(_OLD) for name in self._unlisted if name.endswith(_OLD)]
-        for name in filter(FileName.parse, names):
+        for name in _find_old_files(self._unlisted):
             if not is_pinned(self.path, name):
                 (self.path / (name + _OLD)).unlink()
 
@@ -192,6 +195,12 @@ def _read_intact_groups(path: Path, shard_id: int) -> list[Batch]:
 def _list_names(path: Path, shard_id: int) -> set[str]:
     with noticing_damage(shard_id, "its folder"):
         return set(os.listdir(path))
+
+
+def _find_old_files(names: Iterable[str]) -> list[str]:
+    """Returns the names that they had while they were listed."""
+    former_names = (name.removesuffix(_OLD) for name in names if name.endswith(_OLD))
+    return list(filter(FileName.parse, former_names))
 
 
 def _is_data_file(name: str) -> bool:

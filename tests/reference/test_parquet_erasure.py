@@ -1,0 +1,156 @@
+"""`ParquetStorage.erase_rows`: the values leave every file, also across crashes, writes and queries."""
+
+import shutil
+
+import pyarrow.parquet as pq
+import pytest
+
+from etcdmeta.errors import ShardDamaged
+from etcdmeta.node.batches import from_rows, keep_newest
+from etcdmeta.reference.parquet import ParquetStorage, erasing
+from etcdmeta.reference.parquet.pins import pin_files
+from tests.damage.faults import inflict
+from tests.reference.test_parquet import (
+    SHARD,
+    contents,
+    data_files,
+    make_storage,
+    no_fsync,  # noqa: F401 - a fixture
+    read,
+    row,
+    write,
+)
+from tests.reference.test_parquet_faults import FILE_FAULTS, assert_no_garbage, crash_images, no_space, recover
+
+KEPT = [row(time, "cpu") for time in range(200)]
+NEWER = row(200, "cpu", version=3)
+ERASED = [row(time, "secret series", "secret field", 2, "secret") for time in range(200)]
+OVERWRITTEN = [row(0, "secret series", "secret field", 1, "older secret"), row(200, "cpu", version=2, value="secret")]
+NO_KEYS = from_rows([]).drop_columns(["value", "checked"])
+
+
+def keys_of(rows):
+    return keep_newest(from_rows(rows)).select(NO_KEYS.schema.names)
+
+
+KEYS = keys_of(ERASED + OVERWRITTEN)
+
+
+@pytest.fixture
+def storage(tmp_path):
+    storage = make_storage(tmp_path / "shards")
+    for rows in (OVERWRITTEN, KEPT + ERASED, [NEWER]):
+        write(storage, rows)
+    read(storage)
+    assert len(find_secrets(storage)) == 4
+    return storage
+
+
+def erase(storage, keys=KEYS):
+    while storage.erase_rows(SHARD, keys):
+        pass
+    assert not storage.erase_rows(SHARD, NO_KEYS)
+
+
+def find_secrets(storage):
+    """Also in entries of dictionaries that no row uses."""
+    texts = set()
+    columns = ["series", "field", "value"]
+    for path in storage.folder.rglob("*.parquet*"):
+        for column in pq.ParquetFile(path, read_dictionary=columns).read(columns).columns:
+            texts.update(text for chunk in column.chunks for text in chunk.dictionary.to_pylist())
+    return {text for text in texts if "secret" in text}
+
+
+def assert_erased(storage):
+    assert read(storage) == recover(storage) == [*KEPT, NEWER]
+    assert not find_secrets(storage)
+    assert_no_garbage(storage)
+
+
+def test_values_and_names_leave_all_files_and_other_files_stay(storage):
+    shutil.copytree(storage.shard_path(SHARD), storage.temporary_path(SHARD))
+    unaffected = data_files(storage)[-1]
+    erase(storage)
+    assert_erased(storage)
+    assert unaffected.exists()
+    before = contents(storage.folder)
+    erase(storage)
+    assert contents(storage.folder) == before
+
+
+def test_a_shard_without_rows_is_intact(storage):
+    erase(storage, keys_of(read(storage)))
+    storage.check_files(SHARD)
+    assert read(storage) == data_files(storage) == []
+    write(storage, [NEWER])
+    assert read(storage) == [NEWER]
+
+
+def test_the_last_call_waits_for_a_query(storage):
+    with pin_files(storage.shard_path(SHARD)):
+        while storage.erase_rows(SHARD, KEYS):
+            pass
+        assert storage.erase_rows(SHARD, NO_KEYS)
+        assert find_secrets(storage)
+    assert not storage.erase_rows(SHARD, NO_KEYS)
+    assert_erased(storage)
+
+
+def test_a_compaction_between_the_steps_hides_no_row(storage, monkeypatch):
+    monkeypatch.setattr(erasing, "_STEP_SECONDS", 0)
+    assert storage.erase_rows(SHARD, KEYS)
+    affected = data_files(storage)[1]
+    while affected.exists():
+        write(storage, KEPT)
+    erase(storage)
+    assert_erased(storage)
+
+
+def test_the_progress_for_other_keys_does_not_count(storage, monkeypatch):
+    monkeypatch.setattr(erasing, "_STEP_SECONDS", 0)
+    for _ in range(2):
+        assert storage.erase_rows(SHARD, keys_of([row(0, "other"), row(200, "other")]))
+    erase(storage)
+    assert_erased(storage)
+
+
+def test_after_a_crash_the_keys_that_a_scan_finds_are_enough(storage):
+    for image in crash_images(storage.folder, lambda: erase(storage)):
+        restarted = ParquetStorage(image)
+        erase(restarted, keys_of([each._replace(version=2) for each in read(restarted) if each not in KEPT]))
+        assert_erased(restarted)
+
+
+@pytest.mark.parametrize("failing", range(6))
+def test_it_can_be_repeated_after_a_full_disk(storage, failing):
+    with no_space(lambda number: number == failing), pytest.raises(OSError, match="No space"):
+        erase(storage)
+    erase(storage)
+    assert_erased(storage)
+
+
+@pytest.mark.parametrize("fault", FILE_FAULTS)
+def test_a_damaged_file_stays_damaged(storage, fault, rng):
+    inflict(fault, data_files(storage)[0], rng)
+    for _ in range(2):  # The second call knows of the damage.
+        with pytest.raises(ShardDamaged):
+            erase(storage)
+    with pytest.raises(ShardDamaged):
+        read(storage)
+
+
+def test_it_keeps_the_rows_that_a_dictionary_keeps(tmp_path, rng):
+    def make_rows(count):
+        return [row(rng.randrange(20), rng.choice("abc"), rng.choice("xy"), rng.randrange(5)) for _ in range(count)]
+
+    storage, expected = make_storage(tmp_path, file_bytes=3000), {}
+    for _ in range(20):
+        written, erased = make_rows(20), make_rows(rng.choice([1, 30]))
+        write(storage, written)
+        erase(storage, keys_of(erased))
+        expected = {each.key: each for each in sorted([*expected.values(), *written])}
+        for each in erased:
+            if each.key in expected and expected[each.key].version <= each.version:
+                del expected[each.key]
+        assert read(storage) == list(expected.values())
