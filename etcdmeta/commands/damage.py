@@ -160,6 +160,7 @@ class CountStart(Command):
     """Records that a node has started, and that it can share its rows. Its count of starts never decreases.
 
     ``checks_files``: until its next start, the node answers `RequestFileCheck`.
+    ``deletes_points``: until its next start, the node takes part in deletions of points.
 
     Compares: ``mod(verification/N)``.
     Writes: ``verification/N``.
@@ -172,10 +173,19 @@ class CountStart(Command):
     node_id: int
     starts: int
     checks_files: bool = False
+    deletes_points: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         summary = f"the database of node {self.node_id} has started"
-        return _store_count(context, self.node_id, "starts", self.starts, summary, checks_files=self.checks_files)
+        return _store_count(
+            context,
+            self.node_id,
+            "starts",
+            self.starts,
+            summary,
+            checks_files=self.checks_files,
+            deletes_points=self.deletes_points,
+        )
 
 
 class RaiseStartCount(Command):
@@ -207,6 +217,7 @@ def _store_count(
     summary: str,
     *,
     checks_files: bool = False,
+    deletes_points: bool = False,
 ) -> PreparedTransaction:
     snapshot = context.snapshot
     node = get_unremoved_node(snapshot, node_id)
@@ -218,6 +229,8 @@ def _store_count(
     if checks_files:
         earlier = (record.file_check if record else None) or FileCheck()  # an open request stays open
         change["file_check"] = earlier.model_copy(update={"starts": count})
+    if deletes_points:
+        change["deletion_offer"] = count
     result = {"node_id": node.id}
     if record is None:
         first = encode_record(Verification(node_id=node.id).model_copy(update=change))

@@ -43,6 +43,7 @@ class JobContext:
     - ``damage_gate``: the gate, unless it is a stand-in that has only what deletions need.
     - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
     - ``can_check_files``: whether the transfer has `ShardTransfer.check_files`.
+    - ``can_delete_points``: see `ShardTransfer.can_delete_points`.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class JobContext:
         if self.damage_gate is not None and getattr(transfer, "can_share", False) is True:
             self.sharing = Sharing(store, node_id, transfer.share, self.find_damage, self.count_writes, times)
         self.can_check_files = getattr(transfer, "can_check_files", False) is True
+        self.can_delete_points = getattr(transfer, "can_delete_points", False) is True
 
     def damaged_shards(self) -> Mapping[int, str]:
         """By shard id, the reasons of those whose damaged parts are not removed yet."""

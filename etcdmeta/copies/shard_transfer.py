@@ -121,6 +121,14 @@ class ShardTransfer(ABC):
         return type(self).check_files is not ShardTransfer.check_files
 
     @property
+    def can_delete_points(self) -> bool:
+        """Whether the node takes part in deletions of points. That needs `share`.
+
+        Each start records the answer in etcd, so that other nodes know it while this one is down.
+        """
+        return False
+
+    @property
     def can_share(self) -> bool:
         """Whether `share` is implemented."""
         return type(self).share is not ShardTransfer.share

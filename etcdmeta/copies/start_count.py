@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 
 from etcdmeta.commands.damage import CountStart, RaiseStartCount
 from etcdmeta.copies.context import DamageGate, JobContext
@@ -69,12 +70,16 @@ class StartCount(NodeJob):
         self._uncommitted = None
 
     def _commit_start(self, starts: int) -> None:
+        """An older agent refuses an offer that it does not know, so the offers are given up from the newest on."""
         context = self._context
-        start = CountStart(node_id=context.node_id, starts=starts)
-        try:
-            context.commits.execute(start.model_copy(update={"checks_files": context.can_check_files}))
-        except InvalidInput:  # an older agent knows neither this field nor the answers to file checks
-            context.commits.execute(start)
+        without_offers = CountStart(node_id=context.node_id, starts=starts)
+        with_file_checks = without_offers.model_copy(update={"checks_files": context.can_check_files})
+        with_all_offers = with_file_checks.model_copy(update={"deletes_points": context.can_delete_points})
+        for start in (with_all_offers, with_file_checks):
+            with suppress(InvalidInput):
+                context.commits.execute(start)
+                return
+        context.commits.execute(without_offers)
 
     def _count_on_disk(self) -> int:
         context = self._context

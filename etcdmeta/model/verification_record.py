@@ -75,6 +75,7 @@ class Verification(Record):
     - ``findings``: the latest differences, and the problems that remain. Their number is limited.
     - ``repaired_rows``: how many rows the node has ever given to owners that lacked them.
     - ``request``: the number of an operator's latest request, for the ``requested_shards``.
+    - ``deletion_offer``: the start at which the node last offered to delete points, 0 if it never has.
     """
 
     node_id: Id
@@ -90,6 +91,7 @@ class Verification(Record):
     answer: VerificationAnswer | None = None
     running_count: int = 0
     file_check: FileCheck | None = None
+    deletion_offer: int = 0
 
     @property
     def current_file_check(self) -> FileCheck | None:

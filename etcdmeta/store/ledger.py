@@ -78,7 +78,7 @@ class HistoryEntry:
     @property
     def changed(self) -> bool:
         """False if the operation found the requested state already there."""
-        return self.touched_count > 0
+        return self.touched_count > 0 or _is_deletion(self)
 
     @property
     def shard_id(self) -> int:
@@ -219,9 +219,15 @@ class TouchedKey:
     """Also matches the operations whose result names this shard, such as the differences that verification found."""
     node_id: int = 0
     """Also matches what was reported about this node's copies: damage, differences, and hand-overs."""
+    database: str = ""
+    """Also matches the deletions of points from this database, which write no key."""
+    policy: str = ""
+    """Of those deletions, matches only the ones that include this policy."""
 
     def matches_entry(self, entry: HistoryEntry) -> bool:
-        """Whether the operation touched the key, or is about the shard or the node."""
+        """Whether the operation touched the key, or is about the shard, the node or the points of the database."""
+        if _is_deletion(entry):
+            return self._matches_deletion(entry)
         if self.shard_id and entry.shard_id == self.shard_id:
             return True
         if self.node_id and _reports_on_copy(entry):
@@ -232,6 +238,11 @@ class TouchedKey:
     def matches(self, touched: Iterable[str]) -> bool:
         """``touched``: as in `HistoryEntry.touched`."""
         return any(self._matches(written) for written in touched)
+
+    def _matches_deletion(self, entry: HistoryEntry) -> bool:
+        if entry.result.get("database") != self.database:
+            return False
+        return not self.policy or entry.result.get("policy") in ("", self.policy)
 
     def _matches(self, written: str) -> bool:
         if self.last_segment:
@@ -244,7 +255,13 @@ class TouchedKey:
 
 
 _DAMAGE_COMMANDS = frozenset({"report damage", "accept damage", "end damage"})
+_DELETION_COMMANDS = frozenset({"begin deletion", "finish deletion"})
 """Names of commands never change. Importing the classes would slow the start of every program that only reads."""
+
+
+def _is_deletion(entry: HistoryEntry) -> bool:
+    """Whether the entry records a deletion of points."""
+    return entry.command in _DELETION_COMMANDS and not entry.void
 
 
 def _reports_on_copy(entry: HistoryEntry) -> bool:
@@ -286,7 +303,7 @@ def touched_keys(snapshot: Snapshot, subject: str, name: str | int | tuple[str, 
 
 
 def _database_keys(snapshot: Snapshot, name: str) -> tuple[TouchedKey, ...]:
-    by_name = _touched_key(keys.database_name(name))
+    by_name = replace(_touched_key(keys.database_name(name)), database=name)
     database = snapshot.find_database(name)
     return (by_name,) if database is None else (by_name, _touched_key(keys.database_range(database.id)[0]))
 
@@ -295,7 +312,8 @@ def _policy_keys(snapshot: Snapshot, database_name: str, name: str) -> tuple[Tou
     """``name``: empty for the default policy."""
     database = snapshot.database(database_name)
     policy = database.find_policy(name) if name else database.default_policy
-    by_name = _touched_key(keys.policy_name(database.id, policy.name if policy else name))
+    resolved = policy.name if policy else name
+    by_name = replace(_touched_key(keys.policy_name(database.id, resolved)), database=database_name, policy=resolved)
     return (by_name,) if policy is None else (by_name, _touched_key(keys.policy_range(database.id, policy.id)[0]))
 
 
@@ -358,9 +376,9 @@ def find_prunable(strategy: Strategy, keyspace: Keyspace, before: int, deadline:
 
     - the newest 50,000 entries;
     - up to 10,000 older ones that are marked as lasting. Those are commands that were forced, removed the last owner of
-      a shard, dropped databases, policies or users, deleted groups by hand, removed nodes, or changed plans. If there
-      are more, the most frequent commands lose entries first. So a program that creates and drops databases all day
-      does not displace the history of plans;
+      a shard, dropped databases, policies or users, deleted points, deleted groups by hand, removed nodes, or changed
+      plans. If there are more, the most frequent commands lose entries first. So a program that creates and drops
+      databases all day does not displace the history of plans;
     - entries that cannot be decoded, because their age and content are unknown.
 
     Raises the errors of the strategy.

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from etcdmeta.backup.import_source import read_source
 from etcdmeta.commands.damage import AcceptDamage, CountStart, RaiseStartCount, ReportDamage, ReportHealingProblem
+from etcdmeta.commands.deletion import BeginDeletion
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
@@ -43,6 +44,7 @@ def fill_newest_cluster(store):
     store.propose(plan_decommission(store.snapshot(), [3]))
     store.execute(SetGateUse(node_id=1, uses_gate=True))
     store.execute(StartMaintenance(node_id=1, duration="1h", reason="new kernel"))
+    store.execute(BeginDeletion(database="sharded", policy="", series=1, values=40, shards=6))
     _restore(store)
     _verify_shards(store)
     _list_leftovers(store)
@@ -79,7 +81,7 @@ def _restore(store):
 
 def _verify_shards(store):
     sender = {"node_id": 1, "epoch": store.snapshot().position.epoch}
-    store.execute(CountStart(node_id=1, starts=3, checks_files=True))
+    store.execute(CountStart(node_id=1, starts=3, checks_files=True, deletes_points=True))
     store.execute(RequestFileCheck(node_id=1))
     store.execute(AnswerFileCheck(node_id=1, request=1, problem="the disk is not mounted"))
     store.execute(RaiseStartCount(node_id=1, count=4))

@@ -3,12 +3,13 @@
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.commands.damage import AcceptDamage, EndDamage, ReportDamage
+from etcdmeta.commands.damage import AcceptDamage, CountStart, EndDamage, ReportDamage
 from etcdmeta.commands.replication import BeginCatchUp, Mark
 from etcdmeta.commands.shard import FinishCopy
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.copies.times import CopyTimes
-from etcdmeta.errors import Refused, UnknownCommand
+from etcdmeta.errors import InvalidInput, Refused, UnknownCommand
+from etcdmeta.model.deletions import can_delete_points
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.testing.stores import serve_agent
 from tests.rigs.parts import PartsRig
@@ -96,3 +97,21 @@ def test_a_copy_whose_result_is_not_accepted_lets_the_next_one_run(rig, monkeypa
     rig.wait_status(target.id, "active", shard_id=2)
     monkeypatch.undo()
     rig.wait_status(target.id, "active", shard_id=1)
+
+
+@pytest.mark.parametrize("knows_deletions", [True, False])
+def test_a_start_records_the_offers_that_the_agent_knows(rig, monkeypatch, knows_deletions):
+    (node,) = rig.populate(nodes=1, shards=1).nodes.values()
+    prepare = CountStart.prepare
+
+    def refuse_unknown_field(command, context):
+        if command.deletes_points and not knows_deletions:
+            raise InvalidInput("unknown field")
+        return prepare(command, context)
+
+    monkeypatch.setattr(CountStart, "prepare", refuse_unknown_field)
+    monkeypatch.setattr(type(node), "can_check_files", True)
+    monkeypatch.setattr(type(node), "can_delete_points", True, raising=False)
+    node.start(can_share=True)
+    assert node.record().current_file_check is not None
+    assert can_delete_points(node.store.latest(), node.id) == knows_deletions

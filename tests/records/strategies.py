@@ -219,6 +219,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         answer=st.none()
         | st.builds(VerificationAnswer, request=ids, done=ids, is_finished=st.booleans(), findings=findings),
         file_check=st.none() | st.builds(FileCheck, starts=ids, request=ids, answered=ids, problem=words),
+        deletion_offer=ids,
     ),
     Leftovers: st.builds(
         Leftovers,

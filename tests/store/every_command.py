@@ -18,6 +18,7 @@ from etcdmeta.commands.damage import (
     ReportHealingProblem,
 )
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
+from etcdmeta.commands.deletion import BeginDeletion, FinishDeletion
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import (
@@ -415,9 +416,13 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
         DropUser(name="bob"),
         CreateUser(name="bob", password_hash=HASH),
     ),
+    (
+        BeginDeletion(database="metrics", policy="autogen", series=1, values=40, shards=2),
+        FinishDeletion(database="metrics", policy="autogen", series=1, values=40, shards=2),
+    ),
     # The number of pairs grows with the square of the requests, so commands for the same record share one.
     (
-        CountStart(node_id=1, starts=2, checks_files=True),
+        CountStart(node_id=1, starts=2, checks_files=True, deletes_points=True),
         RequestFileCheck(node_id=1),
         RaiseStartCount(node_id=1, count=3),
         RequestVerification(node_id=1, shard_ids=(2,)),

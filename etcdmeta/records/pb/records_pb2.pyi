@@ -190,7 +190,7 @@ class PackedSteps(_message.Message):
     def __init__(self, source: _Optional[int] = ..., merged: _Optional[_Iterable[int]] = ..., failed: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Verification(_message.Message):
-    __slots__ = ("starts", "epoch", "revision", "reported_at", "verified", "findings", "repaired_rows", "request", "requested_shards", "answer", "running_count", "file_check")
+    __slots__ = ("starts", "epoch", "revision", "reported_at", "verified", "findings", "repaired_rows", "request", "requested_shards", "answer", "running_count", "file_check", "deletion_offer")
     STARTS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +203,7 @@ class Verification(_message.Message):
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     RUNNING_COUNT_FIELD_NUMBER: _ClassVar[int]
     FILE_CHECK_FIELD_NUMBER: _ClassVar[int]
+    DELETION_OFFER_FIELD_NUMBER: _ClassVar[int]
     starts: int
     epoch: int
     revision: int
@@ -215,7 +216,8 @@ class Verification(_message.Message):
     answer: VerificationAnswer
     running_count: int
     file_check: FileCheck
-    def __init__(self, starts: _Optional[int] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., reported_at: _Optional[int] = ..., verified: _Optional[_Iterable[_Union[VerifiedSpan, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., repaired_rows: _Optional[int] = ..., request: _Optional[int] = ..., requested_shards: _Optional[_Iterable[int]] = ..., answer: _Optional[_Union[VerificationAnswer, _Mapping]] = ..., running_count: _Optional[int] = ..., file_check: _Optional[_Union[FileCheck, _Mapping]] = ...) -> None: ...
+    deletion_offer: int
+    def __init__(self, starts: _Optional[int] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., reported_at: _Optional[int] = ..., verified: _Optional[_Iterable[_Union[VerifiedSpan, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., repaired_rows: _Optional[int] = ..., request: _Optional[int] = ..., requested_shards: _Optional[_Iterable[int]] = ..., answer: _Optional[_Union[VerificationAnswer, _Mapping]] = ..., running_count: _Optional[int] = ..., file_check: _Optional[_Union[FileCheck, _Mapping]] = ..., deletion_offer: _Optional[int] = ...) -> None: ...
 
 class FileCheck(_message.Message):
     __slots__ = ("starts", "request", "answered", "problem")

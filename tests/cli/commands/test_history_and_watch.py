@@ -10,6 +10,7 @@ import pytest
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.commands.deletion import BeginDeletion, FinishDeletion
 from etcdmeta.embedded import Cluster
 from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.store import MetaStore
@@ -178,3 +179,24 @@ def test_the_history_fits_80_columns_with_an_agent_and_a_user(
     screen = etcd_cli("history", terminal=True, env={"COLUMNS": "80", "NO_COLOR": "1", "PAGER": ""})
     assert max(map(len, screen.lines)) <= 80
     assert set(actor.split()) <= set(screen.out.split())
+
+
+def test_the_history_of_a_database_or_policy_has_its_deletions(etcd_cli: Cli, store: MetaStore) -> None:
+    def find_deletions(*subject: str) -> list[str]:
+        items = etcd_cli("history", *subject, "-o", "json").items
+        return [item["summary"] for item in items if item["command"].endswith("deletion")]
+
+    store.init_cluster()
+    store.create_database("metrics")
+    store.execute(BeginDeletion(database="metrics", policy="long", series=1, values=1, shards=1))
+    store.execute(FinishDeletion(database="metrics", policy="", series=3, values=8640, shards=2))
+    from_all = "deleted 8,640 values from metrics: 3 series, 2 shards"
+    from_one = "deleting 1 value from metrics.long: 1 series, 1 shard"
+    assert find_deletions("--db", "metrics") == [from_all, from_one]
+    assert find_deletions("--rp", "metrics.long") == [from_all, from_one]
+    assert find_deletions("--rp", "metrics.autogen") == [from_all]
+    assert find_deletions("--db", "other") == []
+    assert find_deletions("--plan", "1") == []
+    screen = etcd_cli("history", "-n", "1", terminal=True, env={"COLUMNS": "80", "NO_COLOR": "1", "PAGER": ""})
+    assert max(map(len, screen.lines)) <= 80
+    assert {"tester@here", *from_all.split()} <= set(screen.out.split())
