@@ -18,8 +18,9 @@ the shard readable, and the hand-over would save the point without it.
 """
 
 import sys
-from collections import deque
 from typing import NamedTuple
+
+from tests.replication.model_search import search, show
 
 FOR_DISASTERS = ("epoch in the ticket", "floor after a lost file", "marks after a lost disk")
 """The other ingredients must prove necessary even without restores and lost files."""
@@ -33,7 +34,7 @@ INGREDIENTS = (
     "durable floor",
     "floor outlives files",
     "export waits for writes",
-    "tombstone",
+    "drop raises the floor",
     "merge",
     "node in the ticket",
     *FOR_DISASTERS,
@@ -149,48 +150,48 @@ def router_steps(s, without):
         return
     if r and r.inside is not None:
         done = r._replace(todo=r.todo - {r.inside}, stored=r.stored | {r.inside}, inside=None)
-        yield f"store {r.inside}", s.set(r.inside, has=True)._replace(round=done)
+        yield ("store", r.inside), s.set(r.inside, has=True)._replace(round=done)
         return
     only_active = without == "writes to copying owners"
     owners = frozenset(n for n in nodes if s.owners[n] == ACTIVE or (s.owners[n] != NONE and not only_active))
     is_same = r and ((r.epoch, r.token) == (s.epoch, s.last_attempt) or without == "sends count for one token")
     stored = r.stored & owners if is_same else frozenset()
-    yield "route", s._replace(round=Round(s.epoch, s.last_attempt, owners - stored, stored))
+    yield ("route",), s._replace(round=Round(s.epoch, s.last_attempt, owners - stored, stored))
     if r and not r.todo and r.stored:
-        yield "acknowledge", s._replace(round=None, is_acknowledged=True)
+        yield ("acknowledge",), s._replace(round=None, is_acknowledged=True)
     for n in r.todo if r else ():
         rest = s._replace(round=r._replace(todo=r.todo - {n}))
         if r.token >= s.floors[n] and (r.epoch == s.epoch or without == "epoch in the ticket"):
             yield from admit_steps(s, n, without)
         if without == "marks" or (without == "new round after a mark" and s.owners[n] == NONE):
-            yield f"skip {n}", rest
+            yield ("skip", n), rest
         for other in r.stored if without == "node in the ticket" else ():
-            yield f"{other} answers for {n}", rest
+            yield ("answer", other, "for", n), rest
 
 
 def admit_steps(s, n, without):
     r = s.round
     if not s.is_refusing(n):
-        yield f"admit {n}", s._replace(round=r._replace(inside=n))
+        yield ("admit", n), s._replace(round=r._replace(inside=n))
         return
     is_last = s.owners[n] == ACTIVE and not s.has_other_intact_copy(n)
     if s.damage[n] != SALVAGING and (is_last or without == "gate refuses writes"):
-        yield f"admit {n}", s._replace(round=r._replace(inside=n))
+        yield ("admit", n), s._replace(round=r._replace(inside=n))
         confirmed = r._replace(todo=r.todo - {n}, stored=r.stored | {n})
-        yield f"store {n} in a damaged part", s._replace(round=confirmed, may_be_gone=s.may_be_gone or is_last)
+        yield ("store in a damaged part", n), s._replace(round=confirmed, may_be_gone=s.may_be_gone or is_last)
 
 
 def node_steps(s, n, attempts, without, *, has_damage):
     owner, serving = s.owners[n], sorted(s.serving())
     is_idle = not s.is_storing(n)
     if is_idle and without == "durable floor":
-        yield f"restart {n}", s.set(n, floors=0)
+        yield ("restart", n), s.set(n, floors=0)
     if is_idle and without in (None, *FOR_DISASTERS) and not has_damage:
-        yield f"lose gate file {n}", s.set(n, floors=0 if without == "floor after a lost file" else s.last_attempt)
+        yield ("lose gate file", n), s.set(n, floors=0 if without == "floor after a lost file" else s.last_attempt)
         if serving != [n]:
             status = owner if without == "marks after a lost disk" else NONE
             yield (
-                f"lose disk {n}",
+                ("lose disk", n),
                 s.set(n, has=False, floors=s.last_attempt, owners=status).with_source(n, emptied=True),
             )
     if owner == NONE:
@@ -199,19 +200,19 @@ def node_steps(s, n, attempts, without, *, has_damage):
         if is_idle and (not has_damage or may_delete(s, n, without)):
             floor = 0 if without == "floor outlives files" else s.floors[n]
             dropped = s.set(n, has=False, floors=floor, damage=SOUND, is_handed_over=False)
-            yield f"drop {n}", dropped.with_source(n, emptied=True)
+            yield ("drop", n), dropped.with_source(n, emptied=True)
         for source in serving if s.last_attempt < attempts else ():
             copy = Copy(source, s.last_attempt + 1)
             is_handed_over = s.is_handed_over[n] and without == "hand-over for each deletion"
             begun = s.set(n, owners=copy, is_handed_over=is_handed_over)._replace(last_attempt=copy.attempt)
             if not s.is_reported[source]:
-                yield f"begin {source}>{n}", begun
+                yield ("begin", source, "to", n), begun
         return
     is_replaceable = s.has_other_intact_copy(n) or (s.is_reported[n] and serving != [n])
     if owner != ACTIVE or is_replaceable or without == "last-copy guard":
-        yield f"fail {n}", s.take_out(n)
+        yield ("fail", n), s.take_out(n)
     if owner == INSTALLED:
-        yield f"finish {n}", s.set(n, owners=ACTIVE, is_reported=False).with_source(n, emptied=False)
+        yield ("finish", n), s.set(n, owners=ACTIVE, is_reported=False).with_source(n, emptied=False)
     elif owner != ACTIVE and s.damage[n] != SALVAGING:
         yield from copy_steps(s, n, owner, without)
 
@@ -222,11 +223,11 @@ def copy_steps(s, n, copy, without):
     is_refused = (s.is_refusing(source) and without != "gate refuses exports") or (
         s.damage[source] == UNNOTICED and without != "exports check rows"
     )
-    if not must_wait and not is_refused and (not copy.is_source_emptied or without == "tombstone"):
+    if not must_wait and not is_refused and (not copy.is_source_emptied or without == "drop raises the floor"):
         raised = s if without == "floor" else s.set(source, floors=max(copy.attempt, s.floors[source]))
-        yield f"export {source}>{n}", raised.set(n, owners=copy._replace(exported=s.has[source]))
+        yield ("export", source, "to", n), raised.set(n, owners=copy._replace(exported=s.has[source]))
     if copy.exported is not None and not s.is_refusing(n):
-        yield f"install {n}", s.set(n, owners=INSTALLED, has=copy.exported or (s.has[n] and without != "merge"))
+        yield ("install", n), s.set(n, owners=INSTALLED, has=copy.exported or (s.has[n] and without != "merge"))
 
 
 # --- Damage
@@ -237,23 +238,23 @@ def fault_steps(s, n):
         return
     share = s.share and s.share._replace(is_after_the_fault=False)
     hit = s._replace(faults_left=s.faults_left - 1, share=share)
-    yield f"damage other rows {n}", hit.set(n, damage=UNNOTICED)
+    yield ("damage other rows", n), hit.set(n, damage=UNNOTICED)
     if s.has[n]:
         is_elsewhere = any(s.has[other] for other in s.serving() - {n})
         hit = hit.set(n, has=False)._replace(may_be_gone=s.may_be_gone or not is_elsewhere)
-        yield f"damage the point {n}", hit.set(n, damage=UNNOTICED)
-        yield f"lose the point without a trace {n}", hit._replace(may_be_incomplete=True)
+        yield ("damage the point", n), hit.set(n, damage=UNNOTICED)
+        yield ("lose the point without a trace", n), hit._replace(may_be_incomplete=True)
 
 
 def healing_steps(s, n, without):
     if s.damage[n] == UNNOTICED:
-        yield f"notice {n}", s.set(n, damage=NOTICED)
+        yield ("notice", n), s.set(n, damage=NOTICED)
     elif s.damage[n] == SALVAGING:
         has = s.has[n] and without != "salvage keeps valid rows"
-        yield f"salvage {n}", s.set(n, damage=SOUND, has=has)
+        yield ("salvage", n), s.set(n, damage=SOUND, has=has)
     elif s.damage[n] == NOTICED:
         if without == "gate remembers damage":
-            yield f"restart {n}", s.set(n, damage=SOUND)
+            yield ("restart", n), s.set(n, damage=SOUND)
         yield from report_steps(s, n, without)
         if not s.is_storing(n):
             yield from salvage_steps(s, n, without)
@@ -263,9 +264,9 @@ def report_steps(s, n, without):
     """A serving owner stays while no intact one is live, and the model knows no liveness. So it can do both."""
     owner, reported = s.owners[n], s.set(n, is_reported=True)
     if owner in (NONE, ACTIVE):
-        yield f"report {n}", reported
+        yield ("report", n), reported
     if s.has_other_intact_copy(n) if owner == ACTIVE else owner != NONE and without != "damage ends a copy":
-        yield f"step back {n}", reported.take_out(n)
+        yield ("step back", n), reported.take_out(n)
 
 
 def salvage_steps(s, n, without):
@@ -276,10 +277,10 @@ def salvage_steps(s, n, without):
     if is_marked or (owner != NONE and without == too_early):
         # Like a deletion, it raises the floor. Otherwise an old cache could let the node export what is left.
         begun = s if without == "salvage raises the floor" else s.with_source(n, emptied=True)
-        yield f"begin salvage {n}", begun.set(n, damage=SALVAGING)
+        yield ("begin salvage", n), begun.set(n, damage=SALVAGING)
     if owner == ACTIVE and s.is_reported[n] and not s.has_other_intact_copy(n):
         accepted = s.set(n, damage=SOUND, is_reported=False)
-        yield f"accept the loss {n}", accepted._replace(may_be_incomplete=True, share=None)
+        yield ("accept the loss", n), accepted._replace(may_be_incomplete=True, share=None)
 
 
 # --- Sharing and hand-over
@@ -294,7 +295,7 @@ def begin_share_steps(s, n, without):
     """A new share replaces the running one, which so is interrupted at any step."""
     if s.damage[n] == UNNOTICED and not s.has[n] and without == "shares check own rows":
         for other in s.serving() - {n}:
-            yield f"the changed value of {n} wins at {other}", s.set(other, has=False)
+            yield ("spread a changed value", n, "to", other), s.set(other, has=False)
     # Only these shares can matter for an invariant.
     if not s.has[n] or not (s.may_be_incomplete or s.owners[n] == NONE):
         return
@@ -303,7 +304,7 @@ def begin_share_steps(s, n, without):
     to_send = serving if without == "shares go to copying owners" else write_set
     verifies = s.may_be_incomplete and (write_set == serving or without == "no verification during a copy")
     share = Share(n, s.last_attempt, serving, serving - {n}, to_send - {n}, verifies, s.owners[n] == NONE)
-    yield f"begin share {n}", s._replace(share=share)
+    yield ("begin share", n), s._replace(share=share)
 
 
 def share_steps(s, without):
@@ -313,17 +314,17 @@ def share_steps(s, without):
         if is_unchecked or (s.damage[n] == SOUND and not s.is_refusing(n)):
             is_lacking = share.is_lacking or not (s.has[n] or is_unchecked)
             compared = share._replace(to_compare=share.to_compare - {n}, is_lacking=is_lacking)
-            yield f"compare {n}", s._replace(share=compared)
+            yield ("compare", n), s._replace(share=compared)
     if share.to_compare:
         return
     if share.is_lacking and share.to_send:
         for n in share.to_send:
             if not s.is_refusing(n) and (share.token >= s.floors[n] or without == "shares respect the floor"):
-                yield f"send {n}", s.set(n, has=True)._replace(share=share._replace(to_send=share.to_send - {n}))
+                yield ("send", n), s.set(n, has=True)._replace(share=share._replace(to_send=share.to_send - {n}))
     elif share.serving == s.serving() and s.damage[share.node] == SOUND:
         is_verified = share.is_after_the_fault and (share.verifies or share.is_lacking)
         ended = s._replace(share=None, may_be_incomplete=s.may_be_incomplete and not is_verified)
-        yield f"end share {share.node}", ended.set(share.node, is_handed_over=share.is_hand_over)
+        yield ("end share", share.node), ended.set(share.node, is_handed_over=share.is_hand_over)
 
 
 # --- The search
@@ -344,7 +345,7 @@ def steps(s, attempts, without, *, has_damage):
     elif without in (None, *FOR_DISASTERS) and s.epoch == 0 and not (s.round and s.round.inside is not None):
         for old in first_states(count):
             merged = tuple(any(s.has) if owner == ACTIVE else has for owner, has in zip(old.owners, s.has, strict=True))
-            yield "restore", s._replace(owners=old.owners, has=merged, floors=old.floors, last_attempt=0, epoch=1)
+            yield ("restore",), s._replace(owners=old.owners, has=merged, floors=old.floors, last_attempt=0, epoch=1)
 
 
 def first_states(nodes):
@@ -377,22 +378,12 @@ def is_lost(s, without):
 
 
 def check(nodes, attempts, without=None, first=None, faults=0):
-    """The shortest steps that lose the point, empty if there are none; and all states that were reached."""
-    seen = dict.fromkeys(state._replace(faults_left=faults) for state in first or first_states(nodes))
-    queue = deque(seen)
-    while queue:
-        s = queue.popleft()
-        if is_lost(s, without):
-            trace = []
-            while seen[s]:
-                label, s = seen[s]
-                trace.insert(0, label)
-            return trace, seen
-        for label, following in steps(s, attempts, without, has_damage=faults > 0):
-            if following not in seen:
-                seen[following] = sys.intern(label), s
-                queue.append(following)
-    return [], seen
+    """Searches for steps that lose the point."""
+    return search(
+        [state._replace(faults_left=faults) for state in first or first_states(nodes)],
+        lambda s: steps(s, attempts, without, has_damage=faults > 0),
+        lambda s: is_lost(s, without),
+    )
 
 
 def check_damage_ingredient(ingredient):
@@ -410,11 +401,6 @@ def check_damage_ingredient(ingredient):
 
 def main(nodes=3, attempts=2):
     """Returns whether a point is lost although nothing was left out."""
-
-    def show(title, lost, states=()):
-        print(f"{title}:", ", ".join(lost) or f"holds in {len(states)} states", flush=True)
-        return bool(lost)
-
     for ingredient in INGREDIENTS:
         show(f"without {ingredient}", *check(nodes, attempts, ingredient))
     for ingredient in FOR_DAMAGE:

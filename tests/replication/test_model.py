@@ -9,7 +9,7 @@ from tests.replication.model import (
     first_states,
 )
 
-NEED_THREE_NODES = ("new round after a mark", "tombstone")
+NEED_THREE_NODES = ("new round after a mark", "drop raises the floor")
 
 
 @pytest.mark.long
