@@ -4,12 +4,13 @@ You write a `ColumnStorage`, which keeps rows on one machine. `DatabaseNode` doe
 ``etcdmeta help storage`` shows how.
 
 In reading order: `rows`, `batches` and `storage.base` are what an author sees, and `node` joins the other modules.
-`writing`, `reading` and `querying` serve the node's own callers. `owner` answers the requests for its shards, from the
-package `storage`. The package `wire` connects the nodes, and `transfer` copies shards over it.
+`writing`, `reading`, `querying` and `deletion` serve the node's own callers. `owner` answers the requests for its
+shards, from the package `storage`. The package `wire` connects the nodes, and `transfer` copies shards over it.
 `point_backups` saves reads in the format of `row_streams`, and `restore` writes them back.
 """
 
 from etcdmeta.node.batches import ROW_SCHEMA
+from etcdmeta.node.deletion.results import DeletionResult, RemainingFiles
 from etcdmeta.node.digests import RowDigest
 from etcdmeta.node.node import DatabaseNode
 from etcdmeta.node.point_backups import check_points, restore_points, save_points
@@ -24,7 +25,9 @@ __all__ = [
     "ColumnStorage",
     "DataPoint",
     "DatabaseNode",
+    "DeletionResult",
     "KeyedPoint",
+    "RemainingFiles",
     "Row",
     "RowDigest",
     "RowKey",

@@ -34,7 +34,7 @@ class LoopCalls:
             raise InvalidInput(
                 "a blocking method of the node was called on its own event loop",
                 rule="the loop could not do the work while it is blocked",
-                remedy="use write_async, read_async or query_async there",
+                remedy="use write_async, read_async, query_async or delete_async there",
             )
         future = self._submit(work)
         try:

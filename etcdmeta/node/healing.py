@@ -19,7 +19,8 @@ from etcdmeta.node.rows import RowKey
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
-from etcdmeta.node.wire.peers import CannotCompare, Peers
+from etcdmeta.node.wire.client import CannotCompare
+from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication.gate_start import read_current
 from etcdmeta.replication.tickets import Destination, make_destination
 from etcdmeta.store import MetaStore

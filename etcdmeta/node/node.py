@@ -24,6 +24,9 @@ from etcdmeta.model.names import is_loopback
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.batches import NO_ROWS, Batch, to_rows
 from etcdmeta.node.calls import LoopCalls, make_stopping_error
+from etcdmeta.node.deletion.request import DeletionRequest
+from etcdmeta.node.deletion.results import DeletionResult
+from etcdmeta.node.deletion.run import Deletion
 from etcdmeta.node.intake import AdmittedWrite, Intake
 from etcdmeta.node.owner import GuardedShards, Pages
 from etcdmeta.node.pages import split_batch
@@ -40,6 +43,7 @@ from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.tables import make_shaper, open_table
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.transfer import RowTransfer
+from etcdmeta.node.versions import Versions
 from etcdmeta.node.wide import TableLayout
 from etcdmeta.node.wire.access import PortAccess, check_own_certificate
 from etcdmeta.node.wire.busy_answers import BusyAnswers
@@ -66,6 +70,7 @@ class _Serving(NamedTuple):
     writer: PointWriter
     reader: RowReader
     make_query: Callable[[WantedRows, bytes], ClusterQuery]
+    make_deletion: Callable[[DeletionRequest], Deletion]
     calls: LoopCalls
 
 
@@ -360,6 +365,59 @@ class DatabaseNode(Agent):
         serving = self._require_serving()
         return await serving.calls.call_async(serving.make_query(wanted, request).run(timeout))
 
+    def delete(
+        self,
+        database: str,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        selection: Selection,
+        policy: str | None = "",
+        min_copies: int = 1,
+        dry_run: bool = False,
+        actor: str = "",
+        timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+    ) -> DeletionResult:
+        """Deletes the rows that `read` would return. No later read or query has them, and no repair brings them back.
+
+        It waits until the owners have erased the values from their files. The result says where some may remain.
+
+        - ``selection``: ``Selection()`` means all series.
+        - ``policy``: empty for the default policy, and None for all policies of the database.
+        - ``min_copies``: as for `write`.
+        - ``dry_run``: only count.
+        - ``actor``: whom the history names. By default it is the node.
+        - ``timeout``: seconds for each call of etcd, and for each batch of shards. Counting and erasing have no limit.
+
+        Raises `DeletionUnsupported`, `ClusterHeld`, `ReadOnly` and the errors of `read` before anything is deleted.
+        After `DeletionIncomplete` or `StoreClosed`, some points may be deleted. Repeat the call then.
+        """
+        request = DeletionRequest(
+            database, policy, to_time(start), to_time(end), selection, min_copies, dry_run, actor, timeout
+        )
+        serving = self._require_serving()
+        return serving.calls.call(serving.make_deletion(request).run())
+
+    async def delete_async(
+        self,
+        database: str,
+        start: AnyTime = MIN_TIME,
+        end: AnyTime = MAX_TIME,
+        *,
+        selection: Selection,
+        policy: str | None = "",
+        min_copies: int = 1,
+        dry_run: bool = False,
+        actor: str = "",
+        timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
+    ) -> DeletionResult:
+        """`delete` for asyncio. If the task is cancelled, some points may be deleted."""
+        request = DeletionRequest(
+            database, policy, to_time(start), to_time(end), selection, min_copies, dry_run, actor, timeout
+        )
+        serving = self._require_serving()
+        return await serving.calls.call_async(serving.make_deletion(request).run())
+
     def _read_pages(self, wanted: WantedRows) -> Generator[Batch, None, None]:
         serving = self._require_serving()
         pages = serving.reader.read(wanted)
@@ -465,12 +523,15 @@ class DatabaseNode(Agent):
         router: AsyncRouter[RoutedRows] = AsyncRouter(
             AsyncMetaStore(store), send, local_node=node_id, send_timeout=self._times.send_timeout
         )
-        writer = PointWriter(store, router, self._clock.version_time, peers.may_meet_rows)
+        versions = Versions(self._clock.version_time)
+        writer = PointWriter(store, router, versions, peers.may_meet_rows)
         parts.callback(writer.close)
         calls = LoopCalls()
         parts.push_async_callback(calls.close, self._times.drain)
         reader = RowReader(router, peers, self._times)
-        self._serving = _Serving(guarded, writer, reader, partial(ClusterQuery, reader, peers, shards.queries), calls)
+        make_query = partial(ClusterQuery, reader, peers, shards.queries)
+        make_deletion = partial(Deletion, AsyncMetaStore(store), peers.deletions, versions, self._times)
+        self._serving = _Serving(guarded, writer, reader, make_query, make_deletion, calls)
         self._has_started.set()
 
     def _look_at_disk(self, full_disk: FullDiskCheck) -> None:

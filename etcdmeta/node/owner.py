@@ -5,24 +5,28 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from functools import partial
 from typing import NamedTuple
 
 from etcdmeta.errors import NodeBusy, ShardUnavailable, WaitTimedOut
 from etcdmeta.node.batches import Batch, join_batches
 from etcdmeta.node.digests import Comparison
+from etcdmeta.node.extent import measure_extent
+from etcdmeta.node.owner_deletions import GuardedDeletions, TicketUse
 from etcdmeta.node.pages import PAGE_BYTES
 from etcdmeta.node.queries import Answering, Question
 from etcdmeta.node.selection import EVERYTHING, Selection
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
-from etcdmeta.node.write_queue import WriteQueue
+from etcdmeta.node.tombstones import Tombstone
+from etcdmeta.node.write_queue import Reports, WriteQueue
 from etcdmeta.replication import Admission, Gate, Ticket
 
 Pages = AsyncGenerator[Batch, None]
 """Batches of rows, in the order of their keys. Close it if you do not read it to its end.
 
-None is empty, except that an owner shows with an empty one that it is still searching for selected rows.
+None is empty, except that an owner shows with an empty one that it is still skipping unselected or deleted rows.
 """
 
 
@@ -48,6 +52,7 @@ class GuardedShards:
         self._keep_alive = times.keep_alive
         self.writes = WriteQueue(gate.node_id, self.write, self.has_columns, times.send_timeout)
         """The writes of routers go through this."""
+        self.deletions = GuardedDeletions(gate, shards)
 
     def has_columns(self, ticket: Ticket) -> bool:
         return self._shards.has_columns(ticket.shard_id)
@@ -56,9 +61,16 @@ class GuardedShards:
         async with self._gate.admit(ticket) as shard_id:
             await self._shards.merge(shard_id, rows)
 
+    def store_tombstones(self, ticket: Ticket, tombstones: Sequence[Tombstone]) -> Reports:
+        return self.writes.follow(partial(self.deletions.add_tombstones, ticket, tombstones))
+
     def read(self, ticket: Ticket, start: int, end: int, selection: Selection = EVERYTHING) -> Pages:
         pages = self._scan(self._gate.read, ticket, start, end, Purpose.READ, selection)
         return pages if selection == EVERYTHING else _join_small_pages(pages, self._keep_alive)
+
+    def measure_extent(self, ticket: Ticket, start: int, end: int, selection: Selection) -> Answering:
+        list_tombstones = partial(self.deletions.list_tombstones, ticket, TicketUse.READ)
+        return measure_extent(self.read(ticket, start, end, selection), list_tombstones)
 
     async def query(self, ticket: Ticket, question: Question) -> Answering:
         """The storage works outside of the gate. Its answer counts only if the shard is still the same afterwards."""

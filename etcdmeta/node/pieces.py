@@ -72,6 +72,10 @@ class Piece:
         rows = pa.record_batch(columns, ROUTED_SCHEMA)
         return deque([rows] if rows else [])
 
+    def has_own_versions(self, rows: pa.RecordBatch) -> bool:
+        """Whether the caller has chosen the versions of all these rows, which are from `take_batch`."""
+        return not self._points["version"].take(pc.subtract(rows["position"], int64(self.start))).null_count
+
     def take_batch(self, policy: PolicyView | None, *, as_rows: bool) -> list[RoutedRows]:
         """As many rows and shard groups as their owners can store within one timeout, split by their shards.
 

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import time
 from collections import Counter
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial, reduce
 
 import pyarrow as pa
@@ -18,11 +18,15 @@ from etcdmeta.errors import NodeBusy
 from etcdmeta.node.batches import FALSE, TRUE, Batch, find_zeroed_keys, last_key, match_keys, time_range
 from etcdmeta.node.column_digests import RANGES_FOR_VERIFICATION, describe_page
 from etcdmeta.node.digests import Comparison
+from etcdmeta.node.owner_deletions import TicketUse
 from etcdmeta.node.pages import split_batch
 from etcdmeta.node.rows import FIRST_KEY, RowKey
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
-from etcdmeta.node.wire.peers import CannotCompare, Peers
+from etcdmeta.node.tombstone_set import TombstoneSet
+from etcdmeta.node.wire.client import CannotCompare
+from etcdmeta.node.wire.deletion_peers import RowsDeleted
+from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination
 
 _MAX_WAITING_PAGES = 20
@@ -63,6 +67,9 @@ class _Lacking:
         self.rows = pc.and_not(self.rows, is_known)
         self.conflicts = pc.or_(self.conflicts, is_conflict)
 
+    def remove_deleted(self, tombstones: TombstoneSet) -> None:
+        self.rows = pc.and_not(self.rows, tombstones.find_covered(self._page))
+
 
 class RowSharing:
     """One run for one `ShareJob`. Belongs to the node's event loop."""
@@ -78,11 +85,14 @@ class RowSharing:
         self._waiting: list[_Page] = []
         """Pages with rows that an owner lacked. They are compared again, in case the rows were on their way."""
         self._old_nodes: set[int] = set()
+        self._tombstones = TombstoneSet()
+        """This node's own, and those that it has seen at the owners. Nobody lacks a row that they cover."""
         self._sent: Counter[int] = Counter()
         self._withheld: Counter[int] = Counter()
 
     async def run(self) -> ShareResult:
         """Raises the errors of `Peers` and `LocalShards`. Damage of this node's copy is reported, and skipped."""
+        await self._share_tombstones()
         async with aclosing(self._shards.valid_pages(self._job.shard_id)) as pages:
             async for rows in pages:
                 if self._job.compare_with:
@@ -92,6 +102,19 @@ class RowSharing:
                 await self._job.report(len(rows))
         await self._repair_waiting_pages()
         return ShareResult(dict(+self._sent), dict(+self._withheld))
+
+    async def _share_tombstones(self) -> None:
+        """Equal digests say nothing about them."""
+        own = await self._shards.deletions.list_tombstones(self._job.shard_id, may_be_damaged=True)
+        if not own:
+            return
+        await run_in_daemon_thread(self._tombstones.update, own)
+        everywhere = set(own)
+        for owner in self._job.compare_with:
+            everywhere.intersection_update(await self._peers.deletions.list_tombstones(owner, TicketUse.READ))
+        if lacking := [tombstone for tombstone in own if tombstone not in everywhere]:
+            for owner in self._job.send_to:
+                await self._peers.deletions.add_tombstones(owner, lacking)
 
     async def _share_page(self, page: _Page) -> None:
         lacking = await self._compare(page)
@@ -138,10 +161,14 @@ class RowSharing:
     async def _send(self, owner: Destination, rows: Batch) -> None:
         """Being busy is not a fault of the owner. The job is cancelled if this makes no progress for very long."""
         for refusals in itertools.count(1):
-            with suppress(NodeBusy):
+            try:
                 await self._peers.write(owner, rows)
+            except RowsDeleted as refusal:
+                rows = await run_in_daemon_thread(refusal.tombstones.remove_covered, rows)
+            except NodeBusy:
+                await asyncio.sleep(self._times.choose_busy_pause(refusals))
+            else:
                 return
-            await asyncio.sleep(self._times.choose_busy_pause(refusals))
 
     async def _compare(self, page: _Page) -> dict[int, _Lacking]:
         """By the id of the node."""
@@ -165,6 +192,7 @@ class RowSharing:
         async with aclosing(self._peers.read(owner, first_time, last_time + 1)) as pages:
             async for theirs in pages:
                 lacking.remove_known(theirs)
+        await self._leave_out_deleted(owner, lacking)
         return lacking
 
     async def _compare_digests(self, owner: Destination, page: _Page) -> _Lacking:
@@ -175,7 +203,17 @@ class RowSharing:
             lacking = _Lacking(page.rows, pa.concat_arrays(suspects))
             async for theirs in differences.pages:
                 lacking.remove_known(theirs)
+        await self._leave_out_deleted(owner, lacking)
         return lacking
+
+    async def _leave_out_deleted(self, owner: Destination, lacking: _Lacking) -> None:
+        """The owner's tombstones are fetched after its rows, so they include a deletion that has happened meanwhile."""
+        if lacking.rows.true_count:
+            await run_in_daemon_thread(lacking.remove_deleted, self._tombstones)
+        if lacking.rows.true_count and self._peers.deletions.may_have_tombstones(owner.node_id):
+            theirs = await self._peers.deletions.list_tombstones(owner, TicketUse.READ)
+            await run_in_daemon_thread(self._tombstones.update, theirs)
+            await run_in_daemon_thread(lacking.remove_deleted, self._tombstones)
 
 
 def _any_rows(lacking: dict[int, _Lacking]) -> bool:

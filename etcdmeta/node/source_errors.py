@@ -9,6 +9,7 @@ from aiohttp import SocketTimeoutError
 
 from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.node.owner_deletions import TombstonesFirst
 
 _STOPPED_SENDING = (SocketTimeoutError, EOFError)
 
@@ -21,6 +22,8 @@ def blaming_source() -> Iterator[None]:
     """
     try:
         yield
+    except TombstonesFirst:
+        raise
     except EtcdMetaError as error:
         if error.__cause__ is None or isinstance(error.__cause__, _STOPPED_SENDING):
             raise SourceFailed(error.message) from error

@@ -36,6 +36,9 @@ class NodeTimes(CopyTimes, AgentTimes):
     file_search: float = 10.0
     """The least pause between two searches for files that have vanished."""
 
+    erasure_stall: float = 30.0
+    """How long a deletion, a copy or a verification waits for an erasure that makes no progress."""
+
     # --- Other nodes
 
     send_timeout: float = DEFAULT_SEND_TIMEOUT_SECONDS

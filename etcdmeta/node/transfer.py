@@ -12,19 +12,22 @@ from typing import Any, TypeVar
 
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
-from etcdmeta.errors import NodeBusy
+from etcdmeta.errors import NodeBusy, ShardDamaged
+from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.batches import NO_ROWS
 from etcdmeta.node.digests import RANGE_ROWS, Comparison
 from etcdmeta.node.healing import RowHealing
 from etcdmeta.node.owner import Pages
+from etcdmeta.node.owner_deletions import TicketUse, TombstonesFirst
 from etcdmeta.node.pages import count_text_bytes
 from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.source_errors import blaming_source
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
-from etcdmeta.node.wire.peers import CannotCompare, Peers
+from etcdmeta.node.wire.client import CannotCompare
+from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination
 from etcdmeta.store import MetaStore
 
@@ -37,12 +40,17 @@ class RowTransfer(ShardTransfer):
     """Create it on the node's event loop. `Copying` has another one, so each method passes its work on."""
 
     def __init__(self, store: MetaStore, node_id: int, shards: LocalShards, peers: Peers, times: NodeTimes) -> None:
+        self._store = store
         self._times = times
         self._node_id = node_id
         self._shards = shards
         self._peers = peers
         self._healing = RowHealing(store, node_id, shards, peers, times)
         self._loop = asyncio.get_running_loop()
+
+    @property
+    def can_delete_points(self) -> bool:
+        return not self._shards.deletions.find_missing_method()
 
     async def copy(self, job: CopyJob) -> None:
         await _run_on(self._loop, self._copy(job))
@@ -70,29 +78,56 @@ class RowTransfer(ShardTransfer):
 
     async def _share(self, job: ShareJob) -> ShareResult:
         result = await RowSharing(self._shards, self._peers, job, self._times).run()
+        # A former owner is about to delete its files, and its disk may be too full for an erasure.
+        if find_owner(self._store.latest(), self._node_id, job.shard_id) is not None:
+            with suppress(ShardDamaged):  # The caller learns of that from the gate.
+                async for _ in self._shards.deletions.await_erasure(job.shard_id):
+                    await job.report(0)
         if not result.withheld:
             await self._healing.note_verified(job.shard_id)
         return result
 
     async def _copy(self, job: CopyJob) -> None:
+        """The source is asked for tombstones only when it has shown that it knows them."""
+        source = Destination(job.source.node_id, job.source.host, job.ticket)
+        try:
+            done = await self._copy_rows(job, self._fetch(job, source, has_tombstones=False))
+        except TombstonesFirst:
+            await self._copy_tombstones(job, source, 0)
+            done = await self._copy_rows(job, self._fetch(job, source, has_tombstones=True))
+        # A deletion that has failed meanwhile may have hidden rows at the source without reaching this node.
+        if self._peers.deletions.may_have_tombstones(source.node_id):
+            await self._copy_tombstones(job, source, done)
+
+    async def _copy_tombstones(self, job: CopyJob, source: Destination, done: int) -> None:
+        with blaming_source():
+            tombstones = await self._peers.deletions.list_tombstones(source, TicketUse.EXPORT)
+        if tombstones:
+            await self._shards.deletions.add(job.shard.id, tombstones)
+            async for _ in self._shards.deletions.await_erasure(job.shard.id):
+                await job.report(done, None)
+
+    async def _copy_rows(self, job: CopyJob, pages: Pages) -> int:
+        """Returns their bytes."""
         owner = job.shard.owner(self._node_id)
         is_healing = owner is not None and bool(owner.damage)
         merge = self._shards.merge_healing if is_healing else self._shards.merge_copied
         done = 0
-        async with aclosing(self._fetch(job)) as pages:
+        async with aclosing(pages):
             async for rows in pages:
                 # The rows are added to the shard, because routers already write to it.
                 await merge(job.shard.id, rows)
                 done += count_text_bytes(rows)
                 await job.report(done, None)
+        return done
 
-    async def _fetch(self, job: CopyJob) -> Pages:
+    async def _fetch(self, job: CopyJob, source: Destination, *, has_tombstones: bool) -> Pages:
         """The rows of the ranges in which the source differs. Empty pages show that the comparison makes progress."""
-        source = Destination(job.source.node_id, job.source.host, job.ticket)
         try:
             async with aclosing(self._plan_comparisons(job)) as comparisons:
                 async for comparison in comparisons:
-                    async with aclosing(self._fetch_differences(source, comparison)) as pages:
+                    pages = self._fetch_differences(source, comparison, has_tombstones=has_tombstones)
+                    async with aclosing(pages):
                         async for rows in pages:
                             yield rows
                     yield NO_ROWS
@@ -102,11 +137,12 @@ class RowTransfer(ShardTransfer):
                     async for rows in pages:
                         yield rows
 
-    async def _fetch_differences(self, source: Destination, comparison: Comparison) -> Pages:
+    async def _fetch_differences(self, source: Destination, comparison: Comparison, *, has_tombstones: bool) -> Pages:
         """A source is busy while it stores the writes that it has admitted before the copy. That only delays it."""
         for refusals in itertools.count(1):
             with blaming_source(), suppress(NodeBusy):
-                async with self._peers.export_differences(source, comparison) as differences:
+                export = self._peers.export_differences(source, comparison, has_tombstones=has_tombstones)
+                async with export as differences:
                     async for rows in differences.pages:
                         yield rows
                 return

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 from etcdmeta.errors import NodeBusy
-from etcdmeta.node.batches import Batch
+from etcdmeta.node.batches import NO_ROWS, Batch
 from etcdmeta.node.pages import split_batch
 from etcdmeta.replication import Ticket
 from etcdmeta.replication.backlog import Backlog
@@ -56,13 +58,25 @@ class WriteQueue:
             return refusal
         return None
 
-    async def store(self, ticket: Ticket, rows: Batch, size: int) -> Reports:
+    def store(self, ticket: Ticket, rows: Batch, size: int) -> Reports:
         """Ends when the rows are durable, and raises the errors of ``write``. Closing it gives the write up.
 
         Until then it yields every `LOOK_SECONDS`: `progress` if the write has come closer to its turn, or else None.
         """
+        return self._report(partial(self._store, ticket, rows, size))
+
+    def follow(self, write: Callable[[], Awaitable[None]]) -> Reports:
+        """Like `store`, for a write of something other than rows."""
+
+        async def store(own: _Waiting) -> None:
+            await write()
+            self._note_stored(NO_ROWS, own)
+
+        return self._report(store)
+
+    async def _report(self, store: Callable[[_Waiting], Coroutine[Any, Any, None]]) -> Reports:
         waiting = _Waiting(time.monotonic())
-        task = asyncio.create_task(self._store(ticket, rows, size, waiting))
+        task = asyncio.create_task(store(waiting))
         self._waiting[task] = waiting
         task.add_done_callback(self._forget)
         try:

@@ -11,9 +11,11 @@ from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from etcdmeta.agent.threads import run_in_daemon_thread
 from etcdmeta.errors import (
+    ConcurrentDeletion,
     EtcdMetaError,
     InvalidInput,
     NodeBusy,
@@ -28,7 +30,9 @@ from etcdmeta.node.pieces import Piece, read_pieces
 from etcdmeta.node.points import PointSource, open_points
 from etcdmeta.node.routed_rows import RoutedRows, split_parts
 from etcdmeta.node.rows import AnyPoint
+from etcdmeta.node.tombstone_set import TombstoneSet
 from etcdmeta.node.versions import Versions
+from etcdmeta.node.wire.deletion_peers import RowsDeleted
 from etcdmeta.replication import AsyncRouter
 from etcdmeta.replication.groups import GROUPS_PER_COMMIT
 from etcdmeta.replication.sends import check_positive
@@ -101,12 +105,12 @@ class PointWriter:
         self,
         store: MetaStore,
         router: AsyncRouter[RoutedRows],
-        now: Callable[[], int],
+        versions: Versions,
         may_meet_rows: Callable[[], bool],
     ) -> None:
         self._store = store
         self._router = router
-        self._versions = Versions(now)
+        self._versions = versions
         self._may_meet_rows = may_meet_rows
         # The loop's default threads may all be inside `DatabaseNode.write`, and waiting for this work.
         self._threads = ThreadPoolExecutor(_BATCH_THREADS, thread_name_prefix="etcdmeta-batches")
@@ -168,13 +172,13 @@ class PointWriter:
         while outcome.stopped_by is None:
             policy = self._find_policy(options)
             batch = await self._run_in_thread(partial(piece.take_batch, policy, as_rows=self._may_meet_rows()))
-            await self._write_batch(batch, policy, options, outcome)
+            await self._write_batch(piece, batch, policy, options, outcome)
             if not piece.unsent:
                 return
         outcome.add_failure(piece.unsent, outcome.stopped_by)
 
     async def _write_batch(
-        self, batch: list[RoutedRows], policy: PolicyView | None, options: WriteOptions, outcome: _Outcome
+        self, piece: Piece, batch: list[RoutedRows], policy: PolicyView | None, options: WriteOptions, outcome: _Outcome
     ) -> None:
         new_groups = 0 if policy is None else sum(policy.group_id_at(part.time) is None for part in batch)
         if new_groups and outcome.new_groups >= MAX_NEW_GROUPS:
@@ -195,12 +199,37 @@ class PointWriter:
         except NotAcknowledged as error:
             failed_rows = sum(len(part.rows) for part in error.points)
             for parts, cause in error.failures:
+                if isinstance(cause, RowsDeleted):
+                    for part in parts:
+                        await self._refuse_deleted(piece, part.rows, cause.tombstones, outcome)
+                    continue
                 outcome.add_failure([part.rows for part in parts], cause)
                 if parts and not isinstance(cause, InvalidInput | NotFound):
                     outcome.stopped_by = cause  # each further batch would use up its timeout, too
         if failed_rows < sum(len(part.rows) for part in batch):
             outcome.has_stored_rows = True
             outcome.new_groups += new_groups
+
+    async def _refuse_deleted(
+        self, piece: Piece, rows: pa.RecordBatch, tombstones: TombstoneSet, outcome: _Outcome
+    ) -> None:
+        """Only the covered rows fail. The others keep their versions, because new ones could undo a later write."""
+        covered = await self._run_in_thread(partial(tombstones.find_covered, rows))
+        if others := rows.filter(pc.invert(covered)):
+            piece.unsent.appendleft(others)
+        deleted = rows.filter(covered)
+        refusal = await self._run_in_thread(partial(tombstones.find_refusal, deleted))
+        if refusal is None:
+            return
+        assert isinstance(refusal.value, int)
+        if piece.has_own_versions(deleted):
+            outcome.add_failure([deleted], refusal)
+            return
+        # Clients discard points after `PointsRefused`, but these get other versions when they are written again.
+        is_passed = self._versions.go_beyond(refusal.value)
+        remedy = "write them again" if is_passed else "write them again after that time, and check the nodes' clocks"
+        cause = ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
+        outcome.add_failure([deleted], cause)
 
     def _find_policy(self, options: WriteOptions) -> PolicyView | None:
         try:

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Generic
 
-from etcdmeta.model.routing import AnySeries
-from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.routing import AnySeries, Route
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import AnyTime
 from etcdmeta.replication.reads import ShardFinder, ShardRead
 from etcdmeta.replication.sends import (
@@ -62,13 +62,18 @@ class AsyncRouter(Generic[P]):
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
         series: Callable[[P], AnySeries] | None = None,
         split: Callable[[PolicyView, list[P]], list[P]] | None = None,
+        route: Callable[[Snapshot, P], Route | None] | None = None,
     ) -> None:
         """See `Router.write`.
 
         With ``split``, a point may stand for a batch of many. Each time before the router finds their shards, it calls
         that function, which returns the same data in batches that each belong to one shard or one missing group.
+
+        With ``route``, that function finds the shard of each point, for example by its id. None leaves the point out.
         """
-        write = Write(self._store.sync, self._monitor, database, policy, points, min_copies, timeout, series, split)
+        write = Write(
+            self._store.sync, self._monitor, database, policy, points, min_copies, timeout, series, split, route
+        )
         running: dict[asyncio.Task[None], Send[P]] = {}
         try:
             await self._run_round(write, running)

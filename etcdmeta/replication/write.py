@@ -59,6 +59,7 @@ class Write(Generic[P]):
         timeout: float,
         series: Callable[[P], AnySeries] | None = None,
         split: Callable[[PolicyView, list[P]], list[P]] | None = None,
+        route: Callable[[Snapshot, P], Route | None] | None = None,
     ) -> None:
         self.deadline = time.monotonic() + check_positive("timeout", timeout)
         self._max_wait = timeout * _MAX_WAIT_SHARE
@@ -69,6 +70,7 @@ class Write(Generic[P]):
         self._policy = policy
         self._series = series
         self._split = split
+        self._find_route = route
         self._parts = [Part(list(points))]
         self._total = len(self._parts[0].points)
         self._snapshot = store.latest()
@@ -116,6 +118,8 @@ class Write(Generic[P]):
         return parts, sends
 
     def _route(self, points: list[P]) -> list[tuple[Route | MissingGroup, list[P]]]:
+        if self._find_route is not None:
+            return [(route, [point]) for point in points if (route := self._find_route(self._snapshot, point))]
         if self._split is not None:
             points = self._split(self._snapshot.policy(self._database, self._policy), points)
         try:
@@ -313,7 +317,7 @@ class Write(Generic[P]):
         check_group_is_allowed(snapshot, missing, self._store.internal.clock.now())
         replicas = snapshot.policy(self._database, self._policy).replicas
         if self._min_copies > replicas:
-            raise _too_many_copies(self._min_copies, replicas)
+            raise too_many_copies(self._min_copies, replicas)
 
     def _pause_if_unchanged(self, snapshot: Snapshot) -> None:
         parts = self._open_parts()
@@ -365,7 +369,7 @@ class Write(Generic[P]):
     def _too_few_owners(self, route: Route) -> EtcdMetaError:
         lacks_owners = self._has_read_consistent and len(route.shard.owners) < self._min_copies
         if lacks_owners and self._needs_more_than_replicas():
-            return _too_many_copies(self._min_copies, self._snapshot.policy(self._database, self._policy).replicas)
+            return too_many_copies(self._min_copies, self._snapshot.policy(self._database, self._policy).replicas)
         serving = len(route.shard.serving_owners())
         return errors.ShardUnavailable(
             f"shard {route.shard.id} has {serving} serving owner{'s' * (serving != 1)}",
@@ -375,7 +379,7 @@ class Write(Generic[P]):
         )
 
 
-def _too_many_copies(min_copies: float, replicas: int) -> EtcdMetaError:
+def too_many_copies(min_copies: float, replicas: int) -> EtcdMetaError:
     return errors.InvalidInput(
         f"min_copies is {min_copies}, but the retention policy has {replicas} replica{'s' * (replicas != 1)}",
         value=min_copies,

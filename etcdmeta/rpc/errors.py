@@ -52,6 +52,7 @@ _CODES: Final[tuple[tuple[type[EtcdMetaError], int], ...]] = (
     (errors.OperationIdReused, code_pb2.FAILED_PRECONDITION),
     (errors.OutcomeUnknown, code_pb2.UNKNOWN),
     (errors.NotAcknowledged, code_pb2.UNAVAILABLE),
+    (errors.DeletionIncomplete, code_pb2.UNAVAILABLE),
     (errors.WaitTimedOut, code_pb2.DEADLINE_EXCEEDED),
     (errors.StoreClosed, code_pb2.UNAVAILABLE),  # the agent is stopping; another one can answer
     (errors.Defect, code_pb2.INTERNAL),

@@ -105,7 +105,7 @@ def test_a_catch_up_and_a_verification_send_only_what_differs(site, with_rows):
 
 @pytest.mark.parametrize("refusal", ["answers", "hangs up"])
 def test_a_peer_that_goes_back_and_is_upgraded_again_is_not_marked(own_site, monkeypatch, refusal):
-    announce, write, bodies, is_old = NodeServer._announce_columns, NodeServer._write, [], False
+    announce, write, bodies, is_old = NodeServer._announce_abilities, NodeServer._write, [], False
 
     async def announce_if_new(*arguments):
         if not is_old:
@@ -119,7 +119,7 @@ def test_a_peer_that_goes_back_and_is_upgraded_again_is_not_marked(own_site, mon
             row_json.decode_rows(row_arrow.encode_batch(from_rows([])))
         return await write(server, request)
 
-    monkeypatch.setattr(NodeServer, "_announce_columns", announce_if_new)
+    monkeypatch.setattr(NodeServer, "_announce_abilities", announce_if_new)
     monkeypatch.setattr(NodeServer, "_write", write_as_release)
     router, peer = own_site.start_nodes(2, verify_every=None)
     shard = own_site.create_shard(replicas=2)

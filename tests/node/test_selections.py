@@ -152,7 +152,7 @@ def test_older_owner_is_filtered_by_the_asker_and_answers_no_query(etcd_cluster,
         new.storage.answer_query = lambda query: query.rows
         monkeypatch.setattr(NodeServer, "_select", answer_any_path)
         monkeypatch.setattr(NodeServer, "_query", answer_any_path)
-        monkeypatch.setattr(NodeServer, "_announce_columns", announce_nothing)
+        monkeypatch.setattr(NodeServer, "_announce_abilities", announce_nothing)
         site.start_nodes(1)
         database = fill(site)
         assert [row.field for row in new.read(database, selection=Selection(fields="load"))] == ["load"] * 40

@@ -49,6 +49,7 @@ ERROR_EXIT_CODES: tuple[tuple[type[errors.EtcdMetaError], int], ...] = (
     (errors.AccessRefused, ACCESS_REFUSED),
     (errors.OutcomeUnknown, OUTCOME_UNKNOWN),
     (errors.NotAcknowledged, PARTLY_DONE),
+    (errors.DeletionIncomplete, PARTLY_DONE),
     (errors.WaitTimedOut, TIMED_OUT),
     (errors.InvalidInput, USAGE),
 )

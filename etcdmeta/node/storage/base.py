@@ -195,3 +195,17 @@ class ColumnStorage(BaseStorage):
 
 
 AnyStorage: TypeAlias = ColumnStorage | ShardStorage
+
+
+def find_missing_method(storage: AnyStorage) -> str:
+    """The name of a method without which deleted values would stay in the storage's files. Empty if it has them all."""
+
+    def is_implemented(name: str) -> bool:
+        defaults = (None, getattr(ColumnStorage, name), getattr(ShardStorage, name))
+        return getattr(type(storage), name, None) not in defaults
+
+    if not is_implemented("erase_rows"):
+        return "erase_rows"
+    if is_implemented("set_aside") and not is_implemented("drop_set_aside"):
+        return "drop_set_aside"
+    return ""

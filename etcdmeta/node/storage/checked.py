@@ -23,6 +23,7 @@ from etcdmeta.node.storage.base import AnyStorage, BaseStorage, ColumnStorage
 from etcdmeta.node.storage.forms import ColumnShard, RowShard, ValidRows, out_of_order
 from etcdmeta.node.storage.full_disk import is_full
 from etcdmeta.node.storage.room import has_ample_room
+from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
 from etcdmeta.throttle import Throttle
@@ -37,8 +38,11 @@ _SHARDS_PER_SEARCH = 20
 class CheckedStorage:
     """Its methods block, and calls for one shard must not overlap. They raise `ShardDamaged`, and the storage's errors.
 
-    A shard is recorded once it has a row, and before that row is acknowledged. Rows are never removed. So a recorded
-    shard without rows is damaged, and it is never created again until it is dropped or salvaged.
+    A shard is recorded once it has a row, and before that row is acknowledged. Only a deletion removes rows, and
+    it removes the record with the last one. So a recorded shard without rows is damaged, and it is never created again
+    until it is dropped or salvaged.
+
+    Scans and digests include deleted rows that are not erased yet. `LocalShards` hides them.
 
     ``on_damage`` gets the id of a damaged shard and the reason, before the error is raised.
     """
@@ -65,6 +69,31 @@ class CheckedStorage:
         self._next_recorded: list[int] = []
         self._listings = Throttle()
         self._forms: dict[int, RowShard | ColumnShard] = {}
+        self._storages: dict[type, AnyStorage] = {type(storage): storage}
+        self.tombstone_files: dict[int, TombstoneFile] = {}
+        """Those that `tombstones` has loaded."""
+
+    def tombstones(self, shard_id: int) -> TombstoneFile:
+        """Reports their damage, but does not raise it, because a shard's only copy must take writes."""
+        file = self.tombstone_files.get(shard_id)
+        if file is None:
+            file = self.tombstone_files[shard_id] = TombstoneFile(self.storage.folder, shard_id)
+        if file.damage and not self.has_failed(shard_id):
+            self._report(shard_id, file.damage)
+        return file
+
+    def check_tombstones(self, shard_id: int) -> TombstoneFile:
+        """Like `tombstones`, but looks at the disk again."""
+        if (file := self.tombstone_files.get(shard_id)) is not None:
+            file.check()
+        return self.tombstones(shard_id)
+
+    def require_tombstones(self, shard_id: int) -> TombstoneFile:
+        """For an answer, which could have deleted rows if a tombstone is lost."""
+        file = self.tombstones(shard_id)
+        if file.damage:
+            raise ShardDamaged(file.damage, value=shard_id)
+        return file
 
     def form(self, shard_id: int) -> RowShard | ColumnShard:
         """The shard without the checks of this class."""
@@ -75,7 +104,12 @@ class CheckedStorage:
         if form is None or form.storage is not storage:
             form = ColumnShard(storage, shard_id) if isinstance(storage, ColumnStorage) else RowShard(storage, shard_id)
             self._forms[shard_id] = form
+            self._storages[type(storage)] = storage
         return form
+
+    def list_storages(self) -> list[AnyStorage]:
+        """The storage, and one of each class that its `row_storage` has returned. This does not block."""
+        return list(self._storages.values())
 
     def has_columns(self, shard_id: int) -> bool:
         """As of the last use of the shard. Before that, it is taken for a new one. This does not block."""
@@ -107,6 +141,7 @@ class CheckedStorage:
 
     def check(self, shard_id: int) -> None:
         """Looks whether the shard is still there. Also records a shard that an older release has written."""
+        self.check_tombstones(shard_id)
         if self._recorded.has(shard_id):
             self._has_rows.pop(shard_id, None)
             self.open(shard_id)
@@ -141,13 +176,12 @@ class CheckedStorage:
             return
         if self.rescued.has(shard_id):
             raise self._report(shard_id, "the removal of its damaged parts is not finished")
-        is_recorded = self._recorded.has(shard_id)
-        if is_recorded:
+        if self._recorded.has(shard_id):
             self._require_rows(shard_id)
         else:
             with self._noticing_damage(shard_id, may_be_missing=True):
                 self.storage.create(shard_id)
-        self._has_rows[shard_id] = is_recorded
+        self._has_rows[shard_id] = self._recorded.has(shard_id)
         self._uncreated.discard(shard_id)
 
     def _open_for_reading(self, shard_id: int) -> bool:
@@ -174,6 +208,11 @@ class CheckedStorage:
         if not self._has_rows[shard_id] and any(MIN_TIME <= time < MAX_TIME for time in time_range(rows)):
             self._record(shard_id)
 
+    def erase(self, shard_id: int, rows: Batch) -> bool:
+        """See `RowShard.erase`."""
+        with self.freeing_space(shard_id), self._noticing_damage(shard_id):
+            return self.form(shard_id).erase(rows)
+
     def scan(self, shard_id: int, after: RowKey, end: int, limit: int) -> Batch:
         """Returns one page, with only rows that are intact and in order. Only an empty one shows the end."""
         return self._read(shard_id, lambda: self.form(shard_id).scan(after, end, limit)) or NO_ROWS
@@ -185,7 +224,9 @@ class CheckedStorage:
         return self._read(shard_id, lambda: self.form(shard_id).scan_selected(after, end, limit, selection)) or NO_ROWS
 
     def may_query_files(self, shard_id: int) -> bool:
-        """Whether a query may go without checked scans. Only these can stay clear of damage that is known."""
+        """Whether a query may go without checked scans. Only these stay clear of known damage and of deleted rows."""
+        if not self.require_tombstones(shard_id).is_erased:
+            return False
         if not self._open_for_reading(shard_id) or self.has_failed(shard_id):
             return False
         return isinstance(self.form(shard_id), ColumnShard)
@@ -234,9 +275,12 @@ class CheckedStorage:
                 has_rows = self.form(shard_id).has_rows()
         except ShardDamaged:
             return  # damage at the start of the shard must not keep others from using the rest
-        if not has_rows:
-            self._has_rows.pop(shard_id, None)  # a write must not make it look complete again
+        if has_rows:
+            return
+        self._has_rows.pop(shard_id, None)  # a write must not make it look complete again
+        if self.tombstones(shard_id).is_erased or self.has_failed(shard_id):
             raise self._report(shard_id, "it had rows, and is empty now")
+        self._recorded.remove(shard_id)  # The running erasure has taken its last row.
 
     def digest(self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool) -> list[RowDigest]:
         """See `ShardStorage.digests`. ``checks_rows``: the same digests are made from rows that were checked."""
@@ -289,10 +333,18 @@ class CheckedStorage:
     def discard(self, shard_id: int) -> None:
         """Removes a damaged shard without saving any row."""
         if is_full(self.storage.folder):  # even the marker for files that are set aside needs space
-            self.drop(shard_id)
+            self.forget(shard_id)
+            self._drop_rows(shard_id)
         else:
             self.set_aside(shard_id)
-            self.forget(shard_id)
+        self.begin_anew(shard_id)
+        if self.tombstones(shard_id).all:
+            self._open_for_reading(shard_id)  # Only a shard that the storage lists is handed over and dropped.
+
+    def begin_anew(self, shard_id: int) -> None:
+        """For a shard whose damaged files are out of the way. It keeps its tombstones."""
+        self.tombstones(shard_id).end_damage()
+        self.forget(shard_id)
 
     def drop_set_aside(self, shard_id: int) -> None:
         self.storage.drop_set_aside(shard_id)
@@ -328,7 +380,13 @@ class CheckedStorage:
         return self._set_aside.list_ids()
 
     def drop(self, shard_id: int) -> None:
+        """The tombstones go before the rows, because only the storage's listing brings a second try."""
         self.forget(shard_id)
+        file = self.tombstone_files.pop(shard_id, None) or TombstoneFile(self.storage.folder, shard_id)
+        file.delete()
+        self._drop_rows(shard_id)
+
+    def _drop_rows(self, shard_id: int) -> None:
         self.unfinished_rescue(shard_id).unlink(missing_ok=True)
         self.storage.drop(shard_id)
         self.rescued.remove(shard_id)

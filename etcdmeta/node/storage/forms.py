@@ -50,6 +50,10 @@ class RowShard:
     def merge(self, rows: Batch) -> None:
         self.storage.merge(self._id, batches.to_checked_rows(rows))
 
+    def erase(self, rows: Batch) -> bool:
+        """See `ColumnStorage.erase_rows`. Only the keys and versions of ``rows`` count."""
+        return self.storage.erase_rows(self._id, {row.key: row.version for row in batches.to_rows(rows)}) is True
+
     def has_rows(self) -> bool:
         return bool(self._read(FIRST_KEY, MAX_TIME, 1))
 
@@ -97,6 +101,10 @@ class ColumnShard:
 
     def merge(self, rows: Batch) -> None:
         self.storage.merge(self._id, batches.keep_newest(batches.drop_unused_names(rows)))
+
+    def erase(self, rows: Batch) -> bool:
+        keys = batches.drop_unused_names(rows).select([*batches.KEY_COLUMNS, "version"])
+        return self.storage.erase_rows(self._id, keys) is True
 
     def has_rows(self) -> bool:
         return bool(self._read(FIRST_KEY, MAX_TIME, 1))

@@ -19,6 +19,8 @@ log = logging.getLogger("etcdmeta.node")
 
 T = TypeVar("T")
 
+LONG_CALL_SECONDS = 300.0
+"""The extra time for calls that may work on a whole shard at once: a drop, and a step of a salvage or erasure."""
 _MAX_SLOW_SECONDS = 30.0
 _MARGIN_FOR_SLOW_CALLS = 2
 _RECENT_CALLS = 8

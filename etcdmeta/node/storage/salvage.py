@@ -84,7 +84,7 @@ def salvage(checked: CheckedStorage, shard_id: int, page_rows: int) -> Steps:
     if not replaced.has(shard_id):
         checked.set_aside(shard_id)
         replaced.add(shard_id)
-    checked.forget(shard_id)
+    checked.begin_anew(shard_id)
     try:
         yield from _fill(checked, shard_id, load_pages(checked.rescued.file(shard_id)))
     except ShardDamaged:
@@ -109,7 +109,7 @@ def _fill(checked: CheckedStorage, shard_id: int, pages: Iterable[Batch]) -> Ste
 
 def _find_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[Batch]:
     for rows in checked.form(shard_id).recover(_valid_pages(checked, shard_id, limit), limit):
-        yield rows.filter(pc.invert(find_zeroed_keys(rows)))
+        yield checked.tombstones(shard_id).hide_deleted(rows.filter(pc.invert(find_zeroed_keys(rows))))
 
 
 def _valid_pages(checked: CheckedStorage, shard_id: int, limit: int) -> Iterator[Batch]:

@@ -34,9 +34,11 @@ from etcdmeta.node.selection import EVERYTHING, Selection
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
 from etcdmeta.node.storage.calls import StorageCalls
 from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.deletions import LocalDeletions
+from etcdmeta.node.storage.erasure import Erasure
 from etcdmeta.node.storage.forms import ColumnShard
 from etcdmeta.node.storage.full_disk import ProblemReports
-from etcdmeta.node.storage.hangs import Call
+from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.storage.room import require_room
 from etcdmeta.node.storage.salvage import Steps, has_valid_rows, read_valid_page, salvage
@@ -46,8 +48,6 @@ from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 
 PAGE_ROWS = 2000
-LONG_CALL_SECONDS = 300.0
-"""The extra time for calls that may work on a whole shard at once: a drop, and a step of a salvage."""
 _SHARDS_PER_SECOND = 1000
 """With many shards, a listing may take longer, and the search for vanished files pauses for longer."""
 _SLOWEST_BYTES_PER_SECOND = 1_000_000
@@ -83,6 +83,7 @@ class LocalShards:
         self._checked = CheckedStorage(storage, on_damage)
         self._calls = StorageCalls(reports, on_failure, times, require_disk)
         self.queries = QueryCalls(storage, self._calls, times)
+        self.deletions = LocalDeletions(self._checked, self._calls, self._make_erasure, times)
         self._newest_times: dict[int, int] = {}
         """By shard id, the greatest time of a row that this process has stored."""
         self._stored_at: dict[int, float] = {}
@@ -94,6 +95,7 @@ class LocalShards:
         """All methods fail from now on, also those that are waiting. Calls of the storage that are running continue."""
         self._calls.close()
         self.queries.close()
+        self.deletions.close()
 
     def join(self) -> None:
         """Blocks until no call of the storage is running. Any thread may call this after `close`."""
@@ -107,12 +109,17 @@ class LocalShards:
         """Blocks, and needs the shard's turn."""
         return PAGE_ROWS * self._checked.form(shard_id).page_factor
 
+    def _make_erasure(self, shard_id: int) -> Erasure:
+        return Erasure(self._checked, shard_id, partial(self.make_scan_end, shard_id), self._count_page_rows(shard_id))
+
     # --- Storing
 
     async def merge(self, shard_id: int, rows: Batch) -> None:
-        """The rows count as checked from now on. Returns when they are durable."""
+        """The rows count as checked from now on. Returns when they are durable. Refuses all if one is deleted."""
 
         def merge() -> None:
+            if (refusal := self._checked.tombstones(shard_id).all.find_refusal(rows)) is not None:
+                raise refusal
             self._store(shard_id, replace_column(rows, "checked", pa.repeat(TRUE, len(rows))))
 
         if rows:
@@ -120,11 +127,16 @@ class LocalShards:
 
     async def merge_copied(self, shard_id: int, rows: Batch) -> None:
         """A row that had no checksum at its source stays unchecked: it may have changed there."""
+
+        def merge(page: Batch) -> None:
+            if kept := self._checked.tombstones(shard_id).all.remove_covered(page):
+                self._store(shard_id, kept)
+
         as_rows = not self.has_columns(shard_id)
         # The source may have sent a larger page than this storage takes at once.
         for page in split_batch(rows, as_rows=as_rows, limit=PAGE_ROWS * (1 if as_rows else COLUMN_FACTOR)):
             call = _make_merge_call(shard_id, page, Purpose.BACKGROUND)
-            await self._calls.run(call, partial(self._store, shard_id, page))
+            await self._calls.run(call, partial(merge, page))
 
     async def merge_healing(self, shard_id: int, rows: Batch) -> None:
         """`merge_copied` for a copy that was damaged. Raises `NoRoom` before it fills the disk."""
@@ -157,7 +169,7 @@ class LocalShards:
     ) -> AsyncGenerator[Batch, None]:
         """The rows of a time range, in the order of their keys. Writes continue between the pages.
 
-        With a selection, a page may be empty.
+        A page is empty if all its rows are deleted, or none is selected.
         """
         return self._scan(
             Call("scan", shard_id, purpose), key_before(start), self.make_scan_end(shard_id, end), selection
@@ -168,7 +180,7 @@ class LocalShards:
         end = self.make_scan_end(shard_id, MAX_TIME if last is None else min(last.time + 1, MAX_TIME))
         async with aclosing(self._scan(_make_background_scan(shard_id), after, end)) as pages:
             async for page in pages:
-                if last is None or last_key(page) < last:
+                if last is None or not page or last_key(page) < last:
                     yield page
                     continue
                 if rows := page[: count_until(page, last)]:
@@ -181,13 +193,14 @@ class LocalShards:
         shard_id = end.shard_id
 
         def read_page(after: RowKey) -> _ScanStep | None:
+            tombstones = self._checked.require_tombstones(shard_id)
             if after != start:
                 end.narrow()
             found = self._checked.scan_selected(shard_id, after, end.time, self._count_page_rows(shard_id), selection)
             if isinstance(found, RowKey):
                 return _ScanStep(NO_ROWS, found)
             if found:
-                return _ScanStep(_keep_selected(found, selection), last_key(found))
+                return _ScanStep(tombstones.hide_deleted(_keep_selected(found, selection)), last_key(found))
             if after == start:
                 self._checked.check_not_emptied(shard_id)
             return None
@@ -198,12 +211,15 @@ class LocalShards:
             yield step.rows
 
     async def valid_pages(self, shard_id: int) -> AsyncGenerator[Batch, None]:
-        """All rows of a shard that can be read and are intact. Damage is reported, and raises no error."""
+        """All rows of a shard that can be read and are intact, even deleted ones. Damage is only reported."""
         call, end, after = _make_background_scan(shard_id), self.make_scan_end(shard_id), FIRST_KEY
 
         def read_page(after: RowKey) -> Batch:
             end.narrow()
-            return read_valid_page(self._checked, shard_id, after, self._count_page_rows(shard_id))
+            rows = read_valid_page(self._checked, shard_id, after, self._count_page_rows(shard_id))
+            # This only notices rows that need another erasure. They stay in the page, as in the digests of others.
+            self._checked.tombstones(shard_id).hide_deleted(rows)
+            return rows
 
         while after.time < end.time and (rows := await self._calls.run(call, partial(read_page, after))):
             after = last_key(rows)
@@ -405,6 +421,7 @@ class LocalShards:
         await self._check_all(self._checked.find_unopened, self._checked.check)
         while True:
             looked_at = time.monotonic()
+            self.deletions.resume_erasures()
             await self._check_all(self._checked.find_vanished, self._checked.check)
             if isinstance(self._checked.storage, ColumnStorage):
                 await self._check_all(self._checked.take_next_recorded, self._checked.check_each_file)

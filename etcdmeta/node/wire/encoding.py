@@ -1,7 +1,7 @@
 """How requests and errors look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
 Nodes of all releases share a cluster, so nothing here may change. A node need not know the paths for differences,
-selections and queries, `CAN_WAIT_HEADER` or `COLUMNS_TYPE`.
+selections, queries and deletions, `CAN_WAIT_HEADER` or `COLUMNS_TYPE`.
 """
 
 from __future__ import annotations
@@ -27,6 +27,16 @@ QUERY_PATH = "/shard/answer-query"
 EXPORT_PATH = "/shard/export"
 READ_DIFFERENCES_PATH = "/shard/read-differences"
 EXPORT_DIFFERENCES_PATH = "/shard/export-differences"
+INVENTORY_PATH = "/shard/deletion-inventory"
+EXTENT_PATH = "/shard/deletion-extent"
+ADD_TOMBSTONES_PATH = "/shard/add-tombstones"
+LIST_TOMBSTONES_PATH = "/shard/list-tombstones"
+ERASURE_PATH = "/shard/await-erasure"
+DELETION_PATHS = (INVENTORY_PATH, EXTENT_PATH, ADD_TOMBSTONES_PATH, LIST_TOMBSTONES_PATH, ERASURE_PATH)
+DELETIONS_HEADER = "X-Knows-Deletions"
+"""In each answer of a node that knows these paths."""
+HAS_TOMBSTONES = "has_tombstones"
+"""A parameter of an export: the asker has fetched the shard's tombstones with the same ticket."""
 REASON_HEADER = "X-Reason"
 CAN_WAIT_HEADER = "X-Can-Wait"
 """The sender of a write understands `NodeBusy`, and an answer that begins with reports of progress."""
@@ -43,7 +53,7 @@ _LENGTH_BYTES = 8
 END_OF_PAGES = bytes(_LENGTH_BYTES)
 """An empty page ends a stream, so that a part is never taken for the whole."""
 KEEP_ALIVE = b"[]"
-"""The content of a page by which an owner shows that it is still working on a selection or a query."""
+"""The content of a page by which an owner shows that it is still working, although it has no rows to send."""
 
 _MAX_DIGESTS = 256
 _MAX_ROWS_PER_DIGEST = 1024
@@ -78,6 +88,7 @@ _STATUSES = (
     (errors.InvalidInput, HTTPStatus.BAD_REQUEST),
     (errors.NotFound, HTTPStatus.NOT_FOUND),
     (errors.QueriesUnsupported, HTTPStatus.NOT_IMPLEMENTED),
+    (errors.DeletionUnsupported, HTTPStatus.NOT_IMPLEMENTED),
 )
 
 

@@ -7,13 +7,14 @@ from typing import TypeVar
 
 import pyarrow as pa
 from aiohttp import StreamReader
-from pydantic import BaseModel, ConfigDict, PositiveFloat
+from pydantic import BaseModel, PositiveFloat
 
 from etcdmeta.errors import EtcdMetaError, InvalidInput, InvalidQuery, QueriesUnsupported
 from etcdmeta.node import row_arrow
 from etcdmeta.node.pages import PAGE_BYTES
 from etcdmeta.node.queries import Answering, Question
-from etcdmeta.node.selection import CheckedKeys, Selection
+from etcdmeta.node.selection import Selection
+from etcdmeta.node.selection_json import SelectionBody
 from etcdmeta.node.wire import encoding
 from etcdmeta.replication import remote_error
 
@@ -26,22 +27,7 @@ _MAX_TIMEOUT_SECONDS = 1e9
 _QUERY_ERRORS = {kind.reason: kind for kind in (InvalidQuery, QueriesUnsupported)}
 
 
-class _SelectionBody(BaseModel):
-    """A condition that this release does not know is refused, because nobody could filter the answer to a query."""
-
-    model_config = ConfigDict(extra="forbid", ser_json_bytes="base64", val_json_bytes="base64")
-
-    measurement: str | None = None
-    tags: dict[str, tuple[str, ...]] = {}
-    series: tuple[str, ...] | None = None
-    fields: tuple[str, ...] | None = None
-
-    def to_selection(self) -> Selection:
-        series = None if self.series is None else CheckedKeys(self.series)
-        return Selection(self.measurement, tags=self.tags, series=series, fields=self.fields)
-
-
-class QueryBody(_SelectionBody):
+class QueryBody(SelectionBody):
     """``timeout`` is in seconds."""
 
     request: bytes
@@ -57,16 +43,16 @@ class _ErrorBody(BaseModel):
 
 
 def encode_selection(selection: Selection) -> bytes:
-    return _encode(_SelectionBody.model_validate(selection, from_attributes=True))
+    return _encode(SelectionBody.of(selection))
 
 
 def decode_selection(body: bytes) -> Selection:
-    return _decode(_SelectionBody, body).to_selection()
+    return _decode(SelectionBody, body).to_selection()
 
 
 def encode_query(question: Question, timeout: float) -> bytes:
-    selection = _SelectionBody.model_validate(question.selection, from_attributes=True)
-    return _encode(QueryBody(**dict(selection), request=question.request, timeout=min(timeout, _MAX_TIMEOUT_SECONDS)))
+    timeout = min(timeout, _MAX_TIMEOUT_SECONDS)
+    return _encode(QueryBody.of(question.selection, request=question.request, timeout=timeout))
 
 
 def decode_query(body: bytes) -> QueryBody:

@@ -24,8 +24,11 @@ from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import row_arrow, row_json
 from etcdmeta.node.batches import Batch
 from etcdmeta.node.owner import Differences, GuardedShards, Pages
+from etcdmeta.node.owner_deletions import TicketUse
 from etcdmeta.node.pages import split_batch
 from etcdmeta.node.queries import Answering, Question
+from etcdmeta.node.selection import Selection
+from etcdmeta.node.tombstones import decode_tombstones, encode_tombstones
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.access import PortAccess
 from etcdmeta.node.wire.busy_answers import BusyAnswers
@@ -45,6 +48,7 @@ _NODE_PATHS = (
     encoding.EXPORT_PATH,
     encoding.READ_DIFFERENCES_PATH,
     encoding.EXPORT_DIFFERENCES_PATH,
+    *encoding.DELETION_PATHS,
 )
 
 
@@ -77,8 +81,13 @@ class NodeServer:
         application.router.add_get(encoding.EXPORT_PATH, self._export, allow_head=False)
         application.router.add_post(encoding.READ_DIFFERENCES_PATH, self._read_differences)
         application.router.add_post(encoding.EXPORT_DIFFERENCES_PATH, self._export_differences)
+        application.router.add_get(encoding.INVENTORY_PATH, self._take_inventory, allow_head=False)
+        application.router.add_post(encoding.EXTENT_PATH, self._measure_extent)
+        application.router.add_post(encoding.ADD_TOMBSTONES_PATH, self._add_tombstones)
+        application.router.add_get(encoding.LIST_TOMBSTONES_PATH, self._list_tombstones, allow_head=False)
+        application.router.add_get(encoding.ERASURE_PATH, self._await_erasure, allow_head=False)
         application.add_routes(routes)
-        application.on_response_prepare.append(self._announce_columns)
+        application.on_response_prepare.append(self._announce_abilities)
         runner = web.AppRunner(
             application,
             logger=ServerLog(log),
@@ -143,9 +152,10 @@ class NodeServer:
                 _reset_connection(request)
             raise
 
-    async def _announce_columns(self, request: web.Request, response: web.StreamResponse) -> None:
+    async def _announce_abilities(self, request: web.Request, response: web.StreamResponse) -> None:
         if not _is_for_nodes(request):
             return
+        response.headers[encoding.DELETIONS_HEADER] = "1"
         has_columns = False
         with suppress(InvalidInput):  # the answer says that the ticket is invalid
             has_columns = self._shards is not None and self._shards.has_columns(_get_ticket(request))
@@ -183,8 +193,7 @@ class NodeServer:
         return await _stream(request, shards.read(_get_ticket(request), *get_time_range(request)))
 
     async def _select(self, request: web.Request) -> web.StreamResponse:
-        # Many thousands of values take long to check, and the event loop must keep answering writes.
-        selection = await run_in_daemon_thread(questions.decode_selection, await _read_body(request))
+        selection = await _read_selection(request)
         shards = await self._wait_for_shards()
         return await _stream(request, shards.read(_get_ticket(request), *get_time_range(request), selection))
 
@@ -195,7 +204,7 @@ class NodeServer:
         return await _stream_answer(request, shards.query(_get_ticket(request), question), body.timeout)
 
     async def _export(self, request: web.Request) -> web.StreamResponse:
-        shards = await self._wait_for_shards()
+        shards = await self._prepare_export(request)
         return await _stream(request, shards.export(_get_ticket(request), *get_time_range(request)))
 
     async def _read_differences(self, request: web.Request) -> web.StreamResponse:
@@ -206,9 +215,43 @@ class NodeServer:
 
     async def _export_differences(self, request: web.Request) -> web.StreamResponse:
         ticket, comparison = _get_ticket(request), encoding.decode_comparison(await _read_body(request))
-        shards = await self._wait_for_shards()
+        shards = await self._prepare_export(request)
         async with shards.export_differences(ticket, comparison) as differences:
             return await _stream_differences(request, differences)
+
+    async def _prepare_export(self, request: web.Request) -> GuardedShards:
+        shards = await self._wait_for_shards()
+        if encoding.HAS_TOMBSTONES not in request.query:
+            await shards.deletions.require_no_tombstones(_get_ticket(request))
+        return shards
+
+    # --- Deletions
+
+    async def _take_inventory(self, request: web.Request) -> web.StreamResponse:
+        shards = await self._wait_for_shards()
+        inventory = await shards.deletions.take_inventory(_get_ticket(request))
+        return web.json_response(text=inventory.model_dump_json())
+
+    async def _measure_extent(self, request: web.Request) -> web.StreamResponse:
+        selection = await _read_selection(request)
+        shards = await self._wait_for_shards()
+        answering = shards.measure_extent(_get_ticket(request), *get_time_range(request), selection)
+        return await _stream_answer(request, answering)
+
+    async def _add_tombstones(self, request: web.Request) -> web.StreamResponse:
+        tombstones = await run_in_daemon_thread(decode_tombstones, await _read_body(request))
+        shards = await self._wait_for_shards()
+        async with aclosing(shards.store_tombstones(_get_ticket(request), tombstones)) as reports:
+            return await _answer_write(request, reports)
+
+    async def _list_tombstones(self, request: web.Request) -> web.StreamResponse:
+        shards = await self._wait_for_shards()
+        tombstones = await shards.deletions.list_tombstones(_get_ticket(request), _get_ticket_use(request))
+        return web.Response(body=encoding.frame(encode_tombstones(tombstones)))
+
+    async def _await_erasure(self, request: web.Request) -> web.StreamResponse:
+        shards = await self._wait_for_shards()
+        return await _stream_answer(request, shards.deletions.await_erasure(_get_ticket(request)))
 
 
 def _is_for_nodes(request: web.Request) -> bool:
@@ -269,6 +312,11 @@ async def _read_body(request: web.Request) -> bytes:
         raise Unavailable("the sender has disconnected") from None
 
 
+async def _read_selection(request: web.Request) -> Selection:
+    """Many thousands of values take long to check, and the event loop must keep answering writes."""
+    return await run_in_daemon_thread(questions.decode_selection, await _read_body(request))
+
+
 async def _stream_differences(request: web.Request, differences: Differences) -> web.StreamResponse:
     ranges = encoding.frame(encoding.encode_ranges(differences.ranges))
     return await _stream(request, differences.pages, row_json.encode_checked_rows, ranges)
@@ -304,7 +352,9 @@ async def _stream(
     return response
 
 
-async def _stream_answer(request: web.Request, answering: Answering, timeout: float) -> web.StreamResponse:
+async def _stream_answer(
+    request: web.Request, answering: Answering, timeout: float | None = None
+) -> web.StreamResponse:
     """If the asker has left, the next page cannot be written, which ends the query. The timeout is for a frozen one."""
     response = web.StreamResponse()
     with suppress(ConnectionError, TimeoutError):
@@ -338,6 +388,15 @@ def _reset_connection(request: web.Request) -> None:
 
 def _get_ticket(request: web.Request) -> Ticket:
     return Ticket.parse(request.query.get("ticket", ""))
+
+
+def _get_ticket_use(request: web.Request) -> TicketUse:
+    text = request.query.get("use", "")
+    try:
+        return TicketUse(text)
+    except ValueError:
+        rule = f"it is one of {', '.join(TicketUse)}"
+        raise InvalidInput(f"invalid use {text!r}", value=text, rule=rule, remedy="see `etcdmeta help wire`") from None
 
 
 def get_time_range(request: web.Request) -> tuple[int, int]:

@@ -36,6 +36,7 @@ CODES = {
     "PointsRefused": 2, "StaleRoute": 4, "GateFileLost": 4, "ShardUnavailable": 5, "NotAcknowledged": 8,
     "ShardDamaged": 5,
     "NodeBusy": 5, "QueriesUnsupported": 4, "QueryTimedOut": 124,
+    "DeletionUnsupported": 4, "ConcurrentDeletion": 4, "DeletionIncomplete": 8,
     "SchemaTooNew": 7, "OutcomeUnknown": 9, "WaitTimedOut": 124,
     "StoreClosed": 1, "ForkedProcess": 1, "Defect": 1,
 }  # fmt: skip

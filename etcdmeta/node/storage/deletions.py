@@ -1,0 +1,138 @@
+"""`LocalDeletions`: stores the tombstones of this node's shards, and has the storage erase the rows that they cover."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable, Sequence
+from functools import partial
+
+from etcdmeta.errors import ShardUnavailable
+from etcdmeta.node.storage.base import find_missing_method
+from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal
+from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.erasure import Erasure, Step
+from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
+from etcdmeta.node.storage.turns import Purpose
+from etcdmeta.node.times import NodeTimes
+from etcdmeta.node.tombstones import Tombstone
+
+_MAX_RUNNING_ERASURES = 2
+"""Each may have a file of its shard in memory."""
+_REPEAT_SECONDS = 0.1
+"""A storage that asks for another call sooner than this is waiting for something, such as the end of a query."""
+
+
+class LocalDeletions:
+    """Belongs to one event loop. Its methods raise only `ShardUnavailable`."""
+
+    def __init__(
+        self, checked: CheckedStorage, calls: StorageCalls, make_erasure: Callable[[int], Erasure], times: NodeTimes
+    ) -> None:
+        self._checked = checked
+        self._calls = calls
+        self._make_erasure = make_erasure
+        self._times = times
+        self._erasures: dict[int, asyncio.Task[None]] = {}
+        self._slots = asyncio.Semaphore(_MAX_RUNNING_ERASURES)
+        self._progress_at = time.monotonic()
+        """Of any erasure, because they wait for each other."""
+
+    def close(self) -> None:
+        for task in self._erasures.values():
+            task.cancel()
+
+    def find_missing_method(self) -> str:
+        """Also of the storages that have some shards as rows. This does not block."""
+        return next(filter(None, map(find_missing_method, self._checked.list_storages())), "")
+
+    # --- Tombstones
+
+    async def list_tombstones(self, shard_id: int, *, may_be_damaged: bool = False) -> list[Tombstone]:
+        """Each export asks. So a shard that is known to have none does not wait for its turn."""
+        known = self._checked.tombstone_files.get(shard_id)
+        if known is not None and not known.all and not known.damage:
+            return []
+
+        def list_tombstones() -> list[Tombstone]:
+            file = self._checked.check_tombstones(shard_id)
+            if not may_be_damaged:
+                self._checked.require_tombstones(shard_id)
+            return list(file.all)
+
+        return await self._calls.run(Call("stat", shard_id, Purpose.READ), list_tombstones)
+
+    async def add(self, shard_id: int, tombstones: Sequence[Tombstone]) -> None:
+        """Returns when they are durable. From then on no answer has their rows, which are erased in the background."""
+        if method := self.find_missing_method():
+            raise ShardUnavailable(
+                f"shard {shard_id} has deleted points, but the storage lacks {method}()",
+                value=method,
+                remedy="implement it; see `etcdmeta help deleting`",
+            )
+
+        def add() -> None:
+            self._checked.open(shard_id)  # Only a shard that the storage lists is ever dropped.
+            self._checked.check_tombstones(shard_id).add(tombstones)
+
+        if tombstones:
+            await self._calls.run(Call("fsync", shard_id, Purpose.WRITE), add)
+            self._start_erasure(shard_id)
+
+    # --- Erasing
+
+    def resume_erasures(self) -> None:
+        """Those that a crash, an error or damage has interrupted."""
+        for shard_id, file in self._checked.tombstone_files.copy().items():
+            if not file.is_erased and not self._checked.has_failed(shard_id):
+                self._start_erasure(shard_id)
+
+    async def await_erasure(self, shard_id: int) -> AsyncGenerator[None, None]:
+        """Yields now and then, and ends when the files have no deleted rows. Raises if that fails, or stands still."""
+        if not await self.list_tombstones(shard_id):
+            return
+        task, began = self._start_erasure(shard_id), time.monotonic()
+        while True:
+            await asyncio.wait([task], timeout=self._times.keep_alive)
+            if task.done():
+                break
+            if time.monotonic() - max(began, self._progress_at) >= self._times.erasure_stall:
+                raise ShardUnavailable("the storage makes no progress in erasing deleted rows", value=shard_id)
+            yield
+        if task.cancelled():
+            raise make_stopping_refusal()
+        task.result()
+
+    def _start_erasure(self, shard_id: int) -> asyncio.Task[None]:
+        if shard_id not in self._erasures:
+            task = self._erasures[shard_id] = asyncio.create_task(self._erase_all(shard_id))
+            task.add_done_callback(_take_error)
+        return self._erasures[shard_id]
+
+    async def _erase_all(self, shard_id: int) -> None:
+        """Tombstones that arrive during one erasure share the next one."""
+        try:
+            while (file := self._checked.tombstone_files.get(shard_id)) is not None and not file.is_erased:
+                async with self._slots:
+                    await self._erase(shard_id)
+        finally:
+            del self._erasures[shard_id]
+
+    async def _erase(self, shard_id: int) -> None:
+        call = Call("erase_rows", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS, ends_at_hang=True)
+        erasure = await self._calls.run(call, partial(self._make_erasure, shard_id))
+        step = None
+        while step is not Step.DONE:
+            began = time.monotonic()
+            step = await self._calls.run(call, erasure.take_step)
+            seconds = time.monotonic() - began
+            if step is Step.REPEATS and seconds < _REPEAT_SECONDS:
+                await asyncio.sleep(_REPEAT_SECONDS - seconds)
+            else:
+                self._progress_at = time.monotonic()
+
+
+def _take_error(task: asyncio.Task[None]) -> None:
+    """It is in the log already, and `resume_erasures` tries again. Without this, asyncio would log it, too."""
+    if not task.cancelled():
+        task.exception()

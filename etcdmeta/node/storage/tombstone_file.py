@@ -1,0 +1,162 @@
+"""`TombstoneFile`: the tombstones of one shard on the disk. "Deletions" in schemas/README.md has the format."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from etcdmeta.durable_files import sync_folder, write_atomically
+from etcdmeta.errors import InvalidInput
+from etcdmeta.node.batches import Batch
+from etcdmeta.node.tombstone_set import TombstoneSet
+from etcdmeta.node.tombstones import Tombstone, decode_tombstone
+from etcdmeta.replication.gate_file import READ_ERRORS
+from etcdmeta.replication.markers import MarkerFolder
+
+_FORMAT_VERSION = 1
+
+
+class _Counts(NamedTuple):
+    """Of the first ``erased`` tombstones, the rows have left the files."""
+
+    stored: int = 0
+    erased: int = 0
+
+
+class TombstoneFile:
+    """All methods block, need the shard's turn, and raise OSError.
+
+    A second file has their `_Counts`. By it, the node also notices that the first is lost, or is an older one.
+    """
+
+    def __init__(self, folder: Path, shard_id: int) -> None:
+        self.all = TombstoneSet()
+        self.damage = ""
+        """Why tombstones may be missing. It stays, also after a restart, until `end_damage`."""
+        self._folder = folder
+        self._shard_id = shard_id
+        self._erased = 0
+        self._content_checksum: int | None = None
+        self.check()
+
+    @property
+    def is_erased(self) -> bool:
+        """Whether the shard's files have no deleted rows, as far as that is known. Any thread may ask."""
+        return self._erased == len(self.all)
+
+    def list_unerased(self) -> list[Tombstone]:
+        return list(self.all)[self._erased :]
+
+    def hide_deleted(self, stored: Batch) -> Batch:
+        """For rows from the storage. If an older file has brought deleted ones back, the erasure begins again."""
+        rows = self.all.remove_covered(stored)
+        if len(rows) < len(stored) and self.is_erased:
+            self._erased = 0
+            with suppress(OSError):  # A read must work on a full disk.
+                self._save_erased(0)
+        return rows
+
+    # --- Changing
+
+    def add(self, tombstones: Iterable[Tombstone]) -> None:
+        """Returns when they are durable."""
+        # The file is written even if none is new, because an earlier call may have failed before its last step.
+        new = self.all.find_new(tombstones)
+        self._save([*self.all, *new], is_complete=not self.damage)
+        self.all.update(new)
+        self._save_erased(self._erased)
+
+    def note_erased(self, count: int) -> None:
+        """For so many at the beginning of `list_unerased`."""
+        self._save_erased(min(self._erased + count, len(self.all)))
+
+    def end_damage(self) -> None:
+        """For a shard that heals. The copy that follows brings the missing tombstones."""
+        if self.damage:
+            self._save_erased(0)
+            self._save(list(self.all), is_complete=True)
+            self.damage = ""
+
+    def delete(self) -> None:
+        self._markers.remove(self._shard_id)
+        self._path.with_suffix(".new").unlink(missing_ok=True)
+        self._path.unlink(missing_ok=True)
+
+    def _save(self, tombstones: Sequence[Tombstone], *, is_complete: bool) -> None:
+        lines = [self._seal(tombstone.line) for tombstone in tombstones]
+        if is_complete:
+            lines.append(self._make_last_line(len(tombstones)))
+        content = b"\n".join([*lines, b""])
+        if not self._markers.has(self._shard_id) or self.damage:
+            self._path.parent.mkdir(exist_ok=True)
+            sync_folder(self._folder)
+        with write_atomically(self._path, self._path.with_suffix(".new")) as file:
+            file.write(content)
+        self._content_checksum = zlib.crc32(content)
+
+    def _save_erased(self, count: int) -> None:
+        self._markers.add(self._shard_id, self._seal(b"%d %d" % _Counts(len(self.all), count)).decode())
+        self._erased = count
+
+    # --- Reading
+
+    def check(self) -> None:
+        """Reads the file again. Tombstones that it has lost meanwhile stay in memory."""
+        try:
+            self._load(self._path.read_bytes())
+        except FileNotFoundError:
+            if self.all or self._markers.has(self._shard_id):
+                self.damage = "its tombstones are missing"
+        except OSError as error:
+            if error.errno not in READ_ERRORS:
+                raise
+            self.damage = "its tombstones cannot be read"
+
+    def _load(self, content: bytes) -> None:
+        if zlib.crc32(content) == self._content_checksum:
+            return
+        lines, counts = content.splitlines(), self._load_counts()
+        found = []
+        for line in lines:
+            with suppress(InvalidInput):
+                found.append(decode_tombstone(self._unseal(line)))
+        self.all.update(found)
+        if lines[len(found) :] != [self._make_last_line(len(found))]:
+            self.damage = "its tombstones do not match their checksums"
+        elif found != list(self.all) or counts.stored > len(found):
+            self.damage = "the file of its tombstones is an older one"
+        self._erased = 0 if self.damage else counts.erased
+        self._content_checksum = zlib.crc32(content)
+
+    def _load_counts(self) -> _Counts:
+        """In doubt they are 0, because it does no harm to erase again."""
+        try:
+            text = self._unseal(self._markers.read(self._shard_id).encode())
+        except OSError:
+            text = b""
+        return _Counts(*map(int, text.split()))
+
+    # --- The format
+
+    @property
+    def _path(self) -> Path:
+        return self._folder / "gate.tombstones" / str(self._shard_id)
+
+    @property
+    def _markers(self) -> MarkerFolder:
+        return MarkerFolder(self._folder / "gate.erased")
+
+    def _make_last_line(self, count: int) -> bytes:
+        return self._seal(b"format %d, count %d" % (_FORMAT_VERSION, count))
+
+    def _seal(self, text: bytes) -> bytes:
+        """The checksum includes the shard's id, so that the tombstones of another shard delete nothing here."""
+        return b"%08x %b" % (zlib.crc32(b"%d %b" % (self._shard_id, text)), text)
+
+    def _unseal(self, line: bytes) -> bytes:
+        """Empty if the line does not match its checksum."""
+        _, _, text = line.partition(b" ")
+        return text if self._seal(text) == line else b""

@@ -1,0 +1,234 @@
+"""`NodeClient`: the HTTP requests to other nodes, and what the answers show of their releases."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from http import HTTPStatus
+from typing import TypeVar
+
+from aiohttp import (
+    ClientConnectorCertificateError,
+    ClientConnectorError,
+    ClientError,
+    ClientResponse,
+    ClientSession,
+    ClientTimeout,
+    DummyCookieJar,
+    TCPConnector,
+)
+from aiohttp.http import HttpProcessingError
+from pydantic import ValidationError
+
+from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
+from etcdmeta.node.owner_deletions import TombstonesFirst
+from etcdmeta.node.queries import Answering
+from etcdmeta.node.wire import encoding, questions
+from etcdmeta.node.write_queue import Reports
+from etcdmeta.replication import Destination, remote_error
+
+_SILENCE = ClientTimeout(sock_connect=5, sock_read=15)
+_WHILE_ROUTER_WAITS = ClientTimeout(sock_connect=5)
+JSON_TYPE = "application/json"
+_MAX_ERROR_BYTES = 4096
+_UNKNOWN_PATH = (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
+_SELECTING_PATHS = (encoding.SELECT_PATH, encoding.QUERY_PATH)
+_WRITING_PATHS = (encoding.WRITE_PATH, encoding.ADD_TOMBSTONES_PATH)
+_COMPARING_PATHS = (encoding.READ_DIFFERENCES_PATH, encoding.EXPORT_DIFFERENCES_PATH)
+
+
+T = TypeVar("T")
+OnProgress = Callable[[int], None]
+_ConvertError = Callable[[str, str], EtcdMetaError]
+
+
+class CannotCompare(Exception):
+    """The other node does not know digests. It is of an older release, or in another language."""
+
+
+class PathUnknown(Exception):
+    """The other node does not know selections or queries."""
+
+
+class ColumnsUnknown(Exception):
+    """A node that took columns may have gone back to an older release."""
+
+
+class DeletionsUnknown(ShardUnavailable):
+    """The other node does not know deletions. For a router, that is a reason to mark it."""
+
+
+class NodeClient:
+    """Belongs to one event loop. See `Peers`."""
+
+    def __init__(self, certificates: ServerCertificates | None, can_share: Callable[[int], bool]) -> None:
+        self._can_share = can_share
+        self._certificates = certificates
+        self.column_nodes: set[int] = set()
+        self.deleting_nodes: set[int] = set()
+        """The nodes whose latest answer has said that they know columns, and deletions."""
+        self._session = ClientSession(connector=TCPConnector(limit=0), timeout=_SILENCE, cookie_jar=DummyCookieJar())
+
+    async def close(self) -> None:
+        await self._session.close()
+
+    async def ask(self, owner: Destination, path: str, query: str = "", body: bytes | None = None) -> Answering:
+        """For a path that answers as a query does."""
+        method = "GET" if body is None else "POST"
+        try:
+            async with (
+                self.request(method, owner, path, query=query, body=body) as response,
+                aclosing(questions.receive_answer(response.content)) as steps,
+            ):
+                async for step in steps:
+                    yield step
+        except (PointsRefused, ValidationError):
+            raise ShardUnavailable(f"{owner.host} sent an invalid answer") from None
+
+    @asynccontextmanager
+    async def request(
+        self,
+        method: str,
+        to: Destination,
+        path: str,
+        *,
+        query: str = "",
+        body: bytes | None = None,
+        body_type: str = JSON_TYPE,
+        on_progress: OnProgress | None = None,
+    ) -> AsyncIterator[ClientResponse]:
+        context = None if self._certificates is None else self._certificates.mutual_tls().client
+        url = f"{'http' if context is None else 'https'}://{to.host}{path}?ticket={to.ticket}{query}"
+        headers = {"Accept": f"{encoding.COLUMNS_TYPE}, */*"}
+        if body is not None:
+            headers["Content-Type"] = body_type
+        good_statuses = {HTTPStatus.OK, HTTPStatus.NO_CONTENT}
+        if path in _WRITING_PATHS:
+            headers[encoding.CAN_WAIT_HEADER] = "1"
+            good_statuses.add(HTTPStatus.ACCEPTED)
+        timeout = _SILENCE if on_progress is None else _WHILE_ROUTER_WAITS
+        is_comparison, has_answer = path in _COMPARING_PATHS, False
+        # Older nodes refuse an unknown path in many ways, or hang up. From a newer one that is a fault, and a copy
+        # without digests would lose the checksums of its rows.
+        may_not_know_path = is_comparison and not self._can_share(to.node_id)
+        try:
+            async with self._session.request(
+                method, url, data=body, headers=headers, ssl=context or True, allow_redirects=False, timeout=timeout
+            ) as response:
+                has_answer = True
+                self._note_answer(to, response, body_type)
+                if path in _SELECTING_PATHS and not _knows_selections(response):
+                    raise PathUnknown
+                if path in encoding.DELETION_PATHS and encoding.DELETIONS_HEADER not in response.headers:
+                    raise DeletionsUnknown(f"{to.host} does not know deletions; upgrade it")
+                if on_progress is not None:
+                    _report_progress_header(response, on_progress)
+                if response.status not in good_statuses:
+                    raise await _read_error(
+                        to, response, is_comparison=is_comparison, may_not_know_path=may_not_know_path
+                    )
+                yield response
+        except (ClientError, OSError, EOFError) as error:
+            was_turned_away = not has_answer and not isinstance(error, ClientConnectorError | TimeoutError)
+            if may_not_know_path and was_turned_away:
+                raise CannotCompare from error
+            if path == encoding.SELECT_PATH and was_turned_away:
+                raise PathUnknown from error
+            if body_type == encoding.COLUMNS_TYPE and was_turned_away:
+                raise ColumnsUnknown from error
+            raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
+
+    def _note_answer(self, to: Destination, response: ClientResponse, body_type: str) -> None:
+        if encoding.DELETIONS_HEADER in response.headers:
+            self.deleting_nodes.add(to.node_id)
+        else:
+            self.deleting_nodes.discard(to.node_id)
+        if encoding.KEEPS_HEADER in response.headers:
+            self.column_nodes.add(to.node_id)
+            return
+        self.column_nodes.discard(to.node_id)
+        if body_type == encoding.COLUMNS_TYPE:
+            raise ColumnsUnknown
+
+
+def _knows_selections(response: ClientResponse) -> bool:
+    """At an older node, the author's routes get the request, and may answer it in any way."""
+    return encoding.KEEPS_HEADER in response.headers and response.status not in _UNKNOWN_PATH
+
+
+async def _read_error(
+    to: Destination, response: ClientResponse, *, is_comparison: bool, may_not_know_path: bool
+) -> Exception:
+    text = encoding.decode_error_text(await response.content.read(_MAX_ERROR_BYTES))
+    reason = response.headers.get(encoding.REASON_HEADER, "")
+    if reason == TombstonesFirst.reason:
+        return TombstonesFirst(text)
+    is_refusal_of_gate = response.status == HTTPStatus.SERVICE_UNAVAILABLE and bool(reason)
+    is_unknown_path = is_comparison and response.status in _UNKNOWN_PATH
+    if is_unknown_path or (may_not_know_path and not is_refusal_of_gate):
+        return CannotCompare()
+    return remote_error(reason, text or f"{to.host} answered {response.status} {reason}")
+
+
+def ignore_progress(_: int) -> None:
+    pass
+
+
+def _report_progress_header(response: ClientResponse, on_progress: OnProgress) -> None:
+    with suppress(KeyError, ValueError):
+        on_progress(int(response.headers[encoding.PROGRESS_HEADER]))
+
+
+async def await_result(owner: Destination, response: ClientResponse, on_progress: OnProgress) -> None:
+    """Returns only if the owner says that the rows are stored. Raises EOFError if the answer ends before its result."""
+    while True:
+        try:
+            report = encoding.WriteReport.model_validate_json(await response.content.readline(), strict=True)
+        except (ValueError, HttpProcessingError):  # also the empty line at the end of the answer
+            raise EOFError from None
+        if report.error is not None:
+            raise remote_error(report.reason, report.error or f"{owner.host} answered {report.reason}")
+        if report.is_stored:
+            return
+        if report.progress is not None:
+            on_progress(report.progress)
+
+
+async def await_own_result(reports: Reports, on_progress: OnProgress) -> None:
+    async with aclosing(reports):
+        async for progress in reports:
+            if progress is not None:
+                on_progress(progress)
+
+
+async def relay(own: AsyncGenerator[T, None], convert: _ConvertError) -> AsyncGenerator[T, None]:
+    with as_remote_errors(convert):
+        async with aclosing(own):
+            async for page in own:
+                yield page
+
+
+@contextmanager
+def as_remote_errors(convert: _ConvertError = remote_error) -> Iterator[None]:
+    """The router must judge this node like any other. A closed gate, for example, is a reason to mark it."""
+    try:
+        yield
+    except EtcdMetaError as error:
+        raise convert(error.reason, str(error)) from error
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ClientConnectorCertificateError):
+        return f"its certificate is not accepted ({getattr(error.certificate_error, 'verify_message', 'invalid')})"
+    if isinstance(error, ssl.SSLError):
+        return "the TLS handshake failed; all nodes need the same authority in --tls-client-ca"
+    if isinstance(error, TimeoutError):
+        return "it is silent"
+    if isinstance(error, EOFError):
+        return "the answer is cut off"
+    if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
+        return os.strerror(error.errno).lower()
+    return type(error).__name__

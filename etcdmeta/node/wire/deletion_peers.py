@@ -1,0 +1,105 @@
+"""`DeletionPeers`: the part of `Peers` that sends the requests for deletions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from http import HTTPStatus
+
+from pydantic import ValidationError
+
+from etcdmeta.agent.threads import run_in_daemon_thread
+from etcdmeta.errors import InvalidInput, PointsRefused, ShardUnavailable
+from etcdmeta.node.batches import Batch
+from etcdmeta.node.owner import GuardedShards
+from etcdmeta.node.owner_deletions import Inventory, TicketUse
+from etcdmeta.node.queries import Answering
+from etcdmeta.node.selection import Selection
+from etcdmeta.node.tombstone_set import TombstoneSet
+from etcdmeta.node.tombstones import Tombstone, decode_tombstones, encode_tombstones
+from etcdmeta.node.wire import encoding, questions
+from etcdmeta.node.wire.client import (
+    NodeClient,
+    OnProgress,
+    as_remote_errors,
+    await_own_result,
+    await_result,
+    ignore_progress,
+    relay,
+)
+from etcdmeta.replication import Destination, remote_error
+
+
+class RowsDeleted(PointsRefused):
+    """An owner has refused rows because its ``tombstones`` cover some. The sender must send the others again."""
+
+    tombstones: TombstoneSet
+
+
+class DeletionPeers:
+    """The methods raise what `remote_error` returns, and `DeletionsUnknown`."""
+
+    def __init__(self, node_id: int, own: GuardedShards, client: NodeClient) -> None:
+        self._node_id = node_id
+        self._own = own
+        self._client = client
+
+    def may_have_tombstones(self, node_id: int) -> bool:
+        """For a node that has just answered another request."""
+        return node_id == self._node_id or node_id in self._client.deleting_nodes
+
+    async def take_inventory(self, node: Destination) -> Inventory:
+        if node.node_id == self._node_id:
+            with as_remote_errors():
+                return await self._own.deletions.take_inventory(node.ticket)
+        async with self._client.request("GET", node, encoding.INVENTORY_PATH) as response:
+            try:
+                return Inventory.model_validate_json(await response.read(), strict=True)
+            except ValidationError:
+                raise ShardUnavailable(f"{node.host} sent an invalid list of shards") from None
+
+    def measure_extent(self, owner: Destination, selection: Selection, start: int, end: int) -> Answering:
+        if owner.node_id == self._node_id:
+            return relay(self._own.measure_extent(owner.ticket, start, end, selection), remote_error)
+        body = questions.encode_selection(selection)
+        return self._client.ask(owner, encoding.EXTENT_PATH, f"&start={start}&end={end}", body)
+
+    async def add_tombstones(
+        self, to: Destination, tombstones: Sequence[Tombstone], on_progress: OnProgress | None = None
+    ) -> None:
+        """See `Peers.write`."""
+        if to.node_id == self._node_id:
+            with as_remote_errors():
+                reports = self._own.store_tombstones(to.ticket, tombstones)
+                await await_own_result(reports, on_progress or ignore_progress)
+            return
+        path, body = encoding.ADD_TOMBSTONES_PATH, encode_tombstones(tombstones)
+        async with self._client.request("POST", to, path, body=body, on_progress=on_progress) as response:
+            if response.status == HTTPStatus.ACCEPTED:
+                await await_result(to, response, on_progress or ignore_progress)
+
+    async def list_tombstones(self, owner: Destination, use: TicketUse) -> list[Tombstone]:
+        if owner.node_id == self._node_id:
+            with as_remote_errors():
+                return await self._own.deletions.list_tombstones(owner.ticket, use)
+        async with self._client.request("GET", owner, encoding.LIST_TOMBSTONES_PATH, query=f"&use={use}") as response:
+            page = await encoding.receive_page(response.content)
+        try:
+            return await run_in_daemon_thread(decode_tombstones, page)
+        except InvalidInput:
+            raise ShardUnavailable(f"{owner.host} sent invalid tombstones") from None
+
+    def await_erasure(self, owner: Destination) -> Answering:
+        if owner.node_id == self._node_id:
+            return relay(self._own.deletions.await_erasure(owner.ticket), remote_error)
+        return self._client.ask(owner, encoding.ERASURE_PATH)
+
+    async def require_not_deleted(self, owner: Destination, refused: Batch) -> None:
+        """Raises `RowsDeleted`. The wire has no reason for it, because older routers would mark the owner."""
+        if not self.may_have_tombstones(owner.node_id):
+            return
+        tombstones = await run_in_daemon_thread(TombstoneSet, await self.list_tombstones(owner, TicketUse.WRITE))
+        covered = await run_in_daemon_thread(tombstones.find_covered, refused)
+        if covered.true_count:
+            error = RowsDeleted(f"a deletion covers rows of shard {owner.ticket.shard_id}")
+            error.tombstones = tombstones
+            raise error
