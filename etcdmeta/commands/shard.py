@@ -389,6 +389,7 @@ class FailOwner(Command):
 
     An owner that serves (is active or leaving) can only fail while another one does, or with ``force``. ``attempt``: if
     given, the owner only fails if it is at this attempt. ``by_source``: the source of its copy is at fault.
+    ``unless_finished``: only a copy is meant, so an owner that serves does not fail.
 
     Compares: ``mod(group)``.
     Writes: ``group``; deletes ``progress/…``.
@@ -405,6 +406,7 @@ class FailOwner(Command):
     attempt: int | None = None
     force: bool = False
     by_source: bool = False
+    unless_finished: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_reason(self.reason, required_for="a failure")
@@ -412,6 +414,13 @@ class FailOwner(Command):
         owner = edit.owner(self.node_id)
         if self.attempt is not None:
             check_attempt(edit, owner, self.attempt)
+        if self.unless_finished and owner.serves:
+            raise TransitionRefused(
+                f"node {owner.node_id} has already finished its copy of shard {edit.shard.id}",
+                value=str(owner.status),
+                rule="a copy that has finished cannot fail",
+                remedy="nothing needs to be done: the owner serves the shard",
+            )
         if owner.status == OwnerStatus.FAILED:
             return edit.unchanged(
                 f"node {owner.node_id} has already failed at shard {edit.shard.id}: {owner.reason}", owner

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from contextlib import suppress
 from functools import partial
 
 from etcdmeta.commands.damage import ReportDamage
@@ -140,16 +141,14 @@ class Copier(NodeJob):
         context, shard_id = self._context, copy.shard.id
         snapshot = context.store.latest()
         reason = f"its source, node {copy.source}, {_describe_unusable_source(snapshot, copy)}"
-        fail = self._make_failure(copy, reason)
         if is_copied_by_plan(snapshot, copy, context.node_id):
             log.info("the copy of shard %d ends: %s; its plan starts a new attempt", shard_id, reason)
-            await context.commits.commit(fail)
+            await self._fail_attempt(copy, reason)
         else:
             # In one transaction, so that the copy is always seen as running.
             log.info("the copy of shard %d continues from node %d: %s", shard_id, other_source, reason)
-            await context.commits.commit(
-                fail, BeginCopy(shard_id=shard_id, source=other_source, target=context.node_id)
-            )
+            begin = BeginCopy(shard_id=shard_id, source=other_source, target=context.node_id)
+            await self._fail_attempt(copy, reason, begin)
 
     # --- One attempt
 
@@ -221,22 +220,28 @@ class Copier(NodeJob):
             await context.commits.commit(ReportDamage(shard_id=copy.shard.id, node_id=context.node_id, reason=damage))
         except InvalidInput as error:  # from an older agent; the attempt must end all the same
             log.warning("cannot record the damage of shard %d: %s", copy.shard.id, error.message)
-        await context.commits.commit(self._make_failure(copy, "damaged"))
+        await self._fail_attempt(copy, "damaged")
 
     async def _commit_failure(self, copy: RequestedCopy, failure: BaseException) -> None:
         """Plans and screens must name the node that is at fault."""
-        reason, commits = describe_failure(copy, failure), self._context.commits
+        reason = describe_failure(copy, failure)
         log.warning("copying shard %d, attempt %d, failed: %s", copy.shard.id, copy.attempt, reason)
-        try:
-            await commits.commit(self._make_failure(copy, reason, by_source=isinstance(failure, SourceFailed)))
-        except InvalidInput:  # an older agent does not know by_source; the reason still names the source
-            await commits.commit(self._make_failure(copy, reason))
+        await self._fail_attempt(copy, reason, by_source=isinstance(failure, SourceFailed))
 
-    def _make_failure(self, copy: RequestedCopy, reason: str, *, by_source: bool = False) -> FailOwner:
-        node_id = self._context.node_id
-        return FailOwner(
-            shard_id=copy.shard.id, node_id=node_id, reason=reason, attempt=copy.attempt, by_source=by_source
-        )
+    async def _fail_attempt(self, copy: RequestedCopy, reason: str, *then: BeginCopy, by_source: bool = False) -> None:
+        """Commits the failure together with ``then``, or nothing if the attempt has finished.
+
+        An earlier task of this copy may have finished it, although the cache does not show that yet.
+        """
+        context = self._context
+        plain = FailOwner(shard_id=copy.shard.id, node_id=context.node_id, reason=reason, attempt=copy.attempt)
+        with_source = plain.model_copy(update={"by_source": by_source})
+        with_all_fields = with_source.model_copy(update={"unless_finished": True})
+        for fail in (with_all_fields, with_source):
+            with suppress(InvalidInput):  # An older agent lacks the newer fields. The attempt must end all the same.
+                await context.commits.commit(fail, *then)
+                return
+        await context.commits.commit(plain, *then)
 
 
 def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:

@@ -5,8 +5,9 @@ import pytest
 from etcdmeta import MetaStore
 from etcdmeta.commands.damage import AcceptDamage, CountStart, EndDamage, ReportDamage
 from etcdmeta.commands.replication import BeginCatchUp, Mark
-from etcdmeta.commands.shard import FinishCopy
+from etcdmeta.commands.shard import FailOwner, FinishCopy
 from etcdmeta.consensus.agent import AgentStrategy
+from etcdmeta.copies.copy_failure import SourceFailed
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import InvalidInput, Refused, UnknownCommand
 from etcdmeta.model.deletions import can_delete_points
@@ -42,6 +43,18 @@ def make_unknown(monkeypatch, kind):
     return refused
 
 
+def make_field_unknown(monkeypatch, kind, field):
+    """A field is sent only if it differs from its default, so the agent accepts the other commands."""
+    prepare = kind.prepare
+
+    def refuse(command, context):
+        if getattr(command, field):
+            raise InvalidInput(f"{kind.NAME}: unknown field {field!r}")
+        return prepare(command, context)
+
+    monkeypatch.setattr(kind, "prepare", refuse)
+
+
 def test_a_damaged_copy_fails_although_its_damage_cannot_be_reported(rig, monkeypatch):
     source, target = rig.populate(nodes=2, shards=1).nodes.values()
     make_unknown(monkeypatch, ReportDamage)
@@ -55,6 +68,15 @@ def test_a_damaged_copy_fails_although_its_damage_cannot_be_reported(rig, monkey
     target.start()
     rig.store.begin_copy(1, source.id, target.id)
     assert rig.wait_status(target.id, "failed").reason == "damaged"
+
+
+def test_a_failure_keeps_the_fields_that_the_agent_knows(rig, monkeypatch):
+    source, target = rig.populate(nodes=2, shards=1).nodes.values()
+    make_field_unknown(monkeypatch, FailOwner, "unless_finished")
+    source.error = SourceFailed("its disk is gone")
+    target.start()
+    rig.store.begin_copy(1, source.id, target.id)
+    assert rig.wait_status(target.id, "failed").faulty_source == source.id
 
 
 def test_all_shards_are_salvaged_and_their_damage_ends_after_the_upgrade(rig, monkeypatch):
@@ -102,14 +124,8 @@ def test_a_copy_whose_result_is_not_accepted_lets_the_next_one_run(rig, monkeypa
 @pytest.mark.parametrize("knows_deletions", [True, False])
 def test_a_start_records_the_offers_that_the_agent_knows(rig, monkeypatch, knows_deletions):
     (node,) = rig.populate(nodes=1, shards=1).nodes.values()
-    prepare = CountStart.prepare
-
-    def refuse_unknown_field(command, context):
-        if command.deletes_points and not knows_deletions:
-            raise InvalidInput("unknown field")
-        return prepare(command, context)
-
-    monkeypatch.setattr(CountStart, "prepare", refuse_unknown_field)
+    if not knows_deletions:
+        make_field_unknown(monkeypatch, CountStart, "deletes_points")
     monkeypatch.setattr(type(node), "can_check_files", True)
     monkeypatch.setattr(type(node), "can_delete_points", True, raising=False)
     node.start(can_share=True)

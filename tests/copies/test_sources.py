@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import threading
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from etcdmeta.commands.shard import BeginCopy
+from etcdmeta.commands.shard import BeginCopy, FailOwner, FinishCopy
 from etcdmeta.model.plans import Move, PlanLimits, PlanState
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.services.applier import PlanApplier, RetryPolicy
 from tests.copies.shard_files import CopyGate, copying_node, has_same_files, make_transfer, rig_with_files
+from tests.rigs.parts import PartsRig
 from tests.rigs.waiting import TIMEOUT
 from tests.services.applying.plans import SnapshotHistory, make_draft, running_applier, start_plan
 from tests.sizes import soak
-from tests.store.worlds import World, wait_until
+from tests.store.worlds import World, etcd_world, wait_until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -46,6 +48,34 @@ def test_copy_continues_from_another_source(local: World, tmp_path: Path) -> Non
         "copying",
         "active",
     ]
+
+
+@pytest.mark.parametrize("is_source_down", [True, False], ids=["source is down", "source fails"])
+def test_a_late_failure_does_not_undo_a_finished_copy(etcd_cluster, etcd_prefix, tmp_path, monkeypatch, is_source_down):
+    """The owner would look as if it had never had the shard, and a drain would remove it without a replacement."""
+
+    def finish_first(commands, **options):
+        """The node has finished the attempt before, but its cache does not show that when it decides."""
+        if not isinstance(commands[0], FailOwner):
+            return execute_all(commands, **options)
+        execute_all([FinishCopy(shard_id=1, node_id=3, attempt=1)])
+        try:
+            return execute_all(commands, **options)
+        finally:
+            is_answered.set()
+
+    with PartsRig(etcd_world(etcd_cluster, etcd_prefix), tmp_path).populate(replicas=2, shards=1) as rig:
+        rig.store.begin_copy(1, 1, 3)
+        rig.nodes[1].crash()
+        if is_source_down:
+            rig.set_down(1)
+        execute_all = rig.store.execute_all
+        is_answered = threading.Event()
+        monkeypatch.setattr(rig.store, "execute_all", finish_first)
+        with rig.nodes[3].running():
+            assert is_answered.wait(TIMEOUT)
+        owner = rig.store.read_consistent().shard(1).owner(3)
+        assert (owner.status, owner.attempt) == (OwnerStatus.ACTIVE, 1)
 
 
 class NoRetry(RetryPolicy):
