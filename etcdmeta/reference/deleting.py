@@ -4,12 +4,10 @@ It checks no privileges. The node's port has checked the client's certificate, o
 it forwarded the request. Statements and their errors must not be logged, because a tag can name a person.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from aiohttp import web
 
@@ -22,18 +20,22 @@ from etcdmeta.agent.http.query_forms import (
     read_form,
 )
 from etcdmeta.agent.threads import run_in_daemon_thread
-from etcdmeta.errors import DeletionIncomplete, EtcdMetaError, InvalidInput, MessageTooLarge, PermissionDenied
+from etcdmeta.errors import (
+    DeletionIncomplete,
+    EtcdMetaError,
+    InvalidInput,
+    MessageTooLarge,
+    PermissionDenied,
+    StoreClosed,
+)
 from etcdmeta.influxql.deletions import find_scope
 from etcdmeta.influxql.results import Series, StatementResult, format_json, result_to_dict
 from etcdmeta.influxql.statements import DataAccess, Statement
 from etcdmeta.model.times import format_time
-from etcdmeta.node import DatabaseNode, Selection
+from etcdmeta.node import DatabaseNode, DeletionResult, RemainingFiles, Selection
 from etcdmeta.node.wire.encoding import encode_error
 from etcdmeta.reference.parameters import check_deletion_parameters, get_database, get_min_copies
 from etcdmeta.reference.senders import find_actor, is_from_web_page
-
-if TYPE_CHECKING:
-    from etcdmeta.node import DeletionResult, RemainingFiles
 
 
 class _WantedDeletion(NamedTuple):
@@ -65,7 +67,7 @@ async def delete_points(node: DatabaseNode, request: web.Request) -> web.Respons
         try:
             results.append(await deleter.execute(deletion))
         except EtcdMetaError as error:
-            return _encode_failure(error, results, len(deletions), has_deleted=deleter.has_deleted)
+            return _encode_failure(error, results, len(deletions), is_half_done=deleter.may_have_deleted(error))
     return encode_results(request, form, results)
 
 
@@ -110,7 +112,7 @@ class _Deleter:
     min_copies: int
     dry_run: bool
     actor: str
-    has_deleted: bool = False
+    has_finished_part: bool = False
 
     async def execute(self, deletion: _WantedDeletion) -> StatementResult:
         parts = []
@@ -126,8 +128,14 @@ class _Deleter:
                 actor=self.actor,
             )
             parts.append(part)
-            self.has_deleted = not self.dry_run
+            self.has_finished_part = True
         return _summarize(parts, dry_run=self.dry_run)
+
+    def may_have_deleted(self, error: EtcdMetaError) -> bool:
+        """Whether points may be gone although ``error`` does not say so. A node that stops interrupts its deletions."""
+        if self.dry_run:
+            return False
+        return self.has_finished_part or isinstance(error, StoreClosed)
 
 
 # --- Answers
@@ -155,13 +163,13 @@ def _to_row(files: RemainingFiles) -> list[object]:
 
 
 def _encode_failure(
-    error: EtcdMetaError, finished: Sequence[StatementResult], statements: int, *, has_deleted: bool
+    error: EtcdMetaError, finished: Sequence[StatementResult], statements: int, *, is_half_done: bool
 ) -> web.Response:
     """InfluxDB would answer 200, which a script that checks only the status takes for a complete deletion."""
     results: list[StatementResult | str] = [*finished, str(error)]
-    if has_deleted:
+    if is_half_done:
         error = DeletionIncomplete(
-            f"the query has deleted only a part of its points: statement {len(results)} of {statements} failed",
+            f"statement {len(results)} of {statements} failed, and the query may have deleted a part of its points",
             rule=str(error),
             remedy="send the query again",
         )

@@ -94,6 +94,10 @@ def test_privileges(start_server: StartServer, http_agent: StartAgent) -> None:
             if (user, q.strip()) != ("reader", "SHOW CONTINUOUS QUERIES")  # 1.6 does not filter them
         ),
         *({"q": "SHOW USERS", **login} for login in logins),
+        *(
+            {"q": f"{head} FROM m WHERE h='a'", "db": "d", "u": "reader", "p": "pw"}
+            for head in ("DELETE", "DROP SERIES")
+        ),
     ]
     assert_same_answers(server, port, requests)
 

@@ -17,7 +17,7 @@ from tests.agent.certs import Authority, write
 from tests.reference.guide import PASSWORDS, SECONDS, ask, find_block, install_site
 from tests.store.worlds import wait_until
 
-WRITE, READ = "/write?db=weather", "/read?db=weather"
+WRITE, READ, QUERY = "/write?db=weather", "/read?db=weather", "/query?db=weather"
 OLD_POINT = "air v=1i 1"
 
 
@@ -172,6 +172,24 @@ def test_rights_of_clients(install):
     assert ask(browser, limited.page, WRITE + login, "air v=2i 2").status == 204
     assert ask(browser, limited.page, WRITE + login, "malformed").status == 400
     assert ask(limited.as_client(), unlimited.node.host, READ) == Answer(200, f"{OLD_POINT}\nair v=2i 2\n")
+
+    delete_old = f"{QUERY}&q={quote('DELETE FROM air WHERE time = 1')}"
+    reader = site.issue("reader.app.example")
+    assert ask(reader, limited.node.host, delete_old).status == 400
+    assert ask(reader, limited.node.host, delete_old, "").status == 403
+    assert ask(reader, limited.page, delete_old, "").status == 401
+    assert ask(browser, limited.page, f"{QUERY}&q=DROP+MEASUREMENT+air", "", user="sensor").status == 403
+    assert OLD_POINT in ask(reader, limited.node.host, READ).text
+    assert ask(site.issue("alice.ops.example"), limited.node.host, delete_old, "").status == 200
+    assert ask(reader, unlimited.node.host, READ) == Answer(200, "air v=2i 2\n")
+    assert ask(browser, limited.page, f"{QUERY}&q=DROP+SERIES+FROM+air", "", user="sensor").status == 200
+    assert ask(reader, unlimited.node.host, READ) == Answer(200, "")
+    with site.open_store() as store:
+        actors = [entry.actor for entry in store.history(commands=["finish deletion"])]
+    assert actors == [
+        "alice.ops.example@127.0.0.1 as agents",
+        f"sensor@127.0.0.1 via {limited.name}@127.0.0.1 as agents",
+    ]
 
 
 @pytest.mark.long

@@ -1,0 +1,214 @@
+"""InfluxQL's deletions at the port of a reference node, and through agents."""
+
+import json
+import logging
+from typing import NamedTuple
+
+import pytest
+from influxdb import InfluxDBClient
+
+from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.errors import DeletionIncomplete, ShardUnavailable, StoreClosed
+from etcdmeta.reference.front import make_routes
+from etcdmeta.reference.parquet import ParquetStorage
+from tests.agent.http_client import ask
+from tests.rigs.nodes import TIMEOUT, Node, NodeRig, shared_rig
+
+pytestmark = pytest.mark.xdist_group("reference-deletions")
+
+OF_ANN = "cpu,customer=ann-4711 idle=2,load=1 1\n"
+OF_BOB = "cpu,customer=bob load=3 2\n"
+OF_MEMORY = "mem free=4 3\n"
+POINTS = OF_ANN + OF_BOB + OF_MEMORY
+DELETE_ANN = "DELETE FROM cpu WHERE customer = 'ann-4711'"
+FORM = {"Content-Type": "application/x-www-form-urlencoded"}
+
+
+class Database(NamedTuple):
+    name: str
+    node: Node
+
+    def ask(self, request="POST /query", *, user=None, port=None, **parameters):
+        """A user asks the node's agent."""
+        if user is None:
+            return ask(int(self.node.config.host.rpartition(":")[2]), request, **{"db": self.name} | parameters)
+        return ask(port or self.node.metrics_port, request, u=user, p="pw", **{"db": self.name} | parameters)
+
+    def write(self, **parameters):
+        assert self.ask("POST /write", body=POINTS.encode(), **parameters).status == 204
+
+    def read(self, **parameters):
+        return self.ask("GET /read", **parameters).text
+
+    def last_actor(self):
+        return self.node.store.history(limit=1, commands=["finish deletion"])[0].actor
+
+
+@pytest.fixture(scope="module")
+def rig(etcd_cluster, tmp_path_factory):
+    with shared_rig(etcd_cluster, tmp_path_factory) as rig:
+        host = rig.reserve_address()
+        config = {"host": host, "metrics_listen": "127.0.0.1:0", "data_url": f"http://{host}", "http_auth": True}
+        rig.start_nodes(1, config=config, storage=ParquetStorage, routes=make_routes)
+        for user in ("admin", "reader", "writer"):
+            rig.store.create_user(user, "pw", admin=user == "admin")
+        yield rig
+
+
+def create_database(rig):
+    database = Database(rig.create_database(replicas=1), rig.nodes[0])
+    rig.store.query(f"GRANT READ ON {database.name} TO reader; GRANT WRITE ON {database.name} TO writer")
+    database.node.store.read_consistent()
+    database.write()
+    return database
+
+
+@pytest.fixture
+def database(rig):
+    return create_database(rig)
+
+
+@pytest.fixture(scope="module")
+def untouched(rig):
+    """For the tests that must delete nothing."""
+    return create_database(rig)
+
+
+def counts(name, series, values):
+    return {"name": name, "columns": ["series", "values"], "values": [[series, values]]}
+
+
+def test_counts_and_deletes_in_all_policies_of_one_database(database, untouched):
+    database.node.store.query(f"CREATE RETENTION POLICY other ON {database.name} DURATION INF REPLICATION 1")
+    database.write(rp="other")
+    (result,) = database.ask(q=DELETE_ANN, dry_run="true", user="writer").results
+    assert result == {"statement_id": 0, "series": [counts("would_delete", 1, 4)]}
+    assert database.read() == database.read(rp="other") == POINTS
+    (result,) = database.ask(body=f"q={DELETE_ANN}&dry_run=false".encode(), headers=FORM).results
+    assert result == {"statement_id": 0, "series": [counts("deleted", 1, 4)]}
+    assert database.read() == database.read(rp="other") == OF_BOB + OF_MEMORY
+    answer = database.ask(q="DROP SERIES FROM cpu, mem", headers={"Accept": "text/csv"})
+    assert answer.text == "name,tags,series,values\ndeleted,,2,4\n"
+    assert (database.read(), untouched.read()) == ("", POINTS)
+
+
+@pytest.mark.parametrize("user", [None, "admin"])
+@pytest.mark.parametrize(
+    ("parameters", "status", "advice"),
+    [
+        ({"q": f"{DELETE_ANN}; DELETE FROM cpu WHERE load > 1"}, 400, "only equal tags"),
+        ({"q": f"{DELETE_ANN}; DELETE WHERE time > 1767614400"}, 400, "seconds"),
+        ({"q": f"{DELETE_ANN}; SHOW SERIES"}, 400, "has no SHOW SERIES"),
+        ({"q": f"{DELETE_ANN}; SHOW DATABASES"}, 400, "metadata"),
+        ({"q": "DELETE FROM cpu" + "".join(f",m{number}" for number in range(1000))}, 413, "split it"),
+        ({"q": "DELETE FROM cpu LIMIT 0"}, 400, "found LIMIT"),
+        ({"q": f"{DELETE_ANN} AND customer = 'bob'"}, 200, "no point can match"),
+        ({"q": "DELETE WHERE time > 2 AND time < 1"}, 200, "no point can match"),
+        ({"q": "DELETE WHERE load = '1'"}, 200, "never fields"),
+        *(({name: "true"}, 400, f"no parameter '{name}'") for name in ("dryrun", "dry-run", "DRY_RUN", "end")),
+        *(({"dry_run": value}, 400, "true or false") for value in ("", "1", "ture", ["false", "true"])),
+        ({"dry_run": "true", "body": b"dry_run=false", "headers": FORM}, 400, "true or false"),
+        ({"body": b'{"dry_run": true}', "headers": {"Content-Type": "application/json"}}, 400, "would be ignored"),
+        ({"rp": "autogen"}, 400, "all retention policies"),
+        ({"db": ""}, 400, "database is required"),
+        ({"min_copies": "0"}, 400, "min_copies"),
+        ({"min_copies": "2"}, 400, "has 1 replica"),
+        ({"headers": {"Origin": "http://other.example"}}, 403, "page"),
+        ({"headers": {"Sec-Fetch-Site": "cross-site"}}, 403, "page"),
+    ],
+)
+def test_requests_that_delete_nothing(untouched, user, parameters, status, advice):
+    answer = untouched.ask(user=user, **{"q": DELETE_ANN} | parameters)
+    assert (answer.status, advice in answer.text) == (status, True), answer.text
+    assert untouched.read() == POINTS
+
+
+def test_only_a_post_deletes_at_the_port_of_the_node(untouched):
+    for method in ("GET", "HEAD", "PUT", "DELETE", "OPTIONS"):
+        assert untouched.ask(f"{method} /query", q=DELETE_ANN).status == 400
+    assert "need POST" in untouched.ask("GET /query", q=DELETE_ANN).text
+    assert untouched.read() == POINTS
+
+
+def test_dry_run_drops_no_database(untouched):
+    answer = untouched.ask(q=f"DROP DATABASE {untouched.name}", dry_run="true", user="admin")
+    assert (answer.status, untouched.read()) == (400, POINTS)
+
+
+def test_a_separate_agent_checks_privileges(rig, database):
+    options = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "http_auth": True, "timeout": TIMEOUT}
+    config = AgentConfig(endpoints=rig.endpoints, cluster=rig.name, data_url=database.node.config.data_url, **options)
+    refused = [("reader", DELETE_ANN), ("reader", "DROP SERIES FROM cpu"), ("writer", "DROP MEASUREMENT cpu")]
+    with Agent(config) as agent:
+        port = agent.metrics_port
+        for user, statement in refused:
+            for method in ("GET", "POST"):
+                assert database.ask(f"{method} /query", q=statement, user=user, port=port).status == 403
+        browser = {"User-Agent": "Mozilla/5.0"}
+        assert database.ask("GET /query", q=DELETE_ANN, user="admin", port=port, headers=browser).status == 403
+        assert database.read() == POINTS
+        assert database.ask(q=DELETE_ANN, user="writer", port=port, headers={"X-Acting-For": "admin"}).results
+    assert database.read() == OF_BOB + OF_MEMORY
+    assert database.last_actor() == "writer@127.0.0.1 via anonymous@127.0.0.1"
+
+
+def test_library_of_influxdb(database):
+    with InfluxDBClient("127.0.0.1", database.node.metrics_port, "admin", "pw", database.name) as client:
+        client.delete_series(measurement="cpu", tags={"customer": "bob"})
+        client.drop_measurement("mem")
+        assert database.read() == OF_ANN
+        result = client.query("DELETE WHERE customer = $name", bind_params={"name": "ann-4711"})  # with GET
+    assert (list(result.get_points()), database.read()) == ([{"series": 1, "values": 2}], "")
+
+
+def test_a_claimed_author_does_not_hide_the_sender(database):
+    assert database.ask(q=DELETE_ANN, headers={"X-Acting-For": "%0A" + "x" * 300}).results
+    assert database.last_actor() == f"?{'x' * 89} via anonymous@127.0.0.1"
+
+
+def test_tags_reach_neither_log_nor_history(rig, database, caplog):
+    caplog.set_level(logging.DEBUG)
+    for user in (None, "reader", "writer"):
+        for rest in ("", " OR true", " '"):
+            database.ask(q=DELETE_ANN + rest, user=user)
+    assert database.read() == OF_BOB + OF_MEMORY
+    assert "ann-4711" not in caplog.text + repr(rig.store.history())
+
+
+@pytest.mark.parametrize(
+    ("query", "error", "errors", "left"),
+    [
+        ("DELETE FROM mem; DELETE FROM cpu", DeletionIncomplete, ["failed", "not executed"], POINTS),
+        ("DELETE FROM cpu; DELETE FROM mem", ShardUnavailable, [None, "failed"], OF_MEMORY),
+        ("DELETE FROM cpu, mem", ShardUnavailable, ["failed"], OF_MEMORY),
+        ("DELETE FROM mem", StoreClosed, ["failed"], POINTS),
+    ],
+)
+def test_a_failure_half_way_is_no_success(database, monkeypatch, query, error, errors, left):
+    delete = database.node.delete_async
+
+    async def fail_for_memory(*arguments, selection, **options):
+        if selection.measurement == "mem":
+            raise error("failed")
+        return await delete(*arguments, selection=selection, **options)
+
+    monkeypatch.setattr(database.node, "delete_async", fail_for_memory)
+    answer = database.ask(q=query, user="writer")
+    assert (answer.status, answer.headers["X-Reason"]) == (503, "DELETION_INCOMPLETE")
+    document = json.loads(answer.text)
+    assert "failed" in document["error"]
+    assert [result.get("error") for result in document["results"]] == errors
+    assert database.read() == left
+
+
+@pytest.mark.long
+def test_the_answer_names_the_files_of_a_node_that_is_down(etcd_cluster, tmp_path):
+    with NodeRig(etcd_cluster.endpoints, "remaining-files", tmp_path) as own:
+        running, stopped = own.start_nodes(2, storage=ParquetStorage, routes=make_routes)
+        database = Database(own.create_database(replicas=2), running)
+        database.write()
+        stopped.stop()
+        (result,) = database.ask(q="DELETE FROM cpu, mem").results
+    remaining = {"name": "remaining", "columns": ["node", "shards", "until"], "values": [[stopped.node_id, "1", None]]}
+    assert result["series"] == [counts("deleted", 3, 4), remaining]
+    assert [f"node {stopped.node_id}" in message["text"] for message in result["messages"]] == [True]
