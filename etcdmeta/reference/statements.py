@@ -29,13 +29,17 @@ _MERGE = """
         checksum = excluded.checksum, time_check = excluded.time_check
     WHERE (excluded.received, excluded.value) > (received, value)
 """
-# CROSS JOIN makes SQLite look up each key, instead of reading the whole table.
-_DELETE = """
-    DELETE FROM points WHERE (time, series, field) IN (
-        SELECT time, series, field FROM (VALUES {keys}) CROSS JOIN points
-        WHERE (time, series, field) = (column1, column2, column3) AND received <= column4
-    )
+# An insert into this view deletes, and looks up each key. For `DELETE … WHERE (time, series, field) IN (…)`,
+# SQLite 3.40 reads all rows that have the time of a key.
+_PREPARE_DELETE = """
+    PRAGMA temp_store = MEMORY;
+    CREATE TEMP VIEW erased (time, series, field, version) AS VALUES (NULL, NULL, NULL, NULL);
+    CREATE TEMP TRIGGER erase INSTEAD OF INSERT ON erased BEGIN
+        DELETE FROM points
+        WHERE time = new.time AND series = new.series AND field = new.field AND received <= new.version;
+    END
 """
+_DELETE = "INSERT OR FAIL INTO erased VALUES {keys}"
 _SELECT = """
     SELECT time, series, field, received, value, {checksum} AS checksum FROM points
     WHERE (time, series, field) > (?, ?, ?) AND time < ?
@@ -56,15 +60,18 @@ def merge_rows(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
 
 
 def delete_rows(connection: sqlite3.Connection, keys: Mapping[RowKey, int]) -> bool:
-    """See `ShardStorage.erase_rows`. Returns whether it has stopped early, which it does only after some progress."""
+    """See `ShardStorage.erase_rows`. It needs a new connection, and stops early only if it has deleted a row."""
     deadline = monotonic() + _DELETE_SECONDS
     size = _count_rows_per_statement(connection)
+    connection.executescript(_PREPARE_DELETE)
     entries = [(*key, version) for key, version in keys.items()]
     for start in range(0, len(entries), size):
         part = entries[start : start + size]
         statement = _DELETE.format(keys=",".join([_KEY_OF_VARIABLES] * len(part)))
-        deleted = connection.execute(statement, list(chain.from_iterable(part))).rowcount
-        if deleted and monotonic() >= deadline:
+        connection.execute(statement, list(chain.from_iterable(part)))
+        if not connection.total_changes:  # A repeated call first passes the keys that it has finished.
+            deadline = monotonic() + _DELETE_SECONDS
+        elif monotonic() >= deadline:
             return start + size < len(entries)
     return False
 

@@ -78,7 +78,6 @@ class Storage(ShardStorage):
         wipe = self._wipes.pop(shard_id, Wipe())
         if keys:
             with self._transaction(shard_id) as connection:
-                connection.execute("PRAGMA temp_store = MEMORY")  # No key or value may reach a temporary file.
                 return delete_rows(connection, keys)
         if not wipe.is_finished:
             with self._open_pages(shard_id) as file:

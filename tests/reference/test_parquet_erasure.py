@@ -46,10 +46,16 @@ def storage(tmp_path):
     return storage
 
 
-def erase(storage, keys=KEYS):
-    while storage.erase_rows(SHARD, keys):
-        pass
-    assert not storage.erase_rows(SHARD, NO_KEYS)
+@pytest.fixture(autouse=True)
+def one_file_for_each_call(monkeypatch):
+    monkeypatch.setattr(erasing, "_STEP_SECONDS", 0)
+
+
+def erase(storage, keys=KEYS, page_rows=150):
+    pages = [keys.slice(start, page_rows) for start in range(0, len(keys), page_rows)]
+    for page in [*pages, NO_KEYS]:
+        while storage.erase_rows(SHARD, page):
+            pass
 
 
 def find_secrets(storage):
@@ -79,6 +85,11 @@ def test_values_and_names_leave_all_files_and_other_files_stay(storage):
     assert contents(storage.folder) == before
 
 
+def test_many_pages_rewrite_a_file_once(storage):
+    erase(storage, page_rows=10)
+    assert [path.name[:8] for path in data_files(storage)] == ["00000003", "00000004"]
+
+
 def test_a_shard_without_rows_is_intact(storage):
     erase(storage, keys_of(read(storage)))
     storage.check_files(SHARD)
@@ -89,28 +100,26 @@ def test_a_shard_without_rows_is_intact(storage):
 
 def test_the_last_call_waits_for_a_query(storage):
     with pin_files(storage.shard_path(SHARD)):
-        while storage.erase_rows(SHARD, KEYS):
-            pass
-        assert storage.erase_rows(SHARD, NO_KEYS)
+        assert not storage.erase_rows(SHARD, KEYS)
+        assert all(storage.erase_rows(SHARD, NO_KEYS) for _ in range(10))
         assert find_secrets(storage)
     assert not storage.erase_rows(SHARD, NO_KEYS)
     assert_erased(storage)
 
 
-def test_a_compaction_between_the_steps_hides_no_row(storage, monkeypatch):
-    monkeypatch.setattr(erasing, "_STEP_SECONDS", 0)
-    assert storage.erase_rows(SHARD, KEYS)
+def test_a_compaction_between_the_steps_hides_no_row(storage):
+    assert not storage.erase_rows(SHARD, KEYS)
+    assert storage.erase_rows(SHARD, NO_KEYS)
     affected = data_files(storage)[1]
     while affected.exists():
         write(storage, KEPT)
-    erase(storage)
+    erase(storage, NO_KEYS)
     assert_erased(storage)
 
 
-def test_the_progress_for_other_keys_does_not_count(storage, monkeypatch):
-    monkeypatch.setattr(erasing, "_STEP_SECONDS", 0)
-    for _ in range(2):
-        assert storage.erase_rows(SHARD, keys_of([row(0, "other"), row(200, "other")]))
+def test_the_progress_for_other_keys_does_not_count(storage):
+    assert not storage.erase_rows(SHARD, keys_of([each._replace(version=0) for each in ERASED]))
+    assert storage.erase_rows(SHARD, NO_KEYS)
     erase(storage)
     assert_erased(storage)
 
@@ -144,11 +153,11 @@ def test_it_keeps_the_rows_that_a_dictionary_keeps(tmp_path, rng):
     def make_rows(count):
         return [row(rng.randrange(20), rng.choice("abc"), rng.choice("xy"), rng.randrange(5)) for _ in range(count)]
 
-    storage, expected = make_storage(tmp_path, file_bytes=3000), {}
-    for _ in range(20):
+    storage, expected = make_storage(tmp_path, file_bytes=rng.choice([200, 3000])), {}
+    for _ in range(12):
         written, erased = make_rows(20), make_rows(rng.choice([1, 30]))
         write(storage, written)
-        erase(storage, keys_of(erased))
+        erase(storage, keys_of(erased), page_rows=7)
         expected = {each.key: each for each in sorted([*expected.values(), *written])}
         for each in erased:
             if each.key in expected and expected[each.key].version <= each.version:

@@ -119,6 +119,16 @@ def test_writes_between_the_steps_move_no_value_out_of_reach(tmp_path, seed, sho
     assert run_sql(tmp_path, "PRAGMA integrity_check") == [("ok",)]
 
 
+def test_the_work_for_a_key_does_not_depend_on_the_other_rows_of_its_time(tmp_path):
+    rows = [Row(1, f"host {number}", "f", 1, "1i") for number in range(2000)]
+    _, path = make_shard(tmp_path, rows)
+    instructions = []
+    with closing(sqlite3.connect(path)) as connection:
+        connection.set_progress_handler(lambda: instructions.append(None), 1)
+        statements.delete_rows(connection, {row.key: 1 for row in rows[:2]})
+    assert len(instructions) < len(rows)
+
+
 def test_a_changed_header_of_a_page_destroys_no_row(tmp_path):
     _, path = make_shard(tmp_path, [checked(time, "cpu", "f", 1, f"value {time}.") for time in range(9)])
     intact = path.read_bytes()

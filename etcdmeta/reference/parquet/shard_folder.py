@@ -129,8 +129,13 @@ class ShardFolder:
             if not is_pinned(self.path, name):
                 (self.path / (name + _OLD)).unlink()
 
-    def add(self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()) -> None:
-        """Durably adds a file for each batch, and deletes ``replaced``. After an error, open the folder again."""
+    def add(
+        self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()
+    ) -> list[ListedFile]:
+        """Durably adds and returns a file for each batch, and deletes ``replaced``.
+
+        After an error, open the folder again.
+        """
         added: list[ListedFile] = []
         new_list = self.path / (LIST_NAME + _NEW)
         try:
@@ -149,6 +154,7 @@ class ShardFolder:
             raise
         self._list = changed
         self._finish([file.name for file in added], [file.name for file in replaced])
+        return added
 
     def _write_data_file(self, number: int, rows: Batch, style: FileStyle) -> ListedFile:
         encoded = encode_file(self.shard_id, rows, style)

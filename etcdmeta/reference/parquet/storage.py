@@ -24,7 +24,7 @@ from etcdmeta.node.selection import EVERYTHING, Selection
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet.compaction import compact
 from etcdmeta.reference.parquet.data_file import FRESH
-from etcdmeta.reference.parquet.erasing import Erasure
+from etcdmeta.reference.parquet.erasing import Eraser
 from etcdmeta.reference.parquet.pins import pin_files
 from etcdmeta.reference.parquet.querying import QueryReader
 from etcdmeta.reference.parquet.scanning import Scanner
@@ -53,7 +53,7 @@ class ParquetStorage(ColumnStorage):
         self._scanner = Scanner(self.file_bytes)
         self._known_damage: dict[int, set[str]] = {}
         """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
-        self._unfinished_erasures: dict[int, Erasure] = {}
+        self._erasers: dict[int, Eraser] = {}
 
     def shard_path(self, shard_id: int) -> Path:
         """The folder with the shard's Parquet files. They may have a key several times."""
@@ -102,19 +102,16 @@ class ParquetStorage(ColumnStorage):
             return self._scanner.scan_selected(SelectedFiles(folder, selection), after, end, limit)
 
     def erase_rows(self, shard_id: int, keys: pa.RecordBatch) -> bool:
-        erasure = self._unfinished_erasures.pop(shard_id, None)
-        self._scanner.forget(shard_id)
+        # An error discards the collected keys, as a crash does. The node then begins again.
+        eraser = self._erasers.pop(shard_id, None) or Eraser(self.file_bytes)
         with self._open(shard_id) as folder:
             folder.require_files(self._known_damage[shard_id])
             folder.clean_up()
-            if not keys:
-                return self._finish_erasure(folder)
-            if erasure is None or not erasure.keys.equals(keys):
-                erasure = Erasure(keys)
-            has_more = erasure.step(folder)
-        if has_more:
-            self._unfinished_erasures[shard_id] = erasure
-        return has_more
+            must_repeat = eraser.erase(folder, keys)
+        if keys or must_repeat:
+            self._erasers[shard_id] = eraser
+            return must_repeat
+        return self._finish_erasure(folder)
 
     def answer_query(self, query: ShardQuery) -> pa.Table:
         aggregation = Aggregation.decode(query.request)
@@ -215,6 +212,7 @@ class ParquetStorage(ColumnStorage):
 
     def _finish_erasure(self, folder: ShardFolder) -> bool:
         """Returns whether a query still needs a file that was replaced."""
+        self._scanner.forget(folder.shard_id)
         temporary = self.temporary_path(folder.shard_id)
         if os.path.lexists(temporary):
             _delete(temporary)
@@ -229,7 +227,7 @@ class ParquetStorage(ColumnStorage):
     def _forget(self, shard_id: int) -> None:
         self._scanner.forget(shard_id)
         self._known_damage.pop(shard_id, None)
-        self._unfinished_erasures.pop(shard_id, None)
+        self._erasers.pop(shard_id, None)
 
     def _has_folder(self, shard_id: int) -> bool:
         return os.path.lexists(self.shard_path(shard_id))
