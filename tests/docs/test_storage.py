@@ -1,4 +1,4 @@
-"""The storage of storage.md keeps those rules of its page that `node test` cannot check."""
+"""The storages of the manual keep those rules of storage.md that `node test` cannot check."""
 
 import pytest
 
@@ -12,14 +12,30 @@ from tests.docs.pages import ROOT, read_blocks
 pytestmark = pytest.mark.long
 START = key_before(MIN_TIME)
 ROWS = [Row(time, series, "f", 1, "marked") for time in (-1, 0, 1) for series in ("B", "a'", "é")]
+SECRET = Row(5, "secret series", "f", 2, "secret")
+OVERWRITTEN = ROWS[0]._replace(version=0)
+
+
+def make_storage(page, folder):
+    program = {"__name__": "my_node"}
+    blocks = read_blocks(ROOT / "etcdmeta" / "docs" / page)
+    exec(next(block.text for block in blocks if block.language == "python"), program)
+    storage = program["MyStorage"](folder)
+    storage.create(1)
+    return storage
+
+
+def keys_of(rows):
+    return from_rows(rows).drop_columns(["value", "checked"])
+
+
+def has_secret(storage):
+    return any(b"secret" in path.read_bytes() for path in storage.folder.iterdir())
 
 
 @pytest.fixture
 def storage(tmp_path):
-    program = {"__name__": "my_node"}
-    exec(next(read_blocks(ROOT / "etcdmeta" / "docs" / "storage.md")).text, program)
-    storage = program["MyStorage"](tmp_path / "Ann's shards")
-    storage.create(1)
+    storage = make_storage("storage.md", tmp_path / "Ann's shards")
     storage.merge(1, from_rows(ROWS))
     return storage
 
@@ -46,6 +62,32 @@ def test_no_cache_hides_damage_and_other_shards_stay(storage):
         storage.scan(1, START, MAX_TIME, 1)
     with pytest.raises(ShardDamaged):
         storage.merge(1, from_rows(ROWS))
+    with pytest.raises(ShardDamaged):
+        storage.erase_rows(1, keys_of([]))
     storage.drop(1)
     storage.merge(10, from_rows(ROWS))
     assert storage.shards() == [10]
+
+
+def test_erased_values_leave_the_files_of_duckdb(storage):
+    storage.merge(1, from_rows([SECRET._replace(version=1, value="older secret")]))
+    storage.merge(1, from_rows([SECRET]))
+    storage.erase_rows(1, keys_of([OVERWRITTEN, SECRET]))
+    assert has_secret(storage)
+    (storage.folder / "1.db.new").write_text("a secret that a crash has left")
+    storage.erase_rows(1, keys_of([]))
+    assert not has_secret(storage)
+    assert to_rows(to_batch(storage.scan(1, START, MAX_TIME, 100))) == ROWS
+
+    for rows in (ROWS, []):
+        storage.erase_rows(1, keys_of(rows))
+    assert not storage.scan(1, START, MAX_TIME, 100)
+
+
+def test_erased_values_leave_the_files_of_the_tutorial(tmp_path):
+    storage = make_storage("tutorial.md", tmp_path)
+    storage.merge(1, [*ROWS, SECRET])
+    (tmp_path / "1.new").write_text("a secret that a crash has left")
+    storage.erase_rows(1, {row.key: row.version for row in (OVERWRITTEN, SECRET)})
+    assert not has_secret(storage)
+    assert storage.scan(1, START, MAX_TIME, 100) == ROWS
