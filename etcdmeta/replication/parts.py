@@ -42,6 +42,11 @@ class Part(Generic[P]):
         send = self.sends.get(owner.node_id)
         return send is not None and send.is_stored
 
+    def has_begun_to_serve(self, owner: ShardOwner) -> bool:
+        """Whether its copy has ended since this route. Until then, it may have accepted points that are deleted."""
+        before = self.route.shard.owner(owner.node_id) if isinstance(self.route, Route) else None
+        return owner.serves and before is not None and not before.serves
+
     def note_who_is_behind(self, min_copies: float) -> None:
         """Begins the clock of each send that enough serving owners are ahead of."""
         if not isinstance(self.route, Route):

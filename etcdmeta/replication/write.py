@@ -141,7 +141,7 @@ class Write(Generic[P]):
         for owner in owners:
             to = make_destination(self._snapshot, route.group, route.shard, owner.node_id)
             send = earlier.sends.get(owner.node_id)
-            if send is None or not send.counts_for(to):
+            if send is None or not send.counts_for(to) or earlier.has_begun_to_serve(owner):
                 send = Send(to, part.points, time.monotonic())
                 yield send
             part.sends[owner.node_id] = send
@@ -317,7 +317,7 @@ class Write(Generic[P]):
         check_group_is_allowed(snapshot, missing, self._store.internal.clock.now())
         replicas = snapshot.policy(self._database, self._policy).replicas
         if self._min_copies > replicas:
-            raise too_many_copies(self._min_copies, replicas)
+            raise _too_many_copies(self._min_copies, replicas)
 
     def _pause_if_unchanged(self, snapshot: Snapshot) -> None:
         parts = self._open_parts()
@@ -369,7 +369,7 @@ class Write(Generic[P]):
     def _too_few_owners(self, route: Route) -> EtcdMetaError:
         lacks_owners = self._has_read_consistent and len(route.shard.owners) < self._min_copies
         if lacks_owners and self._needs_more_than_replicas():
-            return too_many_copies(self._min_copies, self._snapshot.policy(self._database, self._policy).replicas)
+            return _too_many_copies(self._min_copies, self._snapshot.policy(self._database, self._policy).replicas)
         serving = len(route.shard.serving_owners())
         return errors.ShardUnavailable(
             f"shard {route.shard.id} has {serving} serving owner{'s' * (serving != 1)}",
@@ -379,7 +379,7 @@ class Write(Generic[P]):
         )
 
 
-def too_many_copies(min_copies: float, replicas: int) -> EtcdMetaError:
+def _too_many_copies(min_copies: float, replicas: int) -> EtcdMetaError:
     return errors.InvalidInput(
         f"min_copies is {min_copies}, but the retention policy has {replicas} replica{'s' * (replicas != 1)}",
         value=min_copies,

@@ -12,6 +12,7 @@ from etcdmeta import errors
 from etcdmeta.model.deletions import can_delete_points
 from etcdmeta.node import DataPoint, Selection, ShardStorage
 from etcdmeta.node.tombstones import make_tombstone
+from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import HOUR, NOW, PAGE_ROWS, NodeRig, make_points, shared_rig, times
@@ -149,6 +150,30 @@ def test_a_later_write_is_kept_or_refused_point_by_point(rig):
         assert (raised.value.points, raised.value.is_retryable) == ([covered], False)
     assert [owner.storage.times(shard.id) for owner in shard.owners] == [[NOW + 1, NOW + 2]] * 2
     assert shard.record().last_attempt == 0
+
+
+def test_a_write_that_only_a_copy_without_the_tombstone_has_stored_is_not_acknowledged(rig, monkeypatch):
+    shard = rig.create_shard(replicas=1, points=1)
+    source, (target, router) = shard.owners[0], shard.others
+    delete(router, shard.database)
+    copy = RowTransfer.copy
+
+    async def hang_at_source(ticket, rows):
+        await asyncio.Event().wait()
+
+    async def copy_after_the_write(transfer, job):
+        await asyncio.to_thread(wait_until, lambda: target.storage.times(shard.id))
+        await copy(transfer, job)
+
+    monkeypatch.setattr(source._serving.shards.writes, "_write", hang_at_source)
+    monkeypatch.setattr(RowTransfer, "copy", copy_after_the_write)
+    rig.store.begin_copy(shard.id, source.node_id, target.node_id)
+    router.store.read_consistent()
+    writing = rig.background.submit(router.write, shard.database, [point(version=5)], timeout=TIMEOUT)
+    shard.wait_until_all_serve()
+    rig.store.remove_owner(shard.id, source.node_id)
+    with pytest.raises(errors.NotAcknowledged, match="deletion"):
+        writing.result(TIMEOUT)
 
 
 def test_a_write_from_a_slower_clock_is_refused_once(own_rig, monkeypatch):
@@ -371,3 +396,16 @@ def test_one_node_that_cannot_delete_stops_the_deletion_also_while_it_is_down(ow
     with pytest.raises(errors.DeletionUnsupported, match=f"node {unable.node_id} .* does not answer"):
         delete(node, shard.database)
     assert times(node.read(shard.database)) == [NOW]
+
+
+def test_a_read_only_or_held_cluster_deletes_nothing(own_rig):
+    (node,) = own_rig.start_nodes(1)
+    shard = own_rig.create_shard(replicas=1, points=1)
+    own_rig.store.set_read_only(True)
+    with pytest.raises(errors.ReadOnly):
+        delete(node, shard.database)
+    own_rig.store.set_read_only(False)
+    own_rig.do("cluster accept-restore --yes")
+    with pytest.raises(errors.ClusterHeld):
+        delete(node, shard.database)
+    assert not has_tombstones(shard, node)

@@ -50,9 +50,6 @@ class MemoryStorage(ShardStorage):
         with self._call("drop", shard_id):
             self.rows.pop(shard_id, None)
 
-    def values(self):
-        return {row.value for shard in list(self.rows.values()) for row in list(shard.values())}
-
     def times(self, shard_id):
         return sorted(key.time for key in list(self.rows.get(shard_id, ())))
 
