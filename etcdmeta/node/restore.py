@@ -130,5 +130,6 @@ class Restore:
             f"the restore has stored {self.stored_rows:,} rows, and left out {self._refused_rows:,}: {cause.message}",
             value=self._refused_rows,
             rule=cause.rule,
-            remedy="if you need rows that are too old, lengthen the policy; it is safe to repeat the restore",
+            remedy="if you need rows that are too old, lengthen the policy; if you need deleted ones, restore into "
+            "another database; it is safe to repeat the restore",
         )

@@ -165,5 +165,5 @@ class TombstoneSet:
             f"the deletion with the version {version} ({format_time(version)}) covers these points",
             value=version,
             rule="a point is stored only if its version is greater than that of each deletion that selects it",
-            remedy="if they shall return, write them with a greater version",
+            remedy="if they shall return, write them with a greater version, or to another database",
         )

@@ -69,7 +69,7 @@ def find_table(text: str, heading: str) -> list[list[str]]:
 @pytest.mark.long
 @pytest.mark.parametrize("block", find_blocks("python"), ids=lambda block: block.name)
 def test_python_examples_run(block: Block, etcd_cluster: Cluster, etcd_prefix: str, tmp_path, monkeypatch) -> None:
-    if block.page in (page("storage"), page("queries")):  # its node creates a folder
+    if block.page in (page("storage"), page("queries"), page("deleting")):  # its node creates a folder
         monkeypatch.chdir(tmp_path)
     text = block.text.replace("localhost:2379", ",".join(etcd_cluster.endpoints))
     text = re.sub('"prod"|"example"', f'"{etcd_prefix}"', text)

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.node.selection import Selection, check_selection
 from etcdmeta.records import keys
 from etcdmeta.replication.reads import ShardFinder, ShardRead
 from etcdmeta.replication.sends import check_positive
-from etcdmeta.replication.write import too_many_copies
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,13 @@ class DeletionRequest:
         shards = finder.find(snapshot, self.database, policy.name, self.start, self.end, self.selection.series)
         lacks_owners = any(len(each.shard.owners) < self.min_copies for each in shards)
         if lacks_owners and self.min_copies > policy.replicas:
-            raise too_many_copies(self.min_copies, policy.replicas)
+            replicas = pluralize(policy.replicas, "replica")
+            raise InvalidInput(
+                f"min_copies is {self.min_copies}, but the policy {policy.name!r} has {replicas}",
+                value=self.min_copies,
+                rule="a deletion cannot have more copies than a policy keeps",
+                remedy=f"use min_copies={policy.replicas}",
+            )
         return shards
 
 
