@@ -2,6 +2,8 @@
 
 Invariant: it is not acknowledged, because the tombstone would drop it. Its route may be from any earlier moment.
 A write with a higher version is an ordinary point, and `covered_point` shows that the erasure keeps it.
+
+One more exception is left out of the search: a shard's last copy takes writes although its tombstones are damaged.
 """
 
 from typing import NamedTuple

@@ -3,8 +3,9 @@
 Here `State.has` of the cluster is the point, as usual. An earlier try of the deletion has failed half way, so its
 tombstone may reach any node at any moment, or never. It hides the point there from counts and exports.
 
-Invariant: once the point is acknowledged, each owner that may be asked reports at least its version. One answer must be
-enough, because the deletion skips silent owners. This search has no damage and no restores.
+Invariant: once the point is acknowledged, each owner that may be asked reports its version, or that tombstone, which
+the deletion then sends along. One answer must be enough, because the deletion skips silent owners. This search has no
+damage and no restores.
 """
 
 from typing import NamedTuple
@@ -15,7 +16,7 @@ from tests.replication.model_search import search
 
 INGREDIENTS = {
     "counts report the version of rows": Setting(),
-    "counts report the version of tombstones": Setting(),
+    "counts report newer tombstones": Setting(),
     "fetch after the last page": Setting(),
     "consistent read before the count": Setting(),
 }
@@ -69,7 +70,7 @@ def steps(s, setting):
 
 def reports_version(s, n, without):
     if n in s.hiding:
-        return without != "counts report the version of tombstones"
+        return without != "counts report newer tombstones"
     return s.cluster.has[n] and without != "counts report the version of rows"
 
 
