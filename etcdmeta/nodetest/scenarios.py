@@ -17,6 +17,7 @@ from etcdmeta.nodetest.checked_copies import (
     remove_an_owner_with_more_points,
     verify_different_copies,
 )
+from etcdmeta.nodetest.deletions import delete_while_an_owner_is_down
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.selections import select_among_similar_series
 from etcdmeta.nodetest.shard import CountedDatabase, CountedShard, PendingWrite
@@ -391,6 +392,13 @@ SCENARIOS = (
         mark_the_source_of_an_unknown_copy,
         "languages",
         "Route a write",
+    ),
+    Scenario(
+        "deletion",
+        "A deletion removes exactly the selected points for good, and a later write stays.",
+        delete_while_an_owner_is_down,
+        "node-test",
+        "Deletions",
     ),
     Scenario(
         "verify",

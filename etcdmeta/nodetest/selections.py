@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode
 from etcdmeta.model.routing import series_key
 from etcdmeta.nodetest.results import NotOffered
 from etcdmeta.nodetest.shard import CountedDatabase
-from etcdmeta.nodetest.stage import EMPTY_DATABASE, Stage
+from etcdmeta.nodetest.stage import Stage
 
 _A, _B, _A_IN_ZONE = "cpu,host=a", "cpu,host=b", "cpu,host=a,zone=x"
 _A_OF_CPU2, _A_OF_C_U = "cpu2,host=a", r"c\ u,host=a"
@@ -55,7 +55,7 @@ def _list_cases() -> Iterator[_Case]:
 
 def select_among_similar_series(stage: Stage) -> None:
     a, _, _ = stage.machines
-    if not stage.ask_until_served(a, f"/read?db={EMPTY_DATABASE}").offers_selections:
+    if not stage.offers_selections(a):
         raise NotOffered("the node's /read does not answer with the header X-Selects: true")
     database = CountedDatabase(stage, replicas=1)
     stage.note("create a database with one replica, so that each node has some of the series")

@@ -8,12 +8,14 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple
+from urllib.parse import quote, urlencode
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.shard import BeginCopy, FinishCopy
 from etcdmeta.demo.writer import Answer
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Shard
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.node import RowKey
 from etcdmeta.nodetest.machines import Machine
@@ -56,6 +58,7 @@ class CountedDatabase:
         self._start = time.time_ns() // HOUR * HOUR
         self._numbers = itertools.count()
         self._acknowledged: dict[RowKey, SamplePoint] = {}
+        self._deleted: list[SamplePoint] = []
 
     def write(self, via: Machine, count: int = 10, *, age: int = 0) -> list[SamplePoint]:
         """Write new points, and return them when they are acknowledged. ``age``: in nanoseconds."""
@@ -81,8 +84,18 @@ class CountedDatabase:
 
     def overwrite(self, via: Machine, points: Sequence[SamplePoint]) -> None:
         """The new values are smaller as numbers and as text, so that only their versions let them win."""
-        self._stage.note(f"write new values for these {len(points)} points through {via}")
+        self._stage.note(f"write new values for {pluralize(len(points), 'point')} through {via}")
         self._write(via, [point._replace(value=-point.value) for point in points])
+
+    def delete(self, via: Machine, statement: str, covered: Sequence[SamplePoint]) -> None:
+        """``covered``: the points that the InfluxQL statement selects. No later read may have their values."""
+        self._stage.note(f"send {statement} to {via}")
+        answer = self._stage.ask_until_served(via, deletion_path(self._name, statement), "")
+        if '"error"' in answer.text:
+            raise RuleBroken(f"{via} answers the deletion with: {answer}")
+        self._deleted += covered
+        for point in covered:
+            del self._acknowledged[point.key]
 
     def begin_write(self, via: Machine) -> PendingWrite:
         """Send new points once."""
@@ -111,6 +124,8 @@ class CountedDatabase:
     def read_and_compare(self, via: Machine, where: str) -> None:
         answer = self._stage.ask_until_served(via, f"/read?db={self._name}")
         _compare(answer.text, self._acknowledged.values(), where)
+        if self._deleted:
+            _require_absence(answer.text, self._deleted, where)
 
     def select_and_compare(self, via: Machine, selection: str, selected: Collection[SamplePoint]) -> None:
         """``selection``: parameters of the URL. Raises `RuleBroken` unless the answer has exactly these points."""
@@ -192,6 +207,11 @@ class CountedShard(CountedDatabase):
         self.begin_copy(source, target)
         self.finish_copy(source, target)
 
+    def move(self, source: Machine, target: Machine) -> None:
+        self.copy(source, target)
+        self._stage.note(f"remove {source} from the owners")
+        self._stage.store.remove_owner(self.id, source.id, force=True, reason=_REASON)
+
     def is_served_by(self, machine: Machine) -> bool:
         """A copy that is known to be damaged does not count."""
         return any(owner.node_id == machine.id for owner in self._read().intact_owners())
@@ -256,6 +276,16 @@ class CountedShard(CountedDatabase):
 
     def _read(self) -> Shard:
         return self._stage.store.read_consistent().shard(self.id)
+
+
+def deletion_path(database: str, statement: str) -> str:
+    return f"/query?{urlencode({'db': database, 'q': statement}, quote_via=quote)}"
+
+
+def _require_absence(text: str, deleted: Iterable[SamplePoint], where: str) -> None:
+    found = _parse(text)
+    if returned := [str(point) for point in deleted if f"{point.value}i" in found.get(point.key, ())]:
+        raise RuleBroken(f"{where} has {pluralize(len(returned), 'deleted point')}", returned)
 
 
 def _compare(text: str, expected: Collection[SamplePoint], where: str, *, may_lack_points: bool = False) -> None:

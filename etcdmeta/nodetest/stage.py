@@ -148,6 +148,9 @@ class Stage:
         """A correct node answers a read only when its map has everything that was committed before."""
         self.ask_until_served(machine, f"/read?db={EMPTY_DATABASE}")
 
+    def offers_selections(self, machine: Machine) -> bool:
+        return self.ask_until_served(machine, f"/read?db={EMPTY_DATABASE}").offers_selections
+
     # --- Processes
 
     def start(self, *machines: Machine) -> None:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from tests.foreign.checked_node import CheckedNode
+from tests.foreign.deleting_node import DeletingNode, without_tombstones
 from tests.foreign.node import Node, Refusal, ask, decode_pages, keep_newest
 from tests.foreign.selecting_node import SelectingNode
 
@@ -225,6 +226,20 @@ class ExportSkipsDamage(CheckedNode):
         return valid
 
 
+class CopyLacksTombstones(DeletingNode):
+    def copy(self, task, cancelled):
+        self.merge(task.copy.shard_id, without_tombstones(decode_pages(self.fetch(task.copy))))
+
+
+class TombstoneAlwaysWins(DeletingNode):
+    def choose_version(self, deleted_version):
+        return 2**63 - 1
+
+
+class DeletesByPrefix(SelectsByPrefix, DeletingNode):
+    pass
+
+
 class Mistake(NamedTuple):
     node: type
     rule: str
@@ -253,6 +268,9 @@ MISTAKES = {
     "selects-by-prefix": Mistake(SelectsByPrefix, "selection"),
     "selects-by-pattern": Mistake(SelectsByPattern, "selection"),
     "decodes-selection-twice": Mistake(DecodesSelectionTwice, "selection"),
+    "copy-lacks-tombstones": Mistake(CopyLacksTombstones, "deletion"),
+    "tombstone-always-wins": Mistake(TombstoneAlwaysWins, "deletion"),
+    "deletes-by-prefix": Mistake(DeletesByPrefix, "deletion"),
     "shares-only-missing-keys": Mistake(SharesOnlyMissingKeys, "verify"),
     "shares-only-while-it-serves": Mistake(SharesOnlyWhileItServes, "hand-over"),
     "write-creates-the-file-again": Mistake(WriteCreatesTheFileAgain, "damage"),

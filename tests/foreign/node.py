@@ -602,7 +602,8 @@ class PeerHandler(BaseHTTPRequestHandler):
         except FAILURES as error:
             answer, reason = b"", str(error) if isinstance(error, Refusal) else "UNAVAILABLE"
         with suppress(ConnectionError):
-            self.send_response_only(STATUSES.get(reason, 503) if reason else 200 if self.command == "GET" else 204)
+            success = 200 if answer or self.command == "GET" else 204
+            self.send_response_only(STATUSES.get(reason, 503) if reason else success)
             self.send_header("X-Reason", reason)
             for name, value in self.extra_headers.items():
                 self.send_header(name, value)

@@ -5,12 +5,14 @@ It understands only lines with one field. ``--mistake`` switches on one of `MIST
 """
 
 import argparse
+import json
 import threading
 import time
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 from tests.foreign.checked_node import CheckedNode, load
+from tests.foreign.deleting_node import DeletingNode
 from tests.foreign.mistakes import MISTAKES
 from tests.foreign.node import Node, PeerHandler, Point, compile_service
 from tests.foreign.selecting_node import SelectingNode, parse_series
@@ -31,7 +33,21 @@ class OneFileNode(CheckedNode):
         self.replace_file("all", load(self.folder / "all", {}) | {str(shard_id): rows})
 
 
-KINDS = {"checked": CheckedNode, "unchecked": Node, "one-file": OneFileNode, "selecting": SelectingNode}
+class AgreeingNode(DeletingNode):
+    """Answers each statement with success and does nothing, as a stub for InfluxDB's clients does."""
+
+    def delete(self, database, statement, *, dry_run):
+        return {"results": [{"statement_id": 0}]}
+
+
+KINDS = {
+    "checked": CheckedNode,
+    "unchecked": Node,
+    "one-file": OneFileNode,
+    "selecting": SelectingNode,
+    "deleting": DeletingNode,
+    "agreeing": AgreeingNode,
+}
 
 
 class ClientHandler(PeerHandler):
@@ -52,6 +68,8 @@ class ClientHandler(PeerHandler):
                 selection = parse_selection(self.path)
                 rows = [row for row in rows if node.is_selected(row, selection)]
             return "".join(f"{series} {field}={value} {at}\n" for at, series, field, _, value in rows).encode()
+        if path == "/query" and isinstance(node, DeletingNode):
+            return json.dumps(node.delete(query["db"].encode(), query["q"], dry_run="dry_run" in query)).encode()
         return super().answer(path, query, body)
 
 

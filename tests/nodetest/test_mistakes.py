@@ -25,6 +25,8 @@ REPETITIONS = {
     "checksum-is-not-checked",
     "selects-by-prefix",
     "decodes-selection-twice",
+    "tombstone-always-wins",
+    "deletes-by-prefix",
 }
 """CI has another mistake for each of their rules."""
 

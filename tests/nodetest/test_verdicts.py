@@ -50,13 +50,13 @@ def assert_passes(command, rules):
 
 @pytest.mark.long
 @pytest.mark.xdist_group("foreign-node")
-def test_the_foreign_node_passes_without_selections():
+def test_the_foreign_node_passes_without_selections_and_deletions():
     result = run_node_test(FOREIGN, timeout=TIMEOUT)
     assert result.passed, str(result)
     assert not result.not_tested, "the manual of each release tells programs to require this"
     statuses = {rule.name: rule.status for rule in result.rules}
-    assert statuses == dict.fromkeys(ALL_RULES, "passed") | {"selection": "not offered"}
-    assert f"passed {len(ALL_RULES) - 1} of {len(ALL_RULES)} rules.\n\nNot offered: selection" in str(result)
+    assert statuses == dict.fromkeys(ALL_RULES, "passed") | {"selection": "not offered", "deletion": "not offered"}
+    assert f"passed {len(ALL_RULES) - 2} of {len(ALL_RULES)} rules.\n\nNot offered: selection" in str(result)
     assert result.logs is None
 
 
@@ -64,6 +64,15 @@ def test_the_foreign_node_passes_without_selections():
 @pytest.mark.soak
 def test_a_foreign_node_with_selections_passes():
     assert_passes([*FOREIGN, "--kind", "selecting"], ["selection"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("kind", "status"), [soak("deleting", "passed"), soak("selecting", "not offered"), soak("agreeing", "not offered")]
+)
+def test_only_a_node_that_knows_the_dry_run_offers_deletions(kind, status):
+    result = run_node_test([*FOREIGN, "--kind", kind], only="deletion", timeout=TIMEOUT)
+    assert [rule.status for rule in result.rules] == [status], str(result)
 
 
 @pytest.mark.long
@@ -76,9 +85,12 @@ def test_the_node_of_the_manual_passes(tmp_path, rules):
 
 @pytest.mark.long
 @pytest.mark.soak
-@pytest.mark.parametrize("module", ["etcdmeta.reference", "tests.node.lmdb_node"])
-def test_a_node_with_another_storage_passes(module):
-    assert_passes([sys.executable, "-m", module, *EMBEDDED], ALL_RULES)
+@pytest.mark.parametrize(
+    ("module", "not_passed"), [("etcdmeta.reference", {}), ("tests.node.lmdb_node", {"deletion": "not offered"})]
+)
+def test_a_node_with_another_storage_passes(module, not_passed):
+    result = run_node_test([sys.executable, "-m", module, *EMBEDDED], timeout=TIMEOUT)
+    assert {rule.name: rule.status for rule in result.rules if rule.status != "passed"} == not_passed, str(result)
 
 
 @pytest.mark.long
