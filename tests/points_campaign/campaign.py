@@ -1,7 +1,8 @@
-"""Write and read points on four reference nodes with Parquet and SQLite files, through both routers, while shards move,
-files are damaged, the load surges, and disks, nodes, caches, clocks and etcd fail. Check all the time that every
-serving owner, read, selection and count has every acknowledged point and no wrong one, that each damage heals, and at
-the end that the cluster becomes OK by itself."""
+"""Write, read and delete points on four reference nodes with Parquet and SQLite files, through both routers, while
+shards move, files are damaged, the load surges, and disks, nodes, caches, clocks and etcd fail. Check all the time that
+every serving owner, read, selection and count has every acknowledged point and no wrong one, that no answer has a
+deleted point, and that each damage heals. Check at the end that the cluster becomes OK by itself, and that no owner's
+files have a deleted value."""
 
 import argparse
 import logging
@@ -29,7 +30,7 @@ from tests.points_campaign.clients import DATABASE, ROUTER_ACTOR, NodeClient, Ro
 from tests.points_campaign.faults import LANES, Faults
 from tests.points_campaign.stage import Stage
 from tests.points_campaign.stalled_reader import write_wide_points
-from tests.points_campaign.writers import Overload, PointLog, make_steady_writers
+from tests.points_campaign.writers import LaneLogs, Overload, make_steady_writers
 
 ROUND_SECONDS = 300
 """Each round has a new cluster, because a check reads all points."""
@@ -65,8 +66,10 @@ class Round:
                 if not self.checker.findings:
                     self.checker.findings.extend(self.availability.find_idle_routers(since=began))
                     self.checker.findings.extend(self.checker.find_unanswered())
+                    if "delete" in (self.options.only or LANES):
+                        self.checker.findings.extend(self.checker.find_idle_deletions())
                 self._check_progress()
-            self._wait_until_settled()  # the last writes may have marked an owner
+            self._wait_until_settled(self.checker.find_remains)  # the last writes may have marked an owner
             if not self.checker.findings:
                 self.checker.check_at_rest(self.clients)
             self._collect_figures()
@@ -94,10 +97,9 @@ class Round:
         # A stopped node misses no write of these shards, so no ordinary catch-up heals their damage by the way.
         for writer in 5 * self.writers:
             writer.write(COLD_AGE)
-        wide_log = PointLog(self.folder / "wide.points")
-        write_wide_points(wide_log, self.clients[0])
-        overwrite_log = PointLog(self.folder / "overwritten.points")
-        logs = [wide_log.path, overwrite_log.path, *(writer.log for writer in self.writers + self.overload.writers)]
+        lane_logs = LaneLogs.create(self.folder)
+        write_wide_points(lane_logs.wide, self.clients[0])
+        logs = [log.path for log in lane_logs] + [writer.log for writer in self.writers + self.overload.writers]
         self.checker = Checker(self.store, logs, {node.id: node.shards for node in nodes}, self.availability)
         self.stage = Stage(self.store, nodes, self.checker, self.note, self.options.patience)
         self.faults = Faults(
@@ -108,8 +110,7 @@ class Round:
             router_proxies=router_proxies,
             clients=self.clients,
             overload=self.overload,
-            wide_log=wide_log,
-            overwrite_log=overwrite_log,
+            logs=lane_logs,
         )
 
     def _keep_checking(self, seconds):
@@ -151,6 +152,7 @@ class Round:
         self.figures = self.checker.figures + Counter(
             acknowledged=sum(writer.acknowledged for writer in writers),
             unacknowledged=sum(writer.unacknowledged for writer in writers),
+            deleted=len(self.checker.fates.list_deleted(before=time.monotonic())),
             marks=commands["mark missed writes"],
             catch_ups=commands["begin catch-up"],
             copies=commands["finish copy"],
@@ -177,6 +179,8 @@ def print_figures(rounds, seconds):
         f"selected: {total['selections']:,} answered, {total['refused selections']:,} refused",
         f"counts:   {total['counts']:,} answered, {total['refused counts']:,} refused; of {total['counted points']:,} "
         f"points in them, {total['exactly counted points']:,} were in groups with only one right count",
+        f"deleted:  {total['deleted']:,} points by {total['deletions']:,} deletions; {total['refused deletions']:,} "
+        f"tries failed; {total['points on deleted keys']:,} later points on deleted keys had to stay",
         *format_availability([each.availability for each in rounds]),
         f"excused:  {total['excused reads']} incomplete reads and {total['excused copies']} incomplete files, "
         "between a fault without a trace and the next verification",

@@ -6,8 +6,14 @@ from typing import NamedTuple
 from tests.damage.faults import FAULTS
 from tests.damage.shard_faults import SHARD_FILES
 from tests.points_campaign.foreign_block import FOREIGN_BLOCK
+from tests.points_campaign.tombstone_files import TOMBSTONES
 
-FILES_BY_LANE = {"shard-file": SHARD_FILES, "gate-file": ("gate",), "agent-file": ("identity", "cache")}
+FILES_BY_LANE = {
+    "shard-file": SHARD_FILES,
+    "tombstone-file": (TOMBSTONES,),
+    "gate-file": ("gate",),
+    "agent-file": ("identity", "cache"),
+}
 _UNDER_A_READER = ("deleted", "emptied", "cut in half", "block of zeros")
 
 

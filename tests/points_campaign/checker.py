@@ -13,7 +13,9 @@ from etcdmeta.demo.shard_files import UNREADABLE, find_shard_paths, read_shard_f
 from etcdmeta.model.states import OwnerStatus
 from tests.points_campaign.availability import Availability
 from tests.points_campaign.clients import DATABASE, NodeClient, Outcome
+from tests.points_campaign.fates import Fates
 from tests.points_campaign.questions import Count, Selection, find_wrong_groups, parse_point
+from tests.points_campaign.remains import find_values, list_files
 from tests.points_campaign.writers import log_of_sent
 
 READ_TIMEOUT_SECONDS = 10.0
@@ -28,6 +30,7 @@ class Checker:
         self.findings = []
         self.figures = Counter()
         self.injuries = []
+        self.fates = Fates()
         self.files_lock = threading.Lock()
         """Hold it to add an `Injury` and damage the file: closing a file drops this process's SQLite locks on it."""
 
@@ -58,14 +61,37 @@ class Checker:
             f"no {kind} were answered during the faults" for kind in ("selections", "counts") if not self.figures[kind]
         ]
 
+    def find_idle_deletions(self):
+        """Like `find_unanswered`, for a round with the lane ``delete``."""
+        if not self.fates.list_deleted(before=time.monotonic()):
+            return ["no deletion of a point was acknowledged"]
+        if not self.figures["points on deleted keys"]:
+            return ["no write to a deleted key was acknowledged"]
+        return []
+
+    def find_remains(self):
+        """Names each file of an owner that still has a deleted value. Owners erase in the background."""
+        deleted = {parse_point(point).number: point for point in self.fates.list_deleted(before=time.monotonic())}
+        snapshot = self.store.read_consistent()
+        copies = [(folder, shard) for node, folder in self.folders.items() for _, shard, _ in snapshot.shards_of(node)]
+        with self.files_lock:
+            return [
+                f"{path} has {len(values):,} deleted values, such as: {deleted[min(values)]}"
+                for folder, shard in copies
+                for path in list_files(folder, shard.id)
+                if (values := find_values(path) & deleted.keys())
+            ]
+
     def _check_disks(self, lock_timeout):
         with self.files_lock:
-            injuries = self._list_injuries_since(time.monotonic())
+            injuries = self.list_injuries_since(time.monotonic())
             damaged = {injury.copy for injury in injuries}
             census = count_points(
                 self.store, DATABASE, self.logs, self.folders, lock_timeout=lock_timeout, damaged=damaged
             )
             stored = census.stored | self._read_other_files(damaged | census.stored.keys(), lock_timeout)
+        released = self.fates.list_released()
+        census.missing = {copy: lost for copy, points in census.missing.items() if (lost := points - released)}
         for copy in [copy for copy in census.missing if any(injury.excuses_copy(*copy) for injury in injuries)]:
             self.figures["excused copies"] += 1
             del census.missing[copy]
@@ -107,7 +133,7 @@ class Checker:
         began, expected = time.monotonic(), selection.filter(read_logs(self.logs))
         name = f"a read of {selection.parameters} through {client.name}"
         answer = client.get("/read", selection.parameters, timeout)
-        self._record("selections", name, answer)
+        self.record_answer("selections", name, answer)
         if answer.outcome is Outcome.OK:
             lines = answer.text.splitlines()
             self.judge_read(name, lines, expected, began)
@@ -120,10 +146,10 @@ class Checker:
         began, expected = time.monotonic(), read_logs(self.logs)
         name = f"a count of {count.parameters} through {client.name}"
         answer = client.get("/aggregate", count.parameters, timeout)
-        self._record("counts", name, answer)
+        self.record_answer("counts", name, answer)
         if answer.outcome is Outcome.OK:
-            required = expected - self._find_excused(expected, began)
-            bounds = count.find_bounds(required, self._read_sent())
+            required = expected - self.fates.list_released() - self._find_excused(expected, began)
+            bounds = count.find_bounds(required, self._read_sent() - self._find_forbidden(began))
             self.figures["counted points"] += sum(each.min_count for each in bounds.values())
             exact = [each for each in bounds.values() if each.min_count == each.max_count]
             self.figures["exactly counted points"] += sum(each.min_count for each in exact)
@@ -131,7 +157,7 @@ class Checker:
                 self.findings.append(f"{name} has {len(wrong):,} wrong groups, such as: {min(wrong)}")
         return answer
 
-    def _record(self, kind, name, answer):
+    def record_answer(self, kind, name, answer):
         self.figures[kind if answer.outcome is Outcome.OK else f"refused {kind}"] += 1
         if answer.status not in (None, HTTPStatus.SERVICE_UNAVAILABLE):
             self.findings.append(f"{name} is valid, but gets a refusal that no client would retry: {answer.text}")
@@ -143,16 +169,22 @@ class Checker:
         keys = Counter(parse_point(line).key for line in lines if line in sent)
         if repeated := [key for key, count in keys.items() if count > 1]:
             self.findings.append(f"{name} has {len(repeated):,} keys more than once, such as: {min(repeated)}")
-        lacking = expected - found
+        if returned := found & self._find_forbidden(began):
+            self.findings.append(f"{name} has {len(returned):,} deleted points, such as: {min(returned)}")
+        lacking = expected - found - self.fates.list_released()
         excused = self._find_excused(lacking, began)
         self.figures["excused reads"] += bool(excused)
         if lacking := lacking - excused:
             self.findings.append(f"{name} lacks {len(lacking):,} acknowledged points, such as: {min(lacking)}")
 
-    def _find_excused(self, points, began):
-        return set().union(*(injury.find_excused(points) for injury in self._list_injuries_since(began)))
+    def _find_forbidden(self, began):
+        deleted = self.fates.list_deleted(before=began)
+        return deleted - self._find_excused(deleted, began)
 
-    def _list_injuries_since(self, moment):
+    def _find_excused(self, points, began):
+        return set().union(*(injury.find_excused(points) for injury in self.list_injuries_since(began)))
+
+    def list_injuries_since(self, moment):
         return [injury for injury in self.injuries if injury.ended_at >= moment]
 
     def _read_sent(self):

@@ -3,6 +3,7 @@
 Both clients take and return points as lines with one field, whose names need no escapes.
 """
 
+import copy
 import json
 import socket
 import time
@@ -14,6 +15,7 @@ from typing import NamedTuple
 from urllib.parse import urlencode
 
 from etcdmeta import errors
+from etcdmeta.model.durations import SECOND
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.replication import Router, remote_error
 
@@ -22,6 +24,8 @@ ROUTER_ACTOR = "threaded-router"
 """Of the store of `RouterClient`, so that the ledger tells its marks from those of the nodes."""
 ANSWER_SECONDS = 15.0
 """How long a write waits for a silent node. That is longer than the deadline of a router."""
+_DELETION_SECONDS = 60.0
+"""A deletion has several steps, each of which may wait for a silent node."""
 STALLED_BUFFER_BYTES = 2**17
 """For both ends of a read that stalls. Linux would otherwise let the buffers grow to many megabytes."""
 _LENGTH_BYTES = 8
@@ -48,7 +52,7 @@ class Answer(NamedTuple):
 
 
 class NodeClient:
-    """Uses ``/write``, ``/read`` and ``/aggregate`` of a reference node."""
+    """Uses ``/write``, ``/read``, ``/aggregate`` and ``/query`` of a reference node."""
 
     router = "AsyncRouter"
 
@@ -64,6 +68,12 @@ class NodeClient:
         query = "" if span is None else f"&start={span[0]}&end={span[1]}"
         answer = self._ask(f"/read?db={DATABASE}{query}", timeout)
         return answer._replace(outcome=Outcome.ERROR) if answer.outcome is Outcome.BUSY else answer
+
+    def delete(self, statement):
+        answer = self._ask(f"/query?{urlencode({'db': DATABASE, 'q': statement})}", _DELETION_SECONDS, b"")
+        if answer.outcome is Outcome.OK and any("error" in result for result in json.loads(answer.text)["results"]):
+            return answer._replace(outcome=Outcome.ERROR)
+        return answer
 
     def get(self, path, parameters, timeout):
         return self._ask(f"{path}?db={DATABASE}&{urlencode(parameters, doseq=True)}", timeout)
@@ -119,12 +129,20 @@ class RouterClient:
 
     def __init__(self, store):
         self._router = Router(store, self._send)
+        self._clock_error = 0
+
+    def with_clock_error(self, nanoseconds):
+        """A client of the same router, whose versions are ahead or behind."""
+        client = copy.copy(self)
+        client.name = f"{self.name} with a clock error of {nanoseconds / SECOND:+g} s"
+        client._clock_error = nanoseconds
+        return client
 
     def close(self):
         self._router.close()
 
     def write(self, lines):
-        first_version = time.time_ns()
+        first_version = time.time_ns() + self._clock_error
         points = [_parse(line, first_version + number) for number, line in enumerate(lines.splitlines())]
         try:
             self._router.write(DATABASE, "", points)

@@ -14,6 +14,7 @@ from etcdmeta.demo.shard_files import find_shard_paths
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement.planners import plan_decommission
 from etcdmeta.placement.rebalance import plan_rebalance
+from tests.points_campaign.deletions import Deletions
 from tests.points_campaign.disks import Disk, DiskFault
 from tests.points_campaign.jumping_clock import JumpingClock
 from tests.points_campaign.lost_disk import LostDisk
@@ -35,7 +36,9 @@ LANES = {
     "slow-disk": 50,
     "hanging-disk": 50,
     "truncate": 200,
+    "delete": 3,
     "shard-file": 3,
+    "tombstone-file": 40,
     "gate-file": 50,
     "agent-file": 30,
     "lost-disk": 80,
@@ -56,10 +59,10 @@ class Faults:
     """``proxies``: by node, those through which it reaches etcd. A node without any lags when its agent does.
 
     ``router_proxies``: the same for the threaded router. ``clients``: those of the nodes, and then that router.
-    ``wide_log``: has the points in which a reader stalls. ``overwrite_log``: for those that are written twice.
+    ``logs``: the `LaneLogs`.
     """
 
-    def __init__(self, etcd, stage, decks, *, proxies, router_proxies, clients, overload, wide_log, overwrite_log):
+    def __init__(self, etcd, stage, decks, *, proxies, router_proxies, clients, overload, logs):
         self.etcd, self.stage, self.proxies, self.router_proxies = etcd, stage, proxies, router_proxies
         self.store, self.nodes = stage.store, stage.nodes
         self._overload = overload
@@ -78,14 +81,16 @@ class Faults:
             "overload": self._burst,
             "slow-disk": _in_turns(self._slow_all_disks, self._slow_one_disk),
             "hanging-disk": _in_turns(self._hang_disk, self._hang_shard),
-            "truncate": Truncation(stage, router, overwrite_log).cause,
+            "truncate": Truncation(stage, router, logs.overwritten).cause,
+            "delete": Deletions(stage, clients, logs.deletions).cause,
             "shard-file": damage_shards(decks["shard-file"]).cause,
+            "tombstone-file": damage_shards(decks["tombstone-file"]).cause,
             "gate-file": NodeDamage(stage, decks["gate-file"]).cause,
             "agent-file": NodeDamage(stage, decks["agent-file"]).cause,
             "lost-disk": _in_turns(*(partial(LostDisk.cause, stage, ending) for ending in endings)),
             "foreign-block": damage_shards(decks["foreign-block"]).cause,
-            "stalled-reader": StalledReader(stage, damage_shards(decks["stalled-reader"]), wide_log).cause,
-            "clock": JumpingClock(stage, clients, overwrite_log).cause,
+            "stalled-reader": StalledReader(stage, damage_shards(decks["stalled-reader"]), logs.wide).cause,
+            "clock": JumpingClock(stage, clients, logs.overwritten).cause,
             **{f"read through {client.name}": partial(self._read, client) for client in clients},
             **{f"select through {client.name}": partial(self._select, client) for client in node_clients},
             **{f"count through {client.name}": partial(self._count, client) for client in node_clients},

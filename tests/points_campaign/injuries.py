@@ -13,7 +13,8 @@ class Injury:
     """The damage to one copy, from the fault until it has healed. ``victim`` and ``keeper`` are ids of nodes.
 
     The keeper had an intact and complete copy at the fault. ``may_lack_rows``: nothing on the victim shows that rows
-    are gone, so reads and other copies may lack them, too, until the next verification.
+    are gone, so reads and other copies may lack them, too, until the next verification. ``tombstones``: those that
+    both had at the fault.
     """
 
     group: ShardGroup
@@ -21,6 +22,7 @@ class Injury:
     victim: int
     keeper: int
     may_lack_rows: bool
+    tombstones: frozenset[bytes] = frozenset()
     ended_at: float = field(default=math.inf, init=False)
 
     @property
@@ -35,5 +37,5 @@ class Injury:
         return self.may_lack_rows and shard_id == self.shard_id and node_id != self.keeper
 
     def find_excused(self, points):
-        """Those that a read may lack."""
+        """Those that a read may lack, or may have although they are deleted."""
         return assign_points(points, [self.group])[self.shard_id,] if self.may_lack_rows else set()

@@ -1,6 +1,7 @@
 """The lane ``clock``: the wall clock of one node jumps and returns, while all clients overwrite each other's points."""
 
 import itertools
+import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -13,6 +14,8 @@ from tests.rigs.wall_clock import set_clock_error
 
 _APART_SECONDS = 4.1
 """The guarantee: the later write wins if it begins more than 4 s after the earlier one was acknowledged."""
+_CORRECTION_SECONDS = 10.0
+"""The guarantee: new versions are right so long after all clocks agree again."""
 _MIN_LIVE_NODES = 3
 _ERRORS = (DAY, -DAY, 3 * HOUR, -3 * HOUR)
 
@@ -79,6 +82,7 @@ class JumpingClock:
             overwrites.send_wave("before-the-jump")
             time.sleep(_APART_SECONDS)
             stage.count("jumping clock", f"node {node.id}, by {error // HOUR:+} h")
+            stage.clocks_right_since = math.inf
             with stage.availability.fault("wrong clock"):
                 set_clock_error(node.folder, error)
                 try:
@@ -88,6 +92,7 @@ class JumpingClock:
                     set_clock_error(node.folder, 0)
             self._overwrite_twice(overwrites, "after-the-jump", node, live)
             self._wait_for_report(node, 0)
+            stage.clocks_right_since = time.monotonic() + _CORRECTION_SECONDS
 
     def _overwrite_twice(self, overwrites, moment, node, live_before):
         stage = self._stage

@@ -21,12 +21,15 @@ from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.model.routing import Route
 from etcdmeta.node import pages, querying, row_json
+from etcdmeta.node.deletion.survey import Survey
 from etcdmeta.node.healing import RowHealing
 from etcdmeta.node.owner import GuardedShards
 from etcdmeta.node.sharing import RowSharing
 from etcdmeta.node.storage import base as storage
 from etcdmeta.node.storage import checked as checked_storage
 from etcdmeta.node.storage import forms, shards
+from etcdmeta.node.storage.erasure import Erasure
+from etcdmeta.node.tombstone_set import TombstoneSet
 from etcdmeta.node.transfer import RowTransfer
 from etcdmeta.reference import damage, main, schema
 from etcdmeta.reference.front import Front
@@ -215,6 +218,27 @@ def query_each_shard_alone():
     wrap(querying, "divide", divide)
 
 
+def copy_no_tombstones():
+    wrap(RowTransfer, "_copy_tombstones", lambda *_: asyncio.sleep(0))
+
+
+def accept_deleted_rows():
+    wrap(TombstoneSet, "find_refusal", lambda *_: None)
+
+
+def delete_by_the_clock():
+    async def measure(original, *arguments):
+        found = await original(*arguments)
+        return found._replace(extent=found.extent._replace(version=0))
+
+    wrap(Survey, "measure", measure)
+
+
+def only_hide_deleted_rows():
+    wrap(Erasure, "_scan", lambda *_: ())
+    wrap(checked_storage.CheckedStorage, "may_query_files", lambda *_: False)
+
+
 REMOVALS = {
     "write-to-all": skip_copying_owners,
     "mark": acknowledge_without_mark,
@@ -231,6 +255,10 @@ REMOVALS = {
     "leave-gate": stay_inside_the_gate,
     "cluster-time": trust_the_own_clock,
     "count-once": query_each_shard_alone,
+    "copy-tombstones": copy_no_tombstones,
+    "refuse-deleted": accept_deleted_rows,
+    "greatest-version": delete_by_the_clock,
+    "erase": only_hide_deleted_rows,
 }
 
 

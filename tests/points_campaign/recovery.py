@@ -11,6 +11,7 @@ from etcdmeta.node.times import NodeTimes
 from tests.damage import shard_faults
 from tests.points_campaign.clients import NodeClient
 from tests.points_campaign.stage import Finding
+from tests.points_campaign.tombstone_files import read_tombstones
 
 _LONGEST_WAIT_FOR_NOTICE = 8.0
 LOCK_SECONDS = 0.5
@@ -53,6 +54,7 @@ class Recovery:
         if self._injury.may_lack_rows and not self._is_verified:
             stage.wait_until(self._verify, f"shard {self._shard_id} is not verified")
         stage.wait_until(self._check_healed_files, f"the file of {self._name} is still locked")
+        stage.wait_until(self._has_its_tombstones, f"{self._name} has healed, but lacks tombstones")
         self._injury.end()
         outcome = "healed after stepping back" if self._has_stepped_back else "healed or harmless after a verification"
         stage.count(outcome, f"{self._name}, {time.monotonic() - self._began:.1f} s after the fault")
@@ -124,6 +126,10 @@ class Recovery:
             return False
         owner = self._stage.store.read_consistent().shard(self._shard_id).owner(self._victim.id)
         return not has_files(self._victim, self._shard_id) if owner is None else owner.has_intact_copy
+
+    def _has_its_tombstones(self):
+        lacking = self._injury.tombstones - read_tombstones(self._victim, self._shard_id)
+        return not lacking or not has_files(self._victim, self._shard_id)
 
     def _check_healed_files(self):
         """False while they are locked. In a Parquet shard, no changed byte may be left."""

@@ -11,6 +11,7 @@ from tests.points_campaign.foreign_block import FOREIGN_BLOCK, insert_foreign_bl
 from tests.points_campaign.injuries import Injury
 from tests.points_campaign.recovery import LOCK_SECONDS, Recovery
 from tests.points_campaign.stage import ETCD_IS_AWAY, end_process
+from tests.points_campaign.tombstone_files import TOMBSTONES, find_tombstone_file, read_tombstones
 
 _CALM_SECONDS = 2.0
 """The keeper is spared so long before the fault, so that no router still waits for it."""
@@ -26,7 +27,7 @@ class ShardDamage:
     def __init__(self, stage, deck, keepers):
         self._stage, self._deck, self._keepers = stage, deck, keepers
         self._older = {}
-        """An earlier image for the path of each shard."""
+        """An earlier image for the path of each shard, or the earlier content of its file of tombstones."""
         self._remembered_at = {}
 
     def cause(self, dice, among=None):
@@ -34,7 +35,7 @@ class ShardDamage:
         stage, cell = self._stage, self._deck.top()
         with stage.storage, ExitStack() as sparing:
             keeper = dice.choice(self.find_keepers(among) or self._keepers)
-            self._remember_files(dice)
+            self._remember_files(cell, dice)
             sparing.enter_context(stage.sparing(keeper))
             if stage.stopping.wait(_CALM_SECONDS):
                 return
@@ -51,11 +52,13 @@ class ShardDamage:
         """Those that allow the next damage now."""
         return [keeper for keeper in self._keepers if self._list_victims(self._deck.top(), keeper, among)]
 
-    def _remember_files(self, dice):
-        for path in (path for node in self._stage.nodes for path in find_shard_paths(node.shards).values()):
+    def _remember_files(self, cell, dice):
+        copies = [(node, shard_id) for node in self._stage.nodes for shard_id in find_shard_paths(node.shards)]
+        for node, shard_id in copies:
+            path = _find_target(cell.file, node, shard_id)
             if path not in self._older or dice.random() < 0.3:
                 with suppress(*UNREADABLE):
-                    self._older[path] = shard_faults.take_image(path, LOCK_SECONDS)
+                    self._older[path] = _take_image(cell.file, path)
                     self._remembered_at[path] = time.time()
 
     def _has_older_version(self, path):
@@ -90,13 +93,13 @@ class ShardDamage:
             for node in self._stage.nodes
             if kept.has_intact_copy and node is not keeper and shard.owner(node.id) is not None
             if among is None or (shard.id, node.id) in among
-            if _has_file(find_shard(node.shards, shard.id), cell.file)
-            if cell.fault != faults.OLDER_VERSION or self._has_older_version(find_shard(node.shards, shard.id))
+            if _has_file(_find_target(cell.file, node, shard.id), cell.file)
+            if cell.fault != faults.OLDER_VERSION or self._has_older_version(_find_target(cell.file, node, shard.id))
         ]
 
     def _inflict(self, cell, shard_id, victim, keeper, dice):
         """None unless the keeper still serves, and has all that the victim has."""
-        stage, path = self._stage, find_shard(victim.shards, shard_id)
+        stage, path = self._stage, _find_target(cell.file, victim, shard_id)
         if not _has_file(path, cell.file):
             return None
         # A compaction may delete the chosen file just before the fault.
@@ -106,14 +109,15 @@ class ShardDamage:
             intact_ids = {owner.node_id for owner in shard.intact_owners(snapshot)}
             if keeper.id not in intact_ids or not shard.owner(victim.id):
                 return None
-            points = read_shard_file(path, LOCK_SECONDS)
+            points = read_shard_file(find_shard(victim.shards, shard_id), LOCK_SECONDS)
             if not points or not points <= read_shard_file(find_shard(keeper.shards, shard_id), LOCK_SECONDS):
                 return None
             is_byte_of_sqlite = (cell.file, cell.fault) == ("sqlite", "changed byte")
             # A byte outside the rows can be the number of rows in a page, or a pointer to one.
             may_miss_the_rows = is_byte_of_sqlite and dice.random() < 0.4
             may_lack_rows = may_miss_the_rows or shard_faults.leaves_no_trace(cell.file, cell.fault)
-            injury = Injury(group, shard_id, victim.id, keeper.id, may_lack_rows)
+            tombstones = read_tombstones(victim, shard_id) & read_tombstones(keeper, shard_id)
+            injury = Injury(group, shard_id, victim.id, keeper.id, may_lack_rows, tombstones)
             stage.checker.injuries.append(injury)
             try:
                 done = self._change_files(cell, path, points, dice, may_miss_the_rows)
@@ -128,6 +132,8 @@ class ShardDamage:
 
     def _change_files(self, cell, path, points, dice, may_miss_the_rows):
         """Returns what it did."""
+        if cell.file == TOMBSTONES:
+            return faults.inflict(cell.fault, path, dice, self._older.get(path))
         if may_miss_the_rows:
             used = [offset for offset, byte in enumerate(path.read_bytes()) if byte]  # most zeros are free space
             return faults.change_byte_at(path, dice.choice(used), dice)
@@ -138,8 +144,16 @@ class ShardDamage:
         return shard_faults.inflict(cell.file, cell.fault, path, dice, self._older.get(path))
 
 
+def _find_target(file, node, shard_id):
+    return find_tombstone_file(node, shard_id) if file == TOMBSTONES else find_shard(node.shards, shard_id)
+
+
+def _take_image(file, path):
+    return path.read_bytes() if file == TOMBSTONES else shard_faults.take_image(path, LOCK_SECONDS)
+
+
 def _has_file(path, file):
-    """Whether the shard exists, and is of the kind that has this one of `SHARD_FILES`."""
+    """Whether the target exists, and is of the kind that has this file of a `Cell`."""
     return path.exists() and is_sqlite(path) == (file == "sqlite")
 
 

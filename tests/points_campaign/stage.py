@@ -31,6 +31,8 @@ class Stage:
         """How often each `Cell` was caused."""
         self.stopping = threading.Event()
         self.is_interrupted = False
+        self.clocks_right_since = 0.0
+        """By the monotonic clock. It lies in the future while a jump may affect new versions."""
         self.busy = {node: threading.Lock() for node in nodes}
         """Whoever stops or pauses a node holds its lock."""
         self.link = {node: threading.Lock() for node in nodes}

@@ -17,6 +17,7 @@ from tests.points_campaign.checker import Checker, find_unsettled
 from tests.points_campaign.clients import DATABASE, Answer, Outcome
 from tests.points_campaign.injuries import Injury
 from tests.points_campaign.questions import Count, Selection
+from tests.points_campaign.remains import FIRST_VALUE
 from tests.points_campaign.writers import log_of_sent
 
 
@@ -250,3 +251,42 @@ def test_a_count_may_be_refused_but_not_for_good(checker):
     assert checker.find_unanswered() == ["no counts were answered during the faults"]
     checker.check_count(FixedClient("not a number", Outcome.ERROR, 400), Count())
     assert "not a number" in take_findings(checker)
+
+
+def test_a_point_may_be_missing_once_its_deletion_begins_and_must_be_once_it_is_acknowledged(checker):
+    def judge(found, began):
+        checker.judge_read("a read", found, points(10, 20), began)
+        return take_findings(checker)
+
+    def is_count_accepted(count):
+        rows = [{"time": 0, "tag": "a", "count": count, "sum": count}]
+        checker.check_count(FixedClient(json.dumps(rows)), Count(Selection(field="n", end=30)))
+        return not take_findings(checker)
+
+    put(checker, 2, [10])
+    checker.fates.release(points(20))
+    checker.check_running()
+    during = time.monotonic()
+    assert judge(points(10), during) == judge(points(10, 20), during) == ""
+    assert list(filter(is_count_accepted, range(4))) == [1, 2]
+    assert checker.find_idle_deletions() == ["no deletion of a point was acknowledged"]
+
+    checker.fates.forbid(points(20))
+    assert judge(points(10, 20), during) == ""
+    assert "has 1 deleted points" in judge(points(10, 20), time.monotonic())
+    assert "lacks 1" in judge(set(), time.monotonic())
+    assert list(filter(is_count_accepted, range(4))) == [1]
+    assert checker.find_idle_deletions() == ["no write to a deleted key was acknowledged"]
+
+
+def test_a_deleted_value_is_found_where_no_read_looks(checker):
+    value = f"{FIRST_VALUE}i"
+    put(checker, 1, [30], value)
+    put(checker, 1, [30], "9i")
+    put(checker, 2, [30], value, kind=Storage)
+    Storage(checker.folders[2]).set_aside(1)
+    assert checker.find_remains() == []
+    checker.fates.forbid([f"m,host=a n={value} 30"])
+    overwritten, set_aside = checker.find_remains()
+    assert ".parquet has 1 deleted values" in overwritten
+    assert "1.damaged" in set_aside

@@ -3,6 +3,7 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 from etcdmeta.demo.writer import Writer
 from etcdmeta.model.durations import DAY
@@ -47,8 +48,12 @@ class PointLog:
 
     def send(self, client, points):
         """Returns whether they were acknowledged. From now on they may be in files and reads."""
+        return self.offer(client, points).outcome is Outcome.OK
+
+    def offer(self, client, points):
+        """Like `send`, but returns the `Answer`."""
         self._append(log_of_sent(self.path), points)
-        return client.write(_join(points)).outcome is Outcome.OK
+        return client.write(_join(points))
 
     def expect(self, points):
         """From now on they must be in files and reads."""
@@ -57,6 +62,18 @@ class PointLog:
     def _append(self, path, points):
         with self._lock, path.open("a") as log:
             log.write(_join(points))
+
+
+class LaneLogs(NamedTuple):
+    """For the points in which a reader stalls, those that are written twice, and those that may be deleted."""
+
+    wide: PointLog
+    overwritten: PointLog
+    deletions: PointLog
+
+    @classmethod
+    def create(cls, folder):
+        return cls(*(PointLog(folder / f"{name}.points") for name in cls._fields))
 
 
 def _join(points):
