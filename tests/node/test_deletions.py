@@ -182,6 +182,7 @@ def test_a_write_from_a_slower_clock_is_refused_once(own_rig, monkeypatch):
     database = own_rig.create_database(replicas=2)
     deleter.write(database, [point(version=NOW + 1000), point(NOW + 1)])
     delete(deleter, database)
+    assert list(deleter.read(database)) == []
     deleter.write(database, [point(NOW + 1)])
 
     with pytest.raises(errors.NotAcknowledged) as raised:
@@ -354,9 +355,24 @@ def test_a_restart_finishes_the_erasure_and_an_emptied_shard_is_not_damaged(own_
     assert node.query(shard.database, b"")["rows"].to_pylist() == [1]
 
 
-def test_a_shard_that_loses_the_rest_of_its_rows_is_damaged(rig):
+def test_erasures_that_stand_still_are_reported_and_hold_up_no_other(own_rig, monkeypatch):
+    (node,) = own_rig.start_nodes(1, times=patient_times(erasure_stall=0))
+    *stuck, free = (own_rig.create_shard(replicas=1, points=1) for _ in range(3))
+    erase = node.storage.erase_rows
+    monkeypatch.setattr(node.storage, "erase_rows", lambda shard_id, keys: shard_id != free.id or erase(shard_id, keys))
+    for shard in stuck:
+        (remaining,) = delete(node, shard.database).remaining
+        assert "no progress" in remaining.text
+    delete(node, free.database)
+    wait_until(lambda: not node.storage.times(free.id))
+
+
+@pytest.mark.parametrize("is_erased", [True, False])
+def test_a_shard_that_loses_the_rest_of_its_rows_is_damaged(rig, is_erased):
     shard = rig.create_shard(replicas=1, points=3)
-    delete(shard.owners[0], shard.database, NOW + 1)
+    if not is_erased:
+        shard.owners[0].storage.fail("erase_rows", OSError(), only_shard=shard.id)
+    delete(shard.owners[0], shard.database, NOW, NOW + 2)
     shard.owners[0].storage.rows[shard.id].clear()
     with pytest.raises(errors.ShardUnavailable, match="empty"):
         list(shard.owners[0].read(shard.database))

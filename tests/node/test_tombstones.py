@@ -45,10 +45,18 @@ def test_a_set_covers_what_its_tombstones_cover_one_by_one(some):
         assert set(to_rows(together.remove_covered(ROWS))) == kept
 
 
-def test_the_values_of_two_tags_are_not_mixed_up():
-    selection = Selection(tags={"a": "x,", "b": "x"})
+@pytest.mark.parametrize("other_values", [0, 3, 10_000])
+def test_the_values_of_two_tags_are_not_mixed_up(other_values):
+    others = list(map(str, range(other_values)))
+    selection = Selection(tags={"a": ["x,", *others], "b": ["x", *others]})
     covered = TombstoneSet([make_tombstone(selection, 0, 3, 2)]).find_covered(ROWS)
     assert to_rows(ROWS.filter(covered)) == to_rows(selection.filter(ROWS)) != []
+
+
+@pytest.mark.parametrize("later", [(1, 3, 2), (0, 2, 2), (0, 3, 1), (0, 3, 3)])
+def test_a_later_tombstone_of_the_same_selection_uncovers_nothing(later):
+    both = TombstoneSet([make_tombstone(Selection(), 0, 3, 2), make_tombstone(Selection(), *later)])
+    assert not both.remove_covered(ROWS)
 
 
 @pytest.fixture
@@ -56,7 +64,7 @@ def path(tmp_path):
     file = TombstoneFile(tmp_path, 7)
     file.add([FIRST])
     shutil.copy(tmp_path / "gate.tombstones" / "7", tmp_path / "older")
-    file.note_erased(1)
+    file.note_erased([FIRST])
     file.add([SECOND, FIRST])
     return tmp_path / "gate.tombstones" / "7"
 
@@ -104,3 +112,11 @@ def test_unreadable_counts_only_repeat_the_erasure(tmp_path, path):
     (tmp_path / "gate.erased" / "7").write_bytes(b"\xff")
     file = TombstoneFile(tmp_path, 7)
     assert (file.damage, file.list_unerased()) == ("", [FIRST, SECOND])
+
+
+@pytest.mark.usefixtures("path")
+def test_a_row_that_returns_during_another_erasure_is_erased_again(tmp_path):
+    file = TombstoneFile(tmp_path, 7)
+    assert not file.hide_deleted(from_rows([Row(1, "cpu,host=a", "f", 1, "1")]))
+    file.note_erased([SECOND])
+    assert file.list_unerased() == [FIRST, SECOND]

@@ -81,10 +81,6 @@ class NodeFiles:
         is_forgotten = shard_id not in self._snapshot.tables.shards
         if not is_concerned and not is_forgotten:
             return None
-        if problem := self._erasures.get(shard_id):
-            return _Reason(f"until it has erased them, which it keeps trying ({problem})")
-        if shard_id in self._erasures:
-            return None
         if shard_id in self._kept:
             return _Reason("in files from before a restore, until those are released; see `etcdmeta cluster files`")
         if find_live_shard(self._snapshot, shard_id) is None:
@@ -98,6 +94,11 @@ class NodeFiles:
             if has_answered or shard_id in self._listed:
                 return _Reason("as a former owner", is_leftover=True)
             return _Reason("if it has owned them before; when it answers again, see `etcdmeta cluster files`")
+        # Only an owner's confirmation counts. On another node, a drop that has failed may have ended the erasure.
+        if problem := self._erasures.get(shard_id):
+            return _Reason(f"until it has erased them, which it keeps trying ({problem})")
+        if shard_id in self._erasures:
+            return None
         if not has_answered:
             return _Reason("until it is back and has caught up")
         # An owner that serves by now has erased the values during its copy.

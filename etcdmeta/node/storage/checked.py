@@ -39,8 +39,8 @@ class CheckedStorage:
     """Its methods block, and calls for one shard must not overlap. They raise `ShardDamaged`, and the storage's errors.
 
     A shard is recorded once it has a row, and before that row is acknowledged. Only a deletion removes rows, and
-    it removes the record with the last one. So a recorded shard without rows is damaged, and it is never created again
-    until it is dropped or salvaged.
+    it removes the record before the last one. So a recorded shard without rows is damaged, and it is never created
+    again until it is dropped or salvaged.
 
     Scans and digests include deleted rows that are not erased yet. `LocalShards` hides them.
 
@@ -55,6 +55,8 @@ class CheckedStorage:
         """Damaged shards with valid rows in a wrong place. Those may be another shard's, so no row can be trusted."""
         self.misplacements: Counter[int] = Counter()
         """How often such rows were found in each shard. Unlike `misplaced`, this outlasts its healing."""
+        self.merges: Counter[int] = Counter()
+        """How often this process has stored rows in each shard."""
         self.rescue_bytes: dict[int, int] = {}
         """For each shard whose valid rows did not fit on the disk, how much space they need at least."""
         self._on_damage = on_damage
@@ -167,7 +169,7 @@ class CheckedStorage:
             has_rows = self.form(shard_id).has_rows()
         except Exception:  # noqa: BLE001 - a crash may have left it half created, and its first use finds any damage
             has_rows = False
-        if has_rows:
+        if has_rows and self.tombstones(shard_id).is_erased:
             self._recorded.add(shard_id)
 
     def open(self, shard_id: int) -> None:
@@ -176,12 +178,13 @@ class CheckedStorage:
             return
         if self.rescued.has(shard_id):
             raise self._report(shard_id, "the removal of its damaged parts is not finished")
-        if self._recorded.has(shard_id):
+        is_recorded = self._recorded.has(shard_id)
+        if is_recorded:
             self._require_rows(shard_id)
         else:
             with self._noticing_damage(shard_id, may_be_missing=True):
                 self.storage.create(shard_id)
-        self._has_rows[shard_id] = self._recorded.has(shard_id)
+        self._has_rows[shard_id] = is_recorded
         self._uncreated.discard(shard_id)
 
     def _open_for_reading(self, shard_id: int) -> bool:
@@ -205,8 +208,15 @@ class CheckedStorage:
         self.open(shard_id)
         with self.freeing_space(shard_id), self._noticing_damage(shard_id):
             self.form(shard_id).merge(rows)
+        self.merges[shard_id] += 1
         if not self._has_rows[shard_id] and any(MIN_TIME <= time < MAX_TIME for time in time_range(rows)):
             self._record(shard_id)
+
+    def allow_empty(self, shard_id: int) -> None:
+        """For a shard whose rows are all deleted. Until they are erased, only a write records it again."""
+        self.check_not_emptied(shard_id)
+        self._has_rows[shard_id] = False
+        self._recorded.remove(shard_id)
 
     def erase(self, shard_id: int, rows: Batch) -> bool:
         """See `RowShard.erase`."""
@@ -250,7 +260,7 @@ class CheckedStorage:
         with self._noticing_damage(shard_id, is_reading=True):
             rows = scan()
         has_found_rows = bool(rows) and not isinstance(rows, RowKey)
-        if has_found_rows and not self._has_rows[shard_id]:
+        if has_found_rows and not self._has_rows[shard_id] and self.tombstones(shard_id).is_erased:
             with suppress(OSError):  # a read must work on a full disk, and the next one tries again
                 self._record(shard_id)
         return rows
@@ -275,12 +285,9 @@ class CheckedStorage:
                 has_rows = self.form(shard_id).has_rows()
         except ShardDamaged:
             return  # damage at the start of the shard must not keep others from using the rest
-        if has_rows:
-            return
-        self._has_rows.pop(shard_id, None)  # a write must not make it look complete again
-        if self.tombstones(shard_id).is_erased or self.has_failed(shard_id):
+        if not has_rows:
+            self._has_rows.pop(shard_id, None)  # a write must not make it look complete again
             raise self._report(shard_id, "it had rows, and is empty now")
-        self._recorded.remove(shard_id)  # The running erasure has taken its last row.
 
     def digest(self, shard_id: int, after: RowKey, counts: Sequence[int], *, checks_rows: bool) -> list[RowDigest]:
         """See `ShardStorage.digests`. ``checks_rows``: the same digests are made from rows that were checked."""
@@ -384,6 +391,7 @@ class CheckedStorage:
         self.forget(shard_id)
         file = self.tombstone_files.pop(shard_id, None) or TombstoneFile(self.storage.folder, shard_id)
         file.delete()
+        del self.merges[shard_id]
         self._drop_rows(shard_id)
 
     def _drop_rows(self, shard_id: int) -> None:

@@ -11,7 +11,7 @@ from etcdmeta.errors import ShardUnavailable
 from etcdmeta.node.storage.base import find_missing_method
 from etcdmeta.node.storage.calls import StorageCalls, make_stopping_refusal
 from etcdmeta.node.storage.checked import CheckedStorage
-from etcdmeta.node.storage.erasure import Erasure, Step
+from etcdmeta.node.storage.erasure import REPEAT_SECONDS, Erasure, Step
 from etcdmeta.node.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import NodeTimes
@@ -19,8 +19,6 @@ from etcdmeta.node.tombstones import Tombstone
 
 _MAX_RUNNING_ERASURES = 2
 """Each may have a file of its shard in memory."""
-_REPEAT_SECONDS = 0.1
-"""A storage that asks for another call sooner than this is waiting for something, such as the end of a query."""
 
 
 class LocalDeletions:
@@ -35,8 +33,7 @@ class LocalDeletions:
         self._times = times
         self._erasures: dict[int, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(_MAX_RUNNING_ERASURES)
-        self._progress_at = time.monotonic()
-        """Of any erasure, because they wait for each other."""
+        self._progress_at: dict[int, float] = {}
 
     def close(self) -> None:
         for task in self._erasures.values():
@@ -91,12 +88,12 @@ class LocalDeletions:
         """Yields now and then, and ends when the files have no deleted rows. Raises if that fails, or stands still."""
         if not await self.list_tombstones(shard_id):
             return
-        task, began = self._start_erasure(shard_id), time.monotonic()
+        task = self._start_erasure(shard_id)
         while True:
             await asyncio.wait([task], timeout=self._times.keep_alive)
             if task.done():
                 break
-            if time.monotonic() - max(began, self._progress_at) >= self._times.erasure_stall:
+            if self._stands_still(shard_id):
                 raise ShardUnavailable("the storage makes no progress in erasing deleted rows", value=shard_id)
             yield
         if task.cancelled():
@@ -113,23 +110,32 @@ class LocalDeletions:
         """Tombstones that arrive during one erasure share the next one."""
         try:
             while (file := self._checked.tombstone_files.get(shard_id)) is not None and not file.is_erased:
-                async with self._slots:
-                    await self._erase(shard_id)
+                await self._erase(shard_id)
         finally:
             del self._erasures[shard_id]
+            self._progress_at.pop(shard_id, None)
 
     async def _erase(self, shard_id: int) -> None:
+        """An erasure that waits leaves its slot to those of other shards."""
         call = Call("erase_rows", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS, ends_at_hang=True)
-        erasure = await self._calls.run(call, partial(self._make_erasure, shard_id))
-        step = None
-        while step is not Step.DONE:
-            began = time.monotonic()
-            step = await self._calls.run(call, erasure.take_step)
-            seconds = time.monotonic() - began
-            if step is Step.REPEATS and seconds < _REPEAT_SECONDS:
-                await asyncio.sleep(_REPEAT_SECONDS - seconds)
-            else:
-                self._progress_at = time.monotonic()
+        self._progress_at.pop(shard_id, None)
+        erasure: Erasure | None = None
+        while True:
+            async with self._slots:
+                self._progress_at.setdefault(shard_id, time.monotonic())
+                if erasure is None:
+                    erasure = await self._calls.run(call, partial(self._make_erasure, shard_id))
+                while (step := await self._calls.run(call, erasure.take_step)) is Step.GOES_ON:
+                    self._progress_at[shard_id] = time.monotonic()
+            if step is Step.DONE:
+                return
+            await asyncio.sleep(REPEAT_SECONDS)
+
+    def _stands_still(self, shard_id: int) -> bool:
+        """An erasure that has not had a slot yet gets on as long as any other does."""
+        now = time.monotonic()
+        progress_at = self._progress_at.get(shard_id) or max(self._progress_at.values(), default=now)
+        return now - progress_at >= self._times.erasure_stall
 
 
 def _take_error(task: asyncio.Task[None]) -> None:

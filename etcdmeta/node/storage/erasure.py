@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.batches import NO_ROWS, Batch, last_key, replace_column
-from etcdmeta.node.rows import RowKey, key_before
+from etcdmeta.node.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.selection import EVERYTHING, CheckedKeys, Selection
 from etcdmeta.node.storage.checked import CheckedStorage
 from etcdmeta.node.storage.scan_end import ScanEnd
 from etcdmeta.node.tombstone_set import TombstoneSet
 
+REPEAT_SECONDS = 0.1
+"""A storage that asks for another call sooner than this is waiting for something, such as the end of a query."""
+
 
 class Step(Enum):
-    """``REPEATS``: the storage has asked for the same call again."""
+    """For ``WAITS``, see `REPEAT_SECONDS`."""
 
     GOES_ON = auto()
-    REPEATS = auto()
+    WAITS = auto()
     DONE = auto()
 
 
@@ -52,19 +56,32 @@ class Erasure:
         last_deleted = None
         for page in self._scan():
             yield Step.GOES_ON
+            if deleted := page.filter(self._tombstones.find_covered(page)):
+                if last_deleted is None:
+                    yield from self._look_for_kept_row()
+                last_deleted = last_key(deleted)
             if keys := self._find_keys(page):
                 yield from self._erase(keys)
-                if deleted := page.filter(self._tombstones.find_covered(page)):
-                    last_deleted = last_key(deleted)
         yield from self._erase(NO_ROWS)
         if last_deleted is not None:
             self._require_erased(last_deleted)
-        checked.check_not_emptied(shard_id)
         # Nobody can tell which rows damaged files have, so these go as a whole.
         checked.unfinished_rescue(shard_id).unlink(missing_ok=True)
         checked.drop_set_aside(shard_id)
-        self._file.note_erased(len(self._tombstones))
+        self._file.note_erased(list(self._tombstones))
         yield Step.DONE
+
+    def _look_for_kept_row(self) -> Iterator[Step]:
+        """Only a shard without one may become empty. Otherwise an erasure could hide the loss of all other rows."""
+        checked, shard_id = self._checked, self._shard_id
+        merges = checked.merges[shard_id]
+        after, limit = FIRST_KEY, 1
+        while page := checked.scan(shard_id, after, MAX_TIME, limit):
+            yield Step.GOES_ON
+            if self._tombstones.find_covered(page).false_count or checked.merges[shard_id] > merges:
+                return
+            after, limit = last_key(page), self._page_rows
+        checked.allow_empty(shard_id)
 
     def _scan(self) -> Iterator[Batch]:
         """Pages that have all selected rows. They may have others, or none."""
@@ -89,9 +106,12 @@ class Erasure:
         return replace_column(page, "version", versions).filter(versions.is_valid())
 
     def _erase(self, keys: Batch) -> Iterator[Step]:
-        while self._checked.erase(self._shard_id, keys):
-            yield Step.REPEATS
-        yield Step.GOES_ON
+        has_more = True
+        while has_more:
+            began = time.monotonic()
+            has_more = self._checked.erase(self._shard_id, keys)
+            is_waiting = has_more and time.monotonic() - began < REPEAT_SECONDS
+            yield Step.WAITS if is_waiting else Step.GOES_ON
 
     def _require_erased(self, key: RowKey) -> None:
         """A sample shows a method that does nothing, such as an inherited one in a storage that changes the keys."""

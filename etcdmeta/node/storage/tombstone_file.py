@@ -53,7 +53,10 @@ class TombstoneFile:
     def hide_deleted(self, stored: Batch) -> Batch:
         """For rows from the storage. If an older file has brought deleted ones back, the erasure begins again."""
         rows = self.all.remove_covered(stored)
-        if len(rows) < len(stored) and self.is_erased:
+        if len(rows) == len(stored) or not self._erased:
+            return rows
+        expected = TombstoneSet(self.list_unerased()).find_covered(stored).true_count
+        if len(stored) - len(rows) > expected:
             self._erased = 0
             with suppress(OSError):  # A read must work on a full disk.
                 self._save_erased(0)
@@ -69,9 +72,10 @@ class TombstoneFile:
         self.all.update(new)
         self._save_erased(self._erased)
 
-    def note_erased(self, count: int) -> None:
-        """For so many at the beginning of `list_unerased`."""
-        self._save_erased(min(self._erased + count, len(self.all)))
+    def note_erased(self, tombstones: list[Tombstone]) -> None:
+        """For an earlier result of `list_unerased`. It does not count if the erasure has had to begin again since."""
+        if self.list_unerased()[: len(tombstones)] == tombstones:
+            self._save_erased(self._erased + len(tombstones))
 
     def end_damage(self) -> None:
         """For a shard that heals. The copy that follows brings the missing tombstones."""
