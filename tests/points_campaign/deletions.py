@@ -1,7 +1,6 @@
 """The lane ``delete``: points in the shards of the other load are written, deleted, and written again."""
 
 import itertools
-import random
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -17,7 +16,6 @@ _AGES = (2 * DAY, DAY, 0)
 """Those of the steady writers."""
 _TIMES_PER_AGE = 3
 _DELETIONS_PER_EPISODE = 3
-_CONCURRENT_EPISODES = 2
 _CLOCK_ERROR = 5 * SECOND
 _RETRY_SECONDS = 1.0
 
@@ -79,13 +77,9 @@ class Deletions:
 
     def cause(self, dice):
         """Each episode has new keys, because one request without an answer leaves its keys uncertain for good."""
-        episodes = []
-        for number in itertools.islice(self._numbers, _CONCURRENT_EPISODES):
-            keys = Keys(number, self._before_the_round + number * SECOND // 100)
-            own_dice = random.Random(dice.random())
-            episodes.append(Episode(self._stage, self._clients, self._log, keys, self._values, own_dice))
-        with ThreadPoolExecutor(len(episodes)) as threads:
-            list(threads.map(Episode.play, episodes))
+        number = next(self._numbers)
+        keys = Keys(number, self._before_the_round + number * SECOND // 100)
+        Episode(self._stage, self._clients, self._log, keys, self._values, dice).play()
 
 
 class Episode:

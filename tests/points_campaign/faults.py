@@ -47,6 +47,8 @@ LANES = {
     "clock": 80,
 }
 """The longest rest between two events, in seconds."""
+_DELETING_LANES = 3
+"""Deletions must meet each other in a shard, and one that is stuck must not keep the others from a fault."""
 TARGETED_REST = 4
 READ_REST = 8
 """For the reads, the selections and the counts of each client.
@@ -101,10 +103,13 @@ class Faults:
         """After the block every fault is healed, or there is a finding. Plans are left as they are."""
         readers = dict.fromkeys(self._events.keys() - LANES.keys(), READ_REST)
         lanes = (dict.fromkeys(only, TARGETED_REST) or LANES) | readers
-        with ThreadPoolExecutor(len(lanes)) as threads:
+        runs = [(name, seed) for name in lanes]
+        if "delete" in lanes:
+            runs += [("delete", f"{seed}.{number}") for number in range(1, _DELETING_LANES)]
+        with ThreadPoolExecutor(len(runs)) as threads:
             try:
-                for name, rest in lanes.items():
-                    threads.submit(self._run_lane, name, rest, seed)
+                for name, own_seed in runs:
+                    threads.submit(self._run_lane, name, lanes[name], own_seed)
                 yield
             except BaseException:
                 self.stage.is_interrupted = True
