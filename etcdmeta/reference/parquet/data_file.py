@@ -32,8 +32,6 @@ _TRAILER_BYTES = 8
 """A Parquet file ends with the length of its metadata in four bytes, and with ``PAR1``."""
 _MAX_DICTIONARY_BYTES = 1 << 30
 """Beyond this limit, the writer would spell out a long series key for each of its rows."""
-_MAX_LEVEL_OF_TIMES = 3
-"""At level 5, regular times take zstd three times as long, and get no smaller."""
 _SHORT_VALUE_BYTES = 256
 _SAMPLED_VALUES = 2000
 _FILLERS = pa.array(map(str, range(129)), pa.string())
@@ -80,7 +78,6 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
     codecs = dict.fromkeys(schema.names, "zstd") | {"series": style.series_codec}
     # With many series, their keys are most of the bytes, and a higher level would take most of the time.
     levels = dict.fromkeys(schema.names, style.zstd_level) | {"series": 1}
-    levels["time"] = min(style.zstd_level, _MAX_LEVEL_OF_TIMES)
     with pq.ParquetWriter(
         sink,
         schema,
