@@ -2,18 +2,25 @@
 
 import shutil
 
+import duckdb
+import polars
 import pyarrow.parquet as pq
 import pytest
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.batches import from_rows, keep_newest
+from etcdmeta.node.batches import from_rows, keep_newest, to_checked_rows
+from etcdmeta.node.rows import FIRST_KEY
+from etcdmeta.node.selection import Selection
 from etcdmeta.reference.parquet import ParquetStorage, erasing
+from etcdmeta.reference.parquet.data_file import COMPACTED
 from etcdmeta.reference.parquet.pins import pin_files
+from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from tests.damage.faults import inflict
 from tests.reference.test_parquet import (
     SHARD,
     contents,
     data_files,
+    listed_files,
     make_storage,
     no_fsync,  # noqa: F401 - a fixture
     read,
@@ -88,6 +95,38 @@ def test_values_and_names_leave_all_files_and_other_files_stay(storage):
 def test_many_pages_rewrite_a_file_once(storage):
     erase(storage, page_rows=10)
     assert [path.name[:8] for path in data_files(storage)] == ["00000003", "00000004"]
+
+
+def make_row_groups(folder, rows):
+    storage = make_storage(folder)
+    ShardFolder(storage.shard_path(SHARD), SHARD).add([from_rows(rows)], COMPACTED._replace(group_rows=20))
+    return storage
+
+
+@pytest.mark.parametrize("distinct_values", [2, 400])
+def test_other_row_groups_are_copied_and_other_programs_read_the_result(tmp_path, distinct_values):
+    rows = [row(time, f"host {time // 10}", value=f"{time % distinct_values}i") for time in range(-200, 200)]
+    storage = make_row_groups(tmp_path, rows)
+    for erased in (rows[:30], rows[202:220], rows[370:]):
+        erase(storage, keys_of(erased))
+        rows = [each for each in rows if each not in erased]
+    assert read(storage) == recover(storage) == rows
+    selected = storage.scan_selected(SHARD, FIRST_KEY, 200, 400, Selection(fields="v"))
+    assert to_checked_rows(selected) == rows  # The row group with two rows has no dictionary of values.
+    [listed], [path] = listed_files(storage), data_files(storage)
+    assert (listed.first_time, listed.last_time) == (-170, 169)
+    metadata = pq.read_metadata(path)
+    assert (metadata.num_row_groups, metadata.num_rows) == (18, len(rows))
+    expected = [(*each[:5], True) for each in rows]
+    assert duckdb.read_parquet(str(path)).fetchall() == polars.read_parquet(path).rows() == expected
+
+
+def test_a_value_leaves_the_dictionaries_of_other_row_groups(tmp_path):
+    kept = [row(time) for time in range(400)]
+    storage = make_row_groups(tmp_path, [*kept, ERASED[0]])
+    erase(storage, keys_of(ERASED))
+    assert not find_secrets(storage)
+    assert read(storage) == kept
 
 
 def test_a_shard_without_rows_is_intact(storage):

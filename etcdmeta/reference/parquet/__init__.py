@@ -3,7 +3,7 @@
 In reading order: `storage` has the class. `shard_folder` changes the files of one shard so that a crash loses nothing.
 `file_list` and `data_file` are the two formats. `scanning` merges files for a reader, and `compaction` merges them on
 the disk; both use `sorting`. `selecting` finds the selected rows in a file. `querying` reads the rows of a query, while
-`pins` keeps its files on the disk. `erasing` takes deleted rows out of the files.
+`pins` keeps its files on the disk. `erasing` takes deleted rows out of the files, with `splicing` and `thrift`.
 """
 
 from etcdmeta.reference.parquet.storage import ParquetStorage

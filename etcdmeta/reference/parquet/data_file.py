@@ -22,7 +22,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.batches import ROW_SCHEMA, Batch, renumber_names, replace_column
+from etcdmeta.node.batches import ROW_SCHEMA, Batch, renumber_names, replace_column, time_range
 from etcdmeta.reference.parquet.file_list import FileName
 from etcdmeta.replication.gate_file import READ_ERRORS
 
@@ -52,14 +52,18 @@ COMPACTED = FileStyle(group_rows=32_768, series_codec="zstd", zstd_level=5)
 
 
 class EncodedFile(NamedTuple):
-    """The bytes of a file, the checksum for its name, and the size of its rows when they are read."""
+    """The bytes of a file, the checksum for its name, the size of its rows when they are read, and their times."""
 
     content: bytes
     checksum: int
     memory_bytes: int
+    first_time: int
+    last_time: int
 
 
-class _RowGroup(NamedTuple):
+class RowGroup(NamedTuple):
+    """The range of its bytes in the file, and their checksum."""
+
     start: int
     end: int
     checksum: int
@@ -68,7 +72,7 @@ class _RowGroup(NamedTuple):
 def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
     """Keeps the order of the rows."""
     sink = io.BytesIO()
-    groups: list[_RowGroup] = []
+    groups: list[RowGroup] = []
     memory_bytes = _measure_values(rows["value"])
     dictionary_columns = list(_NAME_COLUMNS)
     if _do_values_repeat(rows["value"]):
@@ -96,13 +100,23 @@ def encode_file(shard_id: int, rows: Batch, style: FileStyle) -> EncodedFile:
             group = _prepare_group(rows.slice(offset, style.group_rows), schema)
             writer.write_batch(group)
             memory_bytes += group.drop_columns("value").nbytes
-            groups.append(_RowGroup(start, sink.tell(), zlib.crc32(sink.getvalue()[start:])))
+            groups.append(RowGroup(start, sink.tell(), zlib.crc32(sink.getvalue()[start:])))
             start = sink.tell()
-        writer.add_key_value_metadata({_METADATA_KEY: json.dumps({"shard": shard_id, "row_groups": groups})})
+        writer.add_key_value_metadata({_METADATA_KEY: encode_metadata(shard_id, groups)})
     content = sink.getvalue()
-    if _find_footer(content) != start:  # such a file would be acknowledged, and then count as damaged
+    if find_footer(content) != start:  # such a file would be acknowledged, and then count as damaged
         raise RuntimeError(f"pyarrow {pa.__version__} does not write a row group at once: install another version")
-    return EncodedFile(content, zlib.crc32(content[start:]), memory_bytes)
+    return EncodedFile(content, zlib.crc32(content[start:]), memory_bytes, *time_range(rows))
+
+
+def encode_metadata(shard_id: int, groups: Sequence[RowGroup]) -> bytes:
+    """What the storage adds to the footer."""
+    return json.dumps({"shard": shard_id, "row_groups": groups}).encode()
+
+
+def decode_metadata(content: bytes) -> tuple[int, list[RowGroup]]:
+    metadata = json.loads(content)
+    return metadata["shard"], [RowGroup(*group) for group in metadata["row_groups"]]
 
 
 def measure_memory(rows: Batch) -> int:
@@ -157,7 +171,7 @@ def _minimize_dictionary(column: pa.DictionaryArray) -> pa.DictionaryArray:
     return column
 
 
-def _find_footer(content: bytes | memoryview) -> int:
+def find_footer(content: bytes | memoryview) -> int:
     metadata_bytes = int.from_bytes(content[-_TRAILER_BYTES:][:4], "little")
     return max(0, len(content) - _TRAILER_BYTES - metadata_bytes)
 
@@ -186,11 +200,10 @@ class DataFile:
         """Has the parts that were read, each in its place. Arrow decodes the very bytes that were checked."""
         self._load_footer(FileName.parse(name))
         self._parquet = pq.ParquetFile(pa.BufferReader(self._content), read_dictionary=_NAME_COLUMNS, pre_buffer=False)
-        metadata = json.loads(self._parquet.metadata.metadata[_METADATA_KEY])
-        if metadata["shard"] != shard_id:
+        found_id, self._groups = decode_metadata(self._parquet.metadata.metadata[_METADATA_KEY])
+        if found_id != shard_id:
             raise ShardDamaged(f"{self._what} is that of another shard", value=shard_id)
-        self._groups = [_RowGroup(*group) for group in metadata["row_groups"]]
-        self._loaded: set[_RowGroup] = set()
+        self._loaded: set[RowGroup] = set()
 
     @property
     def row_groups(self) -> range:
@@ -198,7 +211,7 @@ class DataFile:
 
     def check(self) -> None:
         """Reads and checks all bytes, but decodes no rows."""
-        if self._groups[-1].end != _find_footer(self._content):
+        if self._groups[-1].end != find_footer(self._content):
             raise self._mismatch()
         for group in self._groups:
             self._load_group(group)
@@ -207,6 +220,14 @@ class DataFile:
         """All rows, in the order of the file."""
         self.check()
         return self._decode(self.row_groups)
+
+    def read_bytes(self) -> bytes:
+        self.check()
+        return bytes(self._content)
+
+    def has_dictionary_of_values(self) -> bool:
+        """That of one row group can also have the values of the others."""
+        return any(self._describe_column(index, "value").has_dictionary_page for index in self.row_groups)
 
     def read_row_group(self, index: int) -> list[Batch]:
         self._load_group(self._groups[index])
@@ -249,10 +270,10 @@ class DataFile:
         if name is None or size < _TRAILER_BYTES:
             raise self._mismatch()
         self._load(size - _TRAILER_BYTES, size)
-        if zlib.crc32(self._load(_find_footer(self._content), size)) != name.checksum:
+        if zlib.crc32(self._load(find_footer(self._content), size)) != name.checksum:
             raise self._mismatch()
 
-    def _load_group(self, group: _RowGroup) -> None:
+    def _load_group(self, group: RowGroup) -> None:
         if group in self._loaded:
             return
         if zlib.crc32(self._load(group.start, group.end)) != group.checksum:

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ShardDamaged
-from etcdmeta.node.batches import Batch, join_batches, time_range
-from etcdmeta.reference.parquet.data_file import DataFile, FileStyle, encode_file, noticing_damage
+from etcdmeta.node.batches import Batch, join_batches
+from etcdmeta.reference.parquet.data_file import DataFile, EncodedFile, FileStyle, encode_file, noticing_damage
 from etcdmeta.reference.parquet.file_list import LIST_NAME, FileList, FileName, ListedFile, decode_list, encode_list
 from etcdmeta.reference.parquet.pins import is_pinned
 
@@ -33,7 +33,7 @@ _SUFFIXES = (_NEW, "", _OLD)
 class ShardFolder:
     """Serves one call of the storage, so that each call sees what is on the disk. Raises `ShardDamaged` and OSError.
 
-    Only `clean_up` and `add` change files. The other methods may overlap a change if their files are pinned.
+    Only `clean_up`, `add` and `add_encoded` change files. The others may overlap a change if their files are pinned.
     """
 
     def __init__(self, path: Path, shard_id: int) -> None:
@@ -129,18 +129,17 @@ class ShardFolder:
             if not is_pinned(self.path, name):
                 (self.path / (name + _OLD)).unlink()
 
-    def add(
-        self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()
-    ) -> list[ListedFile]:
-        """Durably adds and returns a file for each batch, and deletes ``replaced``.
+    def add(self, batches: Iterable[Batch], style: FileStyle, replaced: Collection[ListedFile] = ()) -> None:
+        """Durably adds a file for each batch, and deletes ``replaced``. After an error, open the folder again."""
+        self.add_encoded((encode_file(self.shard_id, rows, style) for rows in batches), replaced)
 
-        After an error, open the folder again.
-        """
+    def add_encoded(self, files: Iterable[EncodedFile], replaced: Collection[ListedFile]) -> list[ListedFile]:
+        """Like `add`. Returns the new lines of the list."""
         added: list[ListedFile] = []
         new_list = self.path / (LIST_NAME + _NEW)
         try:
-            for number, rows in enumerate(batches, self._list.next_number):
-                added.append(self._write_data_file(number, rows, style))
+            for number, encoded in enumerate(files, self._list.next_number):
+                added.append(self._write_data_file(number, encoded))
             kept = [file for file in self.files if file not in replaced]
             changed = FileList(self._list.next_number + len(added), (*kept, *added))
             _write_durably(new_list, encode_list(self.shard_id, changed))
@@ -156,11 +155,10 @@ class ShardFolder:
         self._finish([file.name for file in added], [file.name for file in replaced])
         return added
 
-    def _write_data_file(self, number: int, rows: Batch, style: FileStyle) -> ListedFile:
-        encoded = encode_file(self.shard_id, rows, style)
+    def _write_data_file(self, number: int, encoded: EncodedFile) -> ListedFile:
         name = str(FileName(number, encoded.checksum))
         _write_durably(self.path / (name + _NEW), encoded.content)
-        return ListedFile(name, len(encoded.content), encoded.memory_bytes, *time_range(rows))
+        return ListedFile(name, len(encoded.content), encoded.memory_bytes, encoded.first_time, encoded.last_time)
 
     def _finish(self, added: Iterable[str], obsolete: Iterable[str]) -> None:
         """A power failure may undo these steps. `clean_up` then repeats them."""
