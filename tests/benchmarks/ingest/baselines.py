@@ -107,7 +107,7 @@ class Influxd(Baseline):
         file = self._folder / "influxdb.conf"
         file.write_text(_INFLUXD_CONFIGURATION.format(**places) + data_settings)
         self._launch("run", "-config", str(file))
-        self._query(f"CREATE DATABASE {DATABASE}")
+        self.query(f"CREATE DATABASE {DATABASE}")
 
     def _finish_writes(self) -> None:
         """influxd acknowledges after fsync."""
@@ -131,11 +131,11 @@ class Influxd(Baseline):
         return [file.suffix for file in self._folder.rglob("*.tsm*")] == [".tsm"]
 
     def _count_values(self) -> int:
-        (series,) = self._query("SELECT count(*) FROM cpu")["series"]
+        (series,) = self.query("SELECT count(*) FROM cpu")["series"]
         ((_time, *counts),) = series["values"]
         return sum(counts)
 
-    def _query(self, statement: str) -> dict:
+    def query(self, statement: str) -> dict:
         (result,) = json.loads(self.ask(statement))["results"]
         assert "error" not in result, result
         return result

@@ -8,6 +8,8 @@ from http import HTTPStatus
 from http.client import HTTPConnection
 from typing import NamedTuple
 
+import pyarrow as pa
+
 from tests.benchmarks.measure import seconds
 from tests.benchmarks.processes import read_cpu_seconds
 
@@ -62,6 +64,16 @@ def request(connection: HTTPConnection, path: str, body: bytes | None = None) ->
 def ask(address: str, path: str, body: bytes | None = None) -> bytes:
     with connect(address) as connection:
         return request(connection, path, body)
+
+
+def read_all(address: str, expected_values: int) -> None:
+    """Reads the whole database from a node, as Arrow."""
+    with connect(address) as connection:
+        connection.request("GET", f"/read?db={DATABASE}&format=arrow")
+        answer = connection.getresponse()
+        assert answer.status == HTTPStatus.OK, answer.read()
+        values = sum(map(len, pa.ipc.open_stream(answer)))
+    assert values == expected_values, f"a read has {values:,} of {expected_values:,} values"
 
 
 def write_all(addresses: Sequence[str], bodies: Sequence[bytes]) -> float:

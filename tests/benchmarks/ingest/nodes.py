@@ -107,14 +107,17 @@ class Nodes:
 
     def check_values(self, load: Load, bodies: Sequence[bytes]) -> None:
         """Each owner has a row for each value, and a read has the lines of the request in the middle."""
-        for folder in self.find_copies():
-            stored = sum(pq.read_metadata(file).num_rows for file in folder.glob("*.parquet"))
-            assert stored == load.values, f"{folder} has {stored:,} of {load.values:,} values"
+        self.check_stored(load.values)
         sent = bodies[len(bodies) // 2].splitlines()
         times = [int(line.rpartition(b" ")[-1]) for line in sent]
         found = ask(self.address, f"/read?db={DATABASE}&start={min(times)}&end={max(times) + 1}").splitlines()
         missing = set(map(_split_line, sent)).difference(map(_split_line, found))
         assert not missing, f"a read lacks {len(missing):,} of {len(sent):,} points"
+
+    def check_stored(self, values: int) -> None:
+        for folder in self.find_copies():
+            stored = sum(pq.read_metadata(file).num_rows for file in folder.glob("*.parquet"))
+            assert stored == values, f"{folder} has {stored:,} of {values:,} values"
 
     def find_non_owner(self) -> ReferenceNode:
         shard = self._store.read_consistent().shard(self._shard_id)

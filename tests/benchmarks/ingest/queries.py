@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from http import HTTPStatus
 from urllib.parse import urlencode
 
 import pyarrow as pa
@@ -19,7 +18,7 @@ from etcdmeta.node.selection import Selection
 from etcdmeta.reference.aggregates import Aggregation
 from etcdmeta.reference.parquet import ParquetStorage
 from tests.benchmarks.ingest.baselines import Influxd
-from tests.benchmarks.ingest.client import DATABASE, Cost, ask, connect
+from tests.benchmarks.ingest.client import DATABASE, Cost, ask, read_all
 from tests.benchmarks.ingest.nodes import Nodes, start_nodes
 from tests.benchmarks.ingest.runs import POINTS_PER_GROUP
 from tests.benchmarks.ingest.traffic import count_bytes
@@ -73,12 +72,7 @@ class Questions:
         return partial(ParquetStorage(folder.parent).answer_query, query)
 
     def read_all(self) -> None:
-        with connect(self.address) as connection:
-            connection.request("GET", f"/read?db={DATABASE}&format=arrow")
-            answer = connection.getresponse()
-            assert answer.status == HTTPStatus.OK, answer.read()
-            values = sum(map(len, pa.ipc.open_stream(answer)))
-        assert values == self.load.values, f"a read has {values:,} of {self.load.values:,} values"
+        read_all(self.address, self.load.values)
 
     @property
     def _time_condition(self) -> str:
