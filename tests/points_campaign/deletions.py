@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
-from etcdmeta.model.durations import DAY, MINUTE, SECOND
+from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND
 from tests.points_campaign.clients import Outcome
 from tests.points_campaign.fates import Conditions, KeyHistory, keys_of
 from tests.points_campaign.questions import Count, Selection, parse_point
@@ -16,7 +16,8 @@ _AGES = (2 * DAY, DAY, 0)
 """Those of the steady writers."""
 _TIMES_PER_AGE = 3
 _DELETIONS_PER_EPISODE = 3
-_CLOCK_ERROR = 5 * SECOND
+_CLOCK_ERROR = HOUR
+"""It outlasts a round. A node would pass a deletion that is only seconds ahead, with the versions of all its writes."""
 _RETRY_SECONDS = 1.0
 
 
