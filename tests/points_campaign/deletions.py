@@ -33,6 +33,7 @@ class Keys:
     """
 
     def __init__(self, number, unused_time):
+        self.number = number
         self.measurements = f"gone{number}", f"gone{number}x"
         self.hosts = f"d{number}", f"d{number}x", f"d{number}y"
         self._starts = [unused_time - age for age in _AGES]
@@ -93,7 +94,8 @@ class Episode:
         self._history = KeyHistory(self._checker.fates, log)
         self._began = time.monotonic()
         # The nodes correct a jump of their clocks, so only a router's own versions are really ahead or behind.
-        self._has_wrong_router = dice.random() < 0.3
+        self._has_wrong_router = keys.number % 3 == 1
+        self._clock_errors = itertools.cycle((_CLOCK_ERROR, -_CLOCK_ERROR, 0) if self._has_wrong_router else (0,))
         self._deleted_keys = set()
 
     def play(self):
@@ -148,8 +150,8 @@ class Episode:
 
     def _send_points(self, points):
         client = self._dice.choice([*self._nodes, self._router])
-        if self._has_wrong_router and self._dice.random() < 0.6:
-            client = self._router.with_clock_error(self._dice.choice((_CLOCK_ERROR, -_CLOCK_ERROR)))
+        if error := next(self._clock_errors):
+            client = self._router.with_clock_error(error)
         name = f"a write to {self._keys.measurements[0]} through {client.name}"
         began = time.time_ns()
         answer = self._log.offer(client, points)
