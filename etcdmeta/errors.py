@@ -383,7 +383,7 @@ class DeletionUnsupported(Refused):
 
 
 class ConcurrentDeletion(Refused):
-    """A deletion covers points whose versions the node chose at about the same time. Writing them again stores them."""
+    """A deletion covers points whose versions the node has chosen. Write them again, so that they get later ones."""
 
 
 class StaleRoute(Refused):

@@ -24,10 +24,3 @@ class Versions:
         first = self._next if now < self._next <= now + MAX_LEAD else now
         self._next = first + count
         return first
-
-    def go_beyond(self, version: int) -> bool:
-        """Makes the next versions greater than that of a deletion. False if it is too far in the future for that."""
-        if version >= self._now() + MAX_LEAD:
-            return False
-        self._next = max(self.reserve(0), version + 1)
-        return True

@@ -221,13 +221,11 @@ class PointWriter:
         refusal = await self._run_in_thread(partial(tombstones.find_refusal, deleted))
         if refusal is None:
             return
-        assert isinstance(refusal.value, int)
         if piece.has_own_versions(deleted):
             outcome.add_failure([deleted], refusal)
             return
         # Clients discard points after `PointsRefused`, but these get other versions when they are written again.
-        is_passed = self._versions.go_beyond(refusal.value)
-        remedy = "write them again" if is_passed else "write them again after that time, and check the nodes' clocks"
+        remedy = "write them again; they are stored once the node's clock has passed that time"
         cause = ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
         outcome.add_failure([deleted], cause)
 

@@ -176,21 +176,22 @@ def test_a_write_that_only_a_copy_without_the_tombstone_has_stored_is_not_acknow
         writing.result(TIMEOUT)
 
 
-def test_a_write_from_a_slower_clock_is_refused_once(own_rig, monkeypatch):
-    monkeypatch.setattr("etcdmeta.agent.cluster_clock.ClusterClock.version_time", lambda _: NOW)
+def test_a_write_from_a_slower_clock_is_refused_until_that_has_passed_the_deletion(own_rig, monkeypatch):
+    now = NOW
+    monkeypatch.setattr("etcdmeta.agent.cluster_clock.ClusterClock.version_time", lambda _: now)
     slow, deleter = own_rig.start_nodes(2)
     database = own_rig.create_database(replicas=2)
     deleter.write(database, [point(version=NOW + 1000), point(NOW + 1)])
     delete(deleter, database)
     assert list(deleter.read(database)) == []
-    deleter.write(database, [point(NOW + 1)])
 
     with pytest.raises(errors.NotAcknowledged) as raised:
         slow.write(database, [point()])
     assert raised.value.is_retryable
     assert isinstance(raised.value.__cause__, errors.ConcurrentDeletion)
+    now += 1001
     slow.write(database, raised.value.points)
-    assert times(deleter.read(database)) == [NOW, NOW + 1]
+    assert times(deleter.read(database)) == [NOW]
 
 
 @pytest.mark.long

@@ -131,9 +131,7 @@ class Deletion:
             targets = list(of_policy)
             for first in range(0, len(targets), _SHARDS_PER_WRITE):
                 batch = targets[first : first + _SHARDS_PER_WRITE]
-                for target in batch:
-                    unfinished.remove(target.shard_id)
-                    self._versions.go_beyond(target.tombstone.version)
+                unfinished -= {target.shard_id for target in batch}
                 try:
                     await self._router.write(
                         request.database,

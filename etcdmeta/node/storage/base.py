@@ -162,10 +162,11 @@ class ColumnStorage(BaseStorage):
         return self.scan(shard_id, after, end, limit)
 
     def erase_rows(self, shard_id: int, keys: pa.RecordBatch) -> bool | None:
-        """Durably remove each row that has one of these keys, and at most the version that is given with the key.
+        """Remove each row that has one of these keys, and at most the version that is given with the key.
 
         ``keys`` is in order, and has the columns ``time``, ``series``, ``field`` and ``version``. The last call for a
-        deletion has no keys. After it, no file may have the removed values, or those that they had overwritten.
+        deletion has no keys. After it, the removal must be durable, and no file may have the removed values, or those
+        that they had overwritten. After an error or a crash, the node begins again with the rows that it still finds.
 
         Writes wait for this call. To keep it short, do a part and return True. The node then repeats the call.
         """
