@@ -5,7 +5,7 @@
 - The package `parquet` keeps a folder of Parquet files for each shard.
 - `storage` keeps the shards of earlier releases, one SQLite file for each, by the `schema`. `statements` moves its
   rows, `digests` speeds up copies, and `damage` and `sqlite_pages` deal with damaged files. `to_sqlite` converts
-  Parquet shards to such files.
+  Parquet shards to such files. `sqlite_wipe` zeroes their unused bytes after a deletion.
 - `front` serves ``/write``, ``/read`` and ``/aggregate`` to clients. It reads their `parameters`, and receives `bodies`
   and `arrow_bodies`. `parsing` combines the fast `simple_lines` with the plain `line_protocol`. `formatting` writes
   the answers.

@@ -6,6 +6,7 @@ import shutil
 import sqlite3
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 
 import pyarrow as pa
@@ -37,13 +38,13 @@ _LOCK_TIMEOUT_SECONDS = 30
 class Storage(ShardStorage):
     """Keeps shard 7 in the file ``7.sqlite``. A damaged one is set aside in the folder ``7.damaged``."""
 
-    def __init__(self, folder: str | Path) -> None:
-        super().__init__(folder)
-        self._wipes: dict[int, Wipe] = {}
+    @cached_property
+    def _wipes(self) -> dict[int, Wipe]:
         """A shard without an entry may have values in its unused bytes that none of its keys leads to.
 
         That is so after a crash, and after any error, because a rollback does not restore free pages.
         """
+        return {}  # No constructor sets this, because subclasses need not call that of this class.
 
     def create(self, shard_id: int) -> None:
         path = self._path(shard_id)

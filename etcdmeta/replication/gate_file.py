@@ -30,8 +30,8 @@ _MAX_BYTES = 4096
 class Floor(NamedTuple):
     """The oldest metadata by which a node's gate may decide.
 
-    Attempts never decrease within an epoch. So this one generation is a floor for the tokens of all shards, and a
-    tombstone for each shard that the node did not own then.
+    Attempts never decrease within an epoch. So this one generation is a floor for the tokens of all shards, and it
+    closes each shard that the node did not own then.
     """
 
     cluster_id: int
