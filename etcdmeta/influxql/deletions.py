@@ -19,6 +19,10 @@ from etcdmeta.model.times import MAX_TIME, MIN_TIME, format_time, parse_time, to
 _MIRRORED: Final = {"=": "=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 """Each supported comparison, and the one that means the same if the sides are swapped."""
 _INT64: Final = range(-(2**63), 2**63)
+_SMALL_TIME: Final = 1_000_000
+"""Up to this, a number is no recent date in any unit. Such times occur in trials, and in ``time > 0``."""
+_YEAR_1971: Final = 365 * 24 * 3600 * 10**9
+_QUOTED: Final = re.compile(r"'(?:\\.|[^'\\])*+'" r'|"(?:\\.|[^"\\])*+"')
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _WITHOUT_ZONE: Final = re.compile(rf"{_DATE.pattern} [\d:.]+")
 
@@ -77,7 +81,18 @@ def find_scope(statement: Statement, now: int) -> DeletionScope:
             raise InvalidQuery("DROP SERIES doesn't support time in WHERE clause", remedy="use DELETE")
     _refuse_seconds(scope.start)
     _refuse_seconds(scope.end)
+    _refuse_start_in_1970(scope)
     return scope
+
+
+def check_comments(query: str) -> None:
+    """Raises `InvalidQuery`. ``curl -d @FILE`` removes the ends of lines, so a comment would swallow the condition."""
+    if "\n" not in query and "--" in _QUOTED.sub("", query):
+        raise _refusal(
+            "a query of one line with a comment",
+            "the comment may have swallowed later lines",
+            "remove it, or send the file with curl --data-urlencode q@FILE",
+        )
 
 
 # --- The syntax
@@ -198,7 +213,7 @@ def _add_tag(scope: DeletionScope, comparison: _Comparison) -> None:
     if not name.text:
         raise _refusal("a tag without a name")
     if not isinstance(value, str):
-        raise _refusal(f"a comparison of {shown} with a number")
+        raise _refusal(f"a comparison of {shown} with a number", remedy=f"if that is a tag, write {shown} = '{value}'")
     if operator != "=":
         raise _refusal(f"a comparison of {shown} with {operator}")
     if not value and not name.is_marked_as_tag:
@@ -251,6 +266,16 @@ def _refuse_seconds(bound: int) -> None:
     except InvalidTime:
         rule = "a number without a unit is nanoseconds, and this one looks like seconds"
         raise _refusal(f"the time {format_time(bound)}", rule, _TIME_REMEDY) from None
+
+
+def _refuse_start_in_1970(scope: DeletionScope) -> None:
+    """Milliseconds, or a forgotten ``now() -``, give a start that selects all points."""
+    if _SMALL_TIME < scope.start < _YEAR_1971 < scope.end:
+        raise _refusal(
+            f"a range that begins at {format_time(scope.start)}",
+            "numbers and durations count from 1970, and a number without a unit is nanoseconds",
+            f"{_TIME_REMEDY}; if you do mean 1970, add AND time < '1971-01-01'",
+        )
 
 
 def _refusal(what: str, rule: str = _CONDITION_RULE, remedy: str = _CONDITION_REMEDY) -> InvalidQuery:

@@ -28,7 +28,7 @@ from etcdmeta.errors import (
     PermissionDenied,
     StoreClosed,
 )
-from etcdmeta.influxql.deletions import find_scope
+from etcdmeta.influxql.deletions import check_comments, find_scope
 from etcdmeta.influxql.results import Series, StatementResult, format_json, result_to_dict
 from etcdmeta.influxql.statements import DataAccess, Statement
 from etcdmeta.model.times import format_time
@@ -73,6 +73,7 @@ async def delete_points(node: DatabaseNode, request: web.Request) -> web.Respons
 
 def _parse(form: Mapping[str, str], now: int) -> list[_WantedDeletion]:
     deletions = [_parse_statement(statement, now) for statement in parse_form(form)]
+    check_comments(form["q"])
     count = sum(len(deletion.selections) for deletion in deletions)
     if count > MAX_STATEMENTS:
         rule = f"the limit is {MAX_STATEMENTS}"
@@ -153,7 +154,7 @@ def _summarize(parts: Sequence[DeletionResult], *, dry_run: bool) -> StatementRe
     if not parts:
         warnings.append("no point can match: the range of time is empty, or one tag must have two values")
     elif not values:
-        warnings.append("no point matches; names are compared exactly, and those after WHERE are tags, never fields")
+        warnings.append("no point matches; if some should, check the times, and that the names after WHERE are tags")
     return StatementResult(tables, tuple(warnings))
 
 

@@ -42,8 +42,8 @@ _NEWER_PARTS_OF_DROP = (MarkShardDropped, DiscardShardFiles)
 """The commands of ``DROP SHARD`` that an older agent may not know, the newest first."""
 _DATA_REMEDY = "send it to a database node, or to the HTTP port of an agent that runs with --data-url"
 _DELETION_REMEDY = (
-    "POST it to a database node, as in `curl 'http://HOST/query?db=NAME' --data-urlencode \"q=…\"` with a host from "
-    "`etcdmeta node list`; an agent passes it on only if it runs with --data-url"
+    "POST it to a database node, as in `curl 'http://HOST/query?db=NAME&dry_run=true' --data-urlencode \"q=…\"` with "
+    "a host from `etcdmeta node list`, and then without dry_run; an agent passes it on only if it runs with --data-url"
 )
 
 

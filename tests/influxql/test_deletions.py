@@ -86,6 +86,8 @@ REFUSED_CONDITIONS = {
     "takes it for the time": ["time::tag = ''", "Time = '2026-01-05'"],
     "only a duration": ["time > 2026-01-05", "a = 'x' + 'y'", "time - 1h > 0", "time > now() - now()"],
     "like seconds": ["time > 1767614400", "time < 1767614400"],
+    "count from 1970": ["time > 1767614400000", "time > 1767614400000000 AND time < now()", "time > 1h"],
+    "customer = '17'": ["customer = 17"],
     "1677": ["time > 9223372036854775808", "time < now() + 15000w", "time < '3000-01-01'"],
     "write it like '2026": ["time > '2026'", "time > ''", "time < 'now'", "time > '2026-02-30'"],
 }

@@ -98,6 +98,8 @@ def test_counts_and_deletes_in_all_policies_of_one_database(database, untouched)
     [
         ({"q": f"{DELETE_ANN}; DELETE FROM cpu WHERE load > 1"}, 400, "only equal tags"),
         ({"q": f"{DELETE_ANN}; DELETE WHERE time > 1767614400"}, 400, "seconds"),
+        ({"q": f"{DELETE_ANN} -- a ticket\nAND time < 0"}, 200, "no point matches"),
+        ({"q": "DELETE WHERE host = '--'"}, 200, "no point matches"),
         ({"q": f"{DELETE_ANN}; SHOW SERIES"}, 400, "has no SHOW SERIES"),
         ({"q": f"{DELETE_ANN}; SHOW DATABASES"}, 400, "metadata"),
         ({"q": "DELETE FROM cpu" + "".join(f",m{number}" for number in range(1000))}, 413, "split it"),
@@ -120,6 +122,12 @@ def test_counts_and_deletes_in_all_policies_of_one_database(database, untouched)
 def test_requests_that_delete_nothing(untouched, user, parameters, status, advice):
     answer = untouched.ask(user=user, **{"q": DELETE_ANN} | parameters)
     assert (answer.status, advice in answer.text) == (status, True), answer.text
+    assert untouched.read() == POINTS
+
+
+def test_a_comment_that_may_have_swallowed_a_line_is_refused(untouched):
+    answer = untouched.ask(q=f"{DELETE_ANN} -- a ticket AND time < 0")
+    assert (answer.status, "q@FILE" in answer.text) == (400, True)
     assert untouched.read() == POINTS
 
 
