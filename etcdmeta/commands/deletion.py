@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from pydantic import NonNegativeInt
-
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder
 from etcdmeta.commands.hold import require_not_held
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import check_name, format_policy, pluralize, quote_name
 
 
@@ -20,7 +19,7 @@ class BeginDeletion(Command):
 
     Compares and writes nothing but what each commit does.
     Result: the fields.
-    Errors: `ClusterHeld`, `InvalidName`.
+    Errors: `ClusterHeld`, `InvalidInput`.
     """
 
     NAME: ClassVar[str] = "begin deletion"
@@ -28,9 +27,9 @@ class BeginDeletion(Command):
 
     database: str
     policy: str
-    series: NonNegativeInt
-    values: NonNegativeInt
-    shards: NonNegativeInt
+    series: int
+    values: int
+    shards: int
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         require_not_held(context.snapshot, "delete points")
@@ -44,7 +43,7 @@ class FinishDeletion(Command):
 
     Compares and writes nothing but what each commit does.
     Result: the fields.
-    Errors: `InvalidName`.
+    Errors: `InvalidInput`.
     """
 
     NAME: ClassVar[str] = "finish deletion"
@@ -52,9 +51,9 @@ class FinishDeletion(Command):
 
     database: str
     policy: str
-    series: NonNegativeInt
-    values: NonNegativeInt
-    shards: NonNegativeInt
+    series: int
+    values: int
+    shards: int
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:  # noqa: ARG002 - no state forbids the entry
         return _make_entry("deleted", self)
@@ -62,6 +61,9 @@ class FinishDeletion(Command):
 
 def _make_entry(verb: str, deletion: BeginDeletion | FinishDeletion) -> PreparedTransaction:
     # No record is looked up, so only these checks keep the entry within the ledger's limit of size.
+    for count in (deletion.series, deletion.values, deletion.shards):
+        if not 0 <= count < 2**64:
+            raise InvalidInput(f"invalid count: {count}", value=count, rule="it is an unsigned 64-bit integer")
     database = check_name(deletion.database)
     place = format_policy(database, check_name(deletion.policy, "policy")) if deletion.policy else quote_name(database)
     values = pluralize(deletion.values, "value")

@@ -154,7 +154,7 @@ def _summarize(parts: Sequence[DeletionResult], *, dry_run: bool) -> StatementRe
     if not parts:
         warnings.append("no point can match: the range of time is empty, or one tag must have two values")
     elif not values:
-        warnings.append("no point matches; if some should, check the times, and that the names after WHERE are tags")
+        warnings.append("no point matches; if some should, check the times; names after WHERE are tags, never fields")
     return StatementResult(tables, tuple(warnings))
 
 
