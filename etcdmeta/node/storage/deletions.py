@@ -85,12 +85,19 @@ class LocalDeletions:
                 self._start_erasure(shard_id)
 
     async def await_erasure(self, shard_id: int) -> AsyncGenerator[None, None]:
-        """Yields now and then, and ends when the files have no deleted rows. Raises if that fails, or stands still."""
-        if not await self.list_tombstones(shard_id):
+        """Yields now and then, and ends when the files have no deleted rows. Raises if that fails, or stands still.
+
+        It does not wait for later tombstones, which may never stop coming.
+        """
+        count = len(await self.list_tombstones(shard_id))
+        file = self._checked.tombstone_files.get(shard_id)
+        if file is None or file.has_erased(count):
             return
         task = self._start_erasure(shard_id)
         while True:
             await asyncio.wait([task], timeout=self._times.keep_alive)
+            if file.has_erased(count):
+                return
             if task.done():
                 break
             if self._stands_still(shard_id):

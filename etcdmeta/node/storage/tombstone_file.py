@@ -47,6 +47,10 @@ class TombstoneFile:
         """Whether the shard's files have no deleted rows, as far as that is known. Any thread may ask."""
         return self._erased == len(self.all)
 
+    def has_erased(self, count: int) -> bool:
+        """`is_erased` for the first so many tombstones."""
+        return self._erased >= count
+
     def list_unerased(self) -> list[Tombstone]:
         return list(self.all)[self._erased :]
 
