@@ -27,6 +27,7 @@ class Recovery:
         self._shard_id = injury.shard_id
         self._name = f"shard {injury.shard_id} on node {victim.id}"
         self._began = time.monotonic()
+        self._revision = stage.store.latest().revision
         self._has_stepped_back = self._is_verified = False
         self._wants_kill = dice.random() < 0.4
 
@@ -41,6 +42,9 @@ class Recovery:
             self._act()
             if self._has_stepped_back or time.monotonic() < verify_at:
                 return self._has_stepped_back
+            if self._has_stepped_back_unseen():
+                self._has_stepped_back = True
+                return True
             if self._dice.random() < 0.75:  # a verification would hide that the node answers from its damaged copy
                 stage.checker.check_read(NodeClient(self._victim))
             return self._verify()
@@ -69,6 +73,15 @@ class Recovery:
             self._has_stepped_back = True
         if self._wants_kill and self._is_removing_damage():
             self._kill_in_healing()
+
+    def _has_stepped_back_unseen(self):
+        """A copy can step back and heal while this thread waits for a read, or for its turn to kill the node."""
+        store = self._stage.store
+        reports = [each.result for each in store.history(commands=["report damage"]) if each.revision > self._revision]
+        if self._injury.copy not in {(each["shard_id"], each["node_id"]) for each in reports}:
+            return False
+        owner = store.read_consistent().shard(self._shard_id).owner(self._victim.id)
+        return owner is None or not (owner.damage and owner.serves)
 
     def _is_removing_damage(self):
         """The marker of files that were set aside may be that of an earlier healing. Then the kill comes earlier."""
