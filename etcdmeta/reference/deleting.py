@@ -85,7 +85,7 @@ def _parse_statement(statement: Statement, now: int) -> _WantedDeletion:
     if not isinstance(statement.action, DataAccess):
         raise InvalidInput(
             "this port takes no statements about metadata",
-            remedy="send them to /query at the port of --metrics, or use `etcdmeta query`",
+            remedy="send them to /query at the port of --metrics, or see `etcdmeta query --help`",
         )
     if not statement.deletes_points:
         raise InvalidInput(

@@ -221,7 +221,7 @@ async def _check_dry_run(request: web.Request, form: Mapping[str, str], statemen
             "statements about metadata have no dry run over HTTP",
             value=form["dry_run"],
             rule="dry_run is for DELETE, DROP SERIES and DROP MEASUREMENT",
-            remedy="use `etcdmeta query --dry-run`",
+            remedy="use --dry-run on the command line: `etcdmeta query --help`",
         )
 
 
