@@ -62,6 +62,8 @@ class OtherEtcdCheck:
         self._before = load_sources(directory.sources_file) or sources
         self._is_move_unchecked = bool(cluster_id and sources.etcd) and set(sources.etcd) != set(self._before.etcd)
         self._repeating = asyncio.Lock()
+        self._node_ids: dict[str, int] = {}
+        """By address, what the agents on another etcd have last answered. One may stop just after it was found."""
         self._agents = set(self._before.agents)
         """The addresses at which other nodes have been live. A node that is down has no address in etcd."""
         self._seen: ClusterState | None = None
@@ -184,14 +186,14 @@ class OtherEtcdCheck:
             if info.heartbeat is not None:
                 info.heartbeat.wake()
 
-    def _ask_node_ids(self, addresses: Iterable[str]) -> tuple[int, ...]:
-        """Leaves out the agents that do not answer, and those without a node. Blocks."""
-        node_ids = set()
+    def _ask_node_ids(self, addresses: list[str]) -> tuple[int, ...]:
+        """Leaves out the agents that have never answered, and those without a node. Blocks."""
         deadline = time.monotonic() + self._times.attempt
         for address in addresses:
             with suppress(EtcdMetaError), closing(connect_agents(self._config, [address])) as agent:
                 status = agent.call("Status", pb.StatusRequest(), deadline=deadline, endpoint=agent.endpoints[0])
-                node_ids.add(status.node_id)
+                self._node_ids[address] = status.node_id
+        node_ids = {self._node_ids.get(address, 0) for address in addresses}
         return tuple(sorted(node_ids - {0}))
 
     def _connect_agents(self, addresses: Iterable[str]) -> dict[str, Callable[[], Strategy]]:
