@@ -55,6 +55,8 @@ FLAT_TABLES: dict[RecordKind, str] = {
     RecordKind.LIVENESS: "liveness",
 }
 """Kinds that have a table in `Tables`, with its name. Its keys are the ids or names in the records' keys."""
+PAGED_TABLES: dict[RecordKind, str] = {RecordKind.PLAN_MOVES: "plan_moves", RecordKind.SIZES: "sizes"}
+"""The same for kinds whose keys have an id and the number of a page."""
 DATABASE_TABLES: dict[RecordKind, str] = {
     RecordKind.POLICY_NAME: "names",
     RecordKind.QUERY: "queries",
@@ -223,8 +225,8 @@ class TablesBuilder:
         if kind is RecordKind.PROGRESS:
             policy_row = None if row is None else (*row, ids[0], ids[1])
             return self._set_in_table("progress", (ids[2], ids[3]), policy_row)
-        if kind is RecordKind.PLAN_MOVES:
-            return self._set_in_table("plan_moves", (ids[0], ids[1]), row)
+        if kind in PAGED_TABLES:
+            return self._set_in_table(PAGED_TABLES[kind], (ids[0], ids[1]), row)
         database = self._copy_database(ids[0])
         if kind is RecordKind.DATABASE:
             before, database.info = database.info, row

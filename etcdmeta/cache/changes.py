@@ -27,6 +27,7 @@ INDEX_KINDS = frozenset(
         RecordKind.FILE_REPORT,
         RecordKind.VERIFICATION,
         RecordKind.LEFTOVERS,
+        RecordKind.SIZES,
         RecordKind.OTHER,
     }
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from etcdmeta.cache.builder import DATABASE_TABLES, FLAT_TABLES
+from etcdmeta.cache.builder import DATABASE_TABLES, FLAT_TABLES, PAGED_TABLES
 from etcdmeta.cache.changes import Change
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
@@ -79,8 +79,9 @@ def iter_rows(snapshot: Snapshot) -> Iterator[tuple[RecordRef, Any]]:
             yield (kind, (key,)), row
     for (shard_id, node_id), row in tables.progress.items():
         yield (RecordKind.PROGRESS, (row[3], row[4], shard_id, node_id)), row
-    for (plan_id, page), row in tables.plan_moves.items():
-        yield (RecordKind.PLAN_MOVES, (plan_id, page)), row
+    for kind, name in PAGED_TABLES.items():
+        for ids, row in getattr(tables, name).items():
+            yield (kind, ids), row
     for d, database in tables.databases.items():
         if database.info is not None:
             yield (RecordKind.DATABASE, (d,)), database.info

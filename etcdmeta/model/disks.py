@@ -1,4 +1,4 @@
-"""The two watermarks of a disk, and how far a rebalance fills one."""
+"""The two watermarks of a disk, and how far a rebalance or a copy fills one."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ LOW_WATERMARK: Final = 0.85
 """Above this part of its disk, a node gets new shards only if no other node can take them."""
 HIGH_WATERMARK: Final = 0.90
 """Above this part of its disk, a rebalance moves shards away from a node."""
+COPY_LIMIT: Final = 0.95
+"""Copies fill a disk up to this part. The rest is for writes."""
 AMPLE_ROOM_UP_TO: Final = 0.75
 """Up to this part, a disk has room for shards that are much larger than a plan has estimated."""
 _AS_FULL_WITHIN: Final = 0.05
@@ -34,6 +36,11 @@ class DiskLevel(IntEnum):
 def level_of(disk: DiskUsage | None) -> DiskLevel | None:
     """None if the usage is unknown."""
     return None if disk is None else DiskLevel.of_fraction(disk.fraction)
+
+
+def room_for_copies(disk: DiskUsage) -> int:
+    """How many more bytes copies may take. Negative if the disk is above the `COPY_LIMIT` already."""
+    return int(COPY_LIMIT * disk.total_bytes) - disk.used_bytes
 
 
 def levelling_limit(old_owner: DiskUsage | None) -> float:

@@ -321,6 +321,7 @@ class CopyProgress(Record):
     """The progress of copying a shard to a node. None means unknown.
 
     Nodes report it for display only. Whether a node copies a shard is decided by the shard's owners.
+    ``missing_bytes``: if it is not 0, the copy waits until the node's disk has so much more free space.
     """
 
     database_id: Id
@@ -332,6 +333,7 @@ class CopyProgress(Record):
     bytes_total: int | None = None
     bytes_per_second: int | None = None
     updated: int = 0
+    missing_bytes: int = 0
 
     @property
     def fraction(self) -> float | None:
@@ -572,6 +574,17 @@ class OtherEtcdReport(FrozenModel):
     is_successor: bool = False
 
 
+class NodeLoad(FrozenModel):
+    """The recent work of a node for its clients.
+
+    ``refused_fraction``: the part of the writes, from 0 to 1, that the node has refused because it was too busy.
+    """
+
+    points_written_per_second: float = 0.0
+    points_read_per_second: float = 0.0
+    refused_fraction: float = 0.0
+
+
 class Liveness(Record):
     """A node's liveness record. It exists under an etcd lease while the node's agent runs.
 
@@ -591,6 +604,7 @@ class Liveness(Record):
       even if no database runs. False for an older release.
     - ``clock_report``: None for an older release.
     - ``other_etcd``: None if the agent knows of no other etcd that runs the cluster.
+    - ``load``: None if the node does not report it.
     """
 
     node_id: Id
@@ -614,6 +628,7 @@ class Liveness(Record):
     database_unchecked: bool = False
     clock_report: ClockReport | None = None
     other_etcd: OtherEtcdReport | None = None
+    load: NodeLoad | None = None
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

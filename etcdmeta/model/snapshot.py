@@ -47,6 +47,7 @@ from etcdmeta.model.entities import (
     Import,
     Liveness,
     Node,
+    NodeLoad,
     Record,
     RetentionPolicy,
     Shard,
@@ -65,6 +66,7 @@ from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
 from etcdmeta.model.routing import AnySeries, MissingGroup, Point, Route, TimedPoint, to_series_hash, to_series_hashes
 from etcdmeta.model.shard_index import ShardIndex
+from etcdmeta.model.size_record import SizeReport, page_of
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege
 from etcdmeta.model.tables import (
     DatabaseTable,
@@ -493,6 +495,11 @@ class Snapshot:
             return None
         return liveness.disk
 
+    def node_load(self, node_id: int) -> NodeLoad | None:
+        """The node's recent rates of points and refusals. None if it is down, or does not report them."""
+        liveness = self.liveness(node_id)
+        return liveness.load if liveness is not None and self.is_live(node_id) else None
+
     def down_since(self, node_id: int) -> int | None:
         """Since when the node or its database is down, in nanoseconds. None if it is live, or if that is unknown."""
         node, liveness = self.find_node(node_id), self.liveness(node_id)
@@ -630,6 +637,35 @@ class Snapshot:
         row = self.tables.leftovers.get(node_id)
         report = None if row is None else self.decode(Leftovers, row, node_id)
         return report if report and self.cluster and report.epoch == self.cluster.epoch else None
+
+    # --- Sizes
+
+    def copy_size(self, shard_id: int, node_id: int) -> int | None:
+        """The bytes of a shard on a node's disk, as the node has last reported them. None if that is unknown."""
+        return self._size_page(node_id, page_of(shard_id)).get(shard_id)
+
+    def copy_sizes(self, node_id: int) -> dict[int, int]:
+        """Each known `copy_size` of a node, by shard id. That includes its leftover files."""
+        sizes: dict[int, int] = {}
+        for reporter, page in self.tables.sizes:
+            if reporter == node_id:
+                sizes.update(self._size_page(node_id, page))
+        return sizes
+
+    def shard_size(self, shard_id: int) -> int | None:
+        """The bytes of the largest copy among the owners that serve. None if unknown. Raises `ShardNotFound`."""
+        sizes = (self.copy_size(shard_id, owner.node_id) for owner in self.shard(shard_id).serving_owners())
+        return max((size for size in sizes if size is not None), default=None)
+
+    def _size_page(self, node_id: int, page: int) -> Mapping[int, int]:
+        row = self.tables.sizes.get((node_id, page))
+        if row is None:
+            return {}
+        return self._cache.get(("sizes", node_id, page), row, self._decode_size_page, row, node_id, page)
+
+    def _decode_size_page(self, row: Row, node_id: int, page: int) -> Mapping[int, int]:
+        report = self.decoder.record(SizeReport, row, (node_id, page))
+        return dict(zip(report.shards, report.sizes, strict=False))
 
     # --- Imports
 

@@ -137,6 +137,7 @@ class Tables(_Table):
     - The tables named ``…_names`` have the records that reserve a name, by name. Each contains the id of its object.
     - ``shards``: the id of the shard group, by shard id.
     - ``plan_moves``: the pages of moves, by plan id and page number.
+    - ``sizes``: the pages of reported sizes, by node id and page number.
     - ``progress``: the progress of copies, by shard id and node id.
 
     ``unreadable`` has the keys of quarantined records, relative to the cluster's prefix, and why each could not be
@@ -164,6 +165,7 @@ class Tables(_Table):
     file_reports: PersistentMap[int, Row] = EMPTY_MAP
     verifications: PersistentMap[int, Row] = EMPTY_MAP
     leftovers: PersistentMap[int, Row] = EMPTY_MAP
+    sizes: PersistentMap[tuple[int, int], Row] = EMPTY_MAP
 
     def policy(self, database_id: int, policy_id: int) -> PolicyTable | None:
         """The table of a retention policy. None if the record of the policy or of its database does not exist."""

@@ -30,6 +30,7 @@ from etcdmeta.model.entities import (
     Import,
     Liveness,
     Node,
+    NodeLoad,
     OtherEtcdReport,
     Record,
     RestoreNotice,
@@ -45,6 +46,7 @@ from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes, text_to_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanLimits
 from etcdmeta.model.shard_index import GroupPatterns
+from etcdmeta.model.size_record import SizeReport
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
@@ -96,6 +98,7 @@ _FORMATS: dict[type[Record], _Format] = {
     FileReport: _Format(RecordKind.FILE_REPORT, pb.FileReport, ("node_id",)),
     Verification: _Format(RecordKind.VERIFICATION, pb.Verification, ("node_id",)),
     Leftovers: _Format(RecordKind.LEFTOVERS, pb.Leftovers, ("node_id",)),
+    SizeReport: _Format(RecordKind.SIZES, pb.SizeReport, ("node_id", "page")),
     Liveness: _Format(RecordKind.LIVENESS, pb.Liveness, ("node_id",)),
     CopyProgress: _Format(RecordKind.PROGRESS, pb.Progress, ("database_id", "policy_id", "shard_id", "node_id")),
 }
@@ -170,7 +173,9 @@ def set_fields(message: Message, model: type[FrozenModel], values: Mapping[str, 
         elif isinstance(value, str):
             setattr(message, name, "" if value == default else value)
         elif isinstance(value, FrozenModel):
-            set_fields(getattr(message, name), type(value), vars(value))
+            part = getattr(message, name)
+            part.SetInParent()  # A part that has only default values differs from an absent one.
+            set_fields(part, type(value), vars(value))
         elif is_list:
             _set_list(getattr(message, name), value)
         elif isinstance(value, tuple):
@@ -212,6 +217,7 @@ _PARTS: dict[type[Message], type[FrozenModel]] = {
     pb.ClockReport: ClockReport,
     pb.DiskUsage: DiskUsage,
     pb.EpochStart: EpochStart,
+    pb.NodeLoad: NodeLoad,
     pb.OtherEtcdReport: OtherEtcdReport,
     pb.RestoreNotice: RestoreNotice,
     pb.LeftoverBatch: LeftoverBatch,

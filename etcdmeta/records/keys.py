@@ -131,6 +131,10 @@ def leftovers(node_id: int) -> bytes:
     return b"state/leftovers/%016x" % node_id
 
 
+def sizes(node_id: int, page: int) -> bytes:
+    return b"state/sizes/%016x/%016x" % (node_id, page)
+
+
 def user(user_id: int) -> bytes:
     return b"state/user/%016x" % user_id
 
@@ -318,6 +322,7 @@ class RecordKind(StrEnum):
     FILE_REPORT = "file report"
     VERIFICATION = "verification"
     LEFTOVERS = "leftovers"
+    SIZES = "sizes"
     LIVENESS = "liveness"
     PROGRESS = "progress"
     OTHER = "other"
@@ -360,6 +365,7 @@ _LAYOUTS = {
     RecordKind.FILE_REPORT: b"state/files/%016x",
     RecordKind.VERIFICATION: b"state/verification/%016x",
     RecordKind.LEFTOVERS: b"state/leftovers/%016x",
+    RecordKind.SIZES: b"state/sizes/%016x/%016x",
     RecordKind.LIVENESS: b"state/live/%016x",
     RecordKind.PROGRESS: b"state/progress/%016x/%016x/%016x/%016x",
 }

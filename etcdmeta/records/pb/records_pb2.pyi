@@ -301,6 +301,14 @@ class LeftoverBatch(_message.Message):
     problem: str
     def __init__(self, delete_at: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ...) -> None: ...
 
+class SizeReport(_message.Message):
+    __slots__ = ("shards", "sizes")
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    SIZES_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    sizes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, shards: _Optional[_Iterable[int]] = ..., sizes: _Optional[_Iterable[int]] = ...) -> None: ...
+
 class User(_message.Message):
     __slots__ = ("id", "name", "admin")
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -442,7 +450,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -463,6 +471,7 @@ class Liveness(_message.Message):
     DATABASE_UNCHECKED_FIELD_NUMBER: _ClassVar[int]
     CLOCK_REPORT_FIELD_NUMBER: _ClassVar[int]
     OTHER_ETCD_FIELD_NUMBER: _ClassVar[int]
+    LOAD_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -483,7 +492,18 @@ class Liveness(_message.Message):
     database_unchecked: bool
     clock_report: ClockReport
     other_etcd: OtherEtcdReport
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ...) -> None: ...
+    load: NodeLoad
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: bool = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ...) -> None: ...
+
+class NodeLoad(_message.Message):
+    __slots__ = ("points_written_per_second", "points_read_per_second", "refused_fraction")
+    POINTS_WRITTEN_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    POINTS_READ_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FRACTION_FIELD_NUMBER: _ClassVar[int]
+    points_written_per_second: float
+    points_read_per_second: float
+    refused_fraction: float
+    def __init__(self, points_written_per_second: _Optional[float] = ..., points_read_per_second: _Optional[float] = ..., refused_fraction: _Optional[float] = ...) -> None: ...
 
 class OtherEtcdReport(_message.Message):
     __slots__ = ("node_ids", "is_successor")
@@ -528,18 +548,20 @@ class StorageProblem(_message.Message):
     def __init__(self, kind: _Optional[str] = ..., detail: _Optional[str] = ..., since: _Optional[int] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("attempt", "bytes_done", "bytes_total", "bytes_per_second", "updated")
+    __slots__ = ("attempt", "bytes_done", "bytes_total", "bytes_per_second", "updated", "missing_bytes")
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     BYTES_DONE_FIELD_NUMBER: _ClassVar[int]
     BYTES_TOTAL_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     UPDATED_FIELD_NUMBER: _ClassVar[int]
+    MISSING_BYTES_FIELD_NUMBER: _ClassVar[int]
     attempt: int
     bytes_done: int
     bytes_total: int
     bytes_per_second: int
     updated: int
-    def __init__(self, attempt: _Optional[int] = ..., bytes_done: _Optional[int] = ..., bytes_total: _Optional[int] = ..., bytes_per_second: _Optional[int] = ..., updated: _Optional[int] = ...) -> None: ...
+    missing_bytes: int
+    def __init__(self, attempt: _Optional[int] = ..., bytes_done: _Optional[int] = ..., bytes_total: _Optional[int] = ..., bytes_per_second: _Optional[int] = ..., updated: _Optional[int] = ..., missing_bytes: _Optional[int] = ...) -> None: ...
 
 class Plan(_message.Message):
     __slots__ = ("id", "kind", "state", "reason", "author", "created_at", "changed_at", "moves", "pages", "per_target", "per_source", "at_once", "subjects", "replacement", "remove_subjects", "prior_states", "before", "after", "undoes", "undone_by", "note", "relieved")
