@@ -6,8 +6,8 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -33,6 +33,7 @@ class StorageCalls:
     """Belongs to one event loop. ``on_failure`` is called in a thread, for each error that is the node's own.
 
     ``require_disk`` runs in the thread before and after each call, and raises `ShardUnavailable` to refuse it.
+    ``on_duration`` gets the method and the seconds of each call, without the wait for its turn.
     """
 
     def __init__(
@@ -41,7 +42,9 @@ class StorageCalls:
         on_failure: Callable[[], None],
         times: NodeTimes,
         require_disk: Callable[[], None] = lambda: None,
+        on_duration: Callable[[str, float], None] = lambda _method, _seconds: None,
     ) -> None:
+        self._on_duration = on_duration
         self._require_disk = require_disk
         self._on_failure = on_failure
         self._threads = StorageThreads(MAX_THREADS)
@@ -121,7 +124,8 @@ class StorageCalls:
 
     def _explain_errors(self, call: Call, work: Callable[[], T]) -> T:
         try:
-            return self._run_on_own_disk(work)
+            with self.timing(call.method):
+                return self._run_on_own_disk(work)
         except PointsRefused:
             raise
         except ShardDamaged as error:  # the gate has logged it
@@ -133,6 +137,15 @@ class StorageCalls:
             if isinstance(error, ShardUnavailable):
                 raise
             raise failure from error
+
+    @contextmanager
+    def timing(self, method: str) -> Iterator[None]:
+        """Reports how long the block takes, also if it fails. Any thread may call this."""
+        began = time.monotonic()
+        try:
+            yield
+        finally:
+            self._on_duration(method, time.monotonic() - began)
 
     def explain_failure(self, call: Call, error: BaseException) -> ShardUnavailable:
         """Logs an error that is the node's own, and returns what others may see of it. Any thread may call this."""

@@ -79,7 +79,8 @@ class QueryCalls:
     def _run(self, query: ShardQuery, rows: _RowFeed, has_begun: threading.Event) -> pa.Table:
         has_begun.set()
         try:
-            answer = _load_answer(self._storage.answer_query(query))
+            with self._calls.timing("answer_query"):
+                answer = _load_answer(self._storage.answer_query(query))
         except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
             rows.raise_failure()
             raise self._explain(error, query) from error
