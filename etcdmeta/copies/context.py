@@ -43,6 +43,7 @@ class JobContext:
     - ``damage_gate``: the gate, unless it is a stand-in that has only what deletions need.
     - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
     - ``can_check_files``: whether the transfer has `ShardTransfer.check_files`.
+    - ``can_measure``: whether the transfer has `ShardTransfer.measure_shards`.
     - ``can_delete_points``: see `ShardTransfer.can_delete_points`.
     """
 
@@ -80,6 +81,12 @@ class JobContext:
             self.sharing = Sharing(store, node_id, transfer.share, self.find_damage, self.count_writes, times)
         self.can_check_files = getattr(transfer, "can_check_files", False) is True
         self.can_delete_points = getattr(transfer, "can_delete_points", False) is True
+        self.can_measure = getattr(transfer, "can_measure_shards", False) is True
+
+    def count_changes(self) -> int:
+        """Rises after the node has stored rows, as far as this process can see that."""
+        writes = 0 if self.count_ended_writes is None else self.count_ended_writes()
+        return writes + self.finished_copies
 
     def damaged_shards(self) -> Mapping[int, str]:
         """By shard id, the reasons of those whose damaged parts are not removed yet."""

@@ -35,6 +35,7 @@ from etcdmeta.copies.job import NodeJob, run_jobs
 from etcdmeta.copies.merging import ShardMerger
 from etcdmeta.copies.shard_transfer import CopyJob, CopySource, DropGate, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
+from etcdmeta.copies.size_reporting import SizeReporting
 from etcdmeta.copies.start_count import StartCount
 from etcdmeta.copies.times import DEFAULT_TIMES, MAX_RETRY_DELAY_SECONDS, CopyTimes
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS, Verifying, check_period
@@ -163,6 +164,7 @@ def _make_jobs(
     requested = RequestedCopies(context.store, context.node_id)
     inventory = FileInventory(context)
     jobs = [Copier(context, requested, inventory, at_once), FileDeletion(context, inventory, grace, look_every)]
+    jobs.append(SizeReporting(context))
     if context.gate is not None:
         jobs.append(CatchingUp(context, requested, at_once))
         jobs.append(ShardMerger(context, inventory, at_once))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -114,6 +114,19 @@ class ShardTransfer(ABC):
         cannot look. Its text is shown to operators, so it must not contain secrets.
         """
         raise NotImplementedError
+
+    async def measure_shards(self) -> Mapping[int, int | None]:
+        """By id, the bytes of each shard that has files on this node. None for a size that is unknown.
+
+        This method is optional. With it, screens and plans know the sizes. It is called about once a second while they
+        change, and less often if they do not, or if it is slow. After an exception, the last sizes stay.
+        """
+        raise NotImplementedError
+
+    @property
+    def can_measure_shards(self) -> bool:
+        """Whether `measure_shards` is implemented."""
+        return type(self).measure_shards is not ShardTransfer.measure_shards
 
     @property
     def can_check_files(self) -> bool:

@@ -33,7 +33,7 @@ class StartCount(NodeJob):
         self._uncommitted: int | None = None
         """A number that is on the disk, and not yet in etcd."""
         self._counted_changes = 0
-        """The result of `_count_changes` just before the last raise."""
+        """The result of `JobContext.count_changes` just before the last raise."""
 
     def notice(self, _publication: Publication) -> Urgency:
         return Urgency.NONE
@@ -46,19 +46,13 @@ class StartCount(NodeJob):
         return Sleep(self._context.times.raise_start_count)
 
     def _is_raise_due(self) -> bool:
-        return self._uncommitted is not None or self._count_changes() != self._counted_changes
-
-    def _count_changes(self) -> int:
-        """Rises after the node has stored rows."""
-        context = self._context
-        writes = 0 if context.count_ended_writes is None else context.count_ended_writes()
-        return writes + context.finished_copies
+        return self._uncommitted is not None or self._context.count_changes() != self._counted_changes
 
     async def _raise_count(self) -> None:
         """The disk comes first, so that its number is never below that in etcd unless it is an older image."""
         node_id = self._context.node_id
         if self._uncommitted is None:
-            changes = self._count_changes()  # rows that are stored from now on need another raise
+            changes = self._context.count_changes()  # rows that are stored from now on need another raise
             self._uncommitted = await asyncio.to_thread(self._count_on_disk)
             self._counted_changes = changes
         if self._is_start_counted:

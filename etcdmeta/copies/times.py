@@ -44,6 +44,18 @@ class CopyTimes:
     raise_start_count: float = 300.0
     """How often a node that stores rows raises its count of starts. Only an image of two such periods may pass."""
 
+    measure: float = 1.0
+    """The least time between two looks at the sizes of the node's shards."""
+
+    idle_measure: float = 5.0
+    """The same while nothing suggests that they have changed."""
+
+    sizes_at_rest: float = 2.0
+    """After this time without a change, a load counts as ended."""
+
+    size_period: float = 300.0
+    """The longest time for which a changed size is not reported, in a small cluster. See `SizeSchedule`."""
+
     rest_per_work: float = 10.0
     """The rest after a look at all files or all damaged shards, so that looking takes a tenth of the time."""
 

@@ -135,6 +135,11 @@ def sizes(node_id: int, page: int) -> bytes:
     return b"state/sizes/%016x/%016x" % (node_id, page)
 
 
+def sizes_range(node_id: int) -> tuple[bytes, bytes]:
+    """All pages of a node's sizes."""
+    return b"state/sizes/%016x/" % node_id, b"state/sizes/%016x0" % node_id
+
+
 def user(user_id: int) -> bytes:
     return b"state/user/%016x" % user_id
 

@@ -108,6 +108,12 @@ class Storage(ShardStorage):
         paths = (path for path in self.folder.iterdir() if path.suffix in (".sqlite", ".damaged"))
         return list({int(path.stem) for path in paths if path.stem.isdecimal()})
 
+    def shard_bytes(self, shard_id: int) -> int:
+        try:
+            return self._path(shard_id).stat().st_size
+        except FileNotFoundError:
+            return 0
+
     def drop(self, shard_id: int) -> None:
         path = self._path(shard_id)
         self._wipes.pop(shard_id, None)

@@ -17,6 +17,7 @@ from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.consensus.base import Compacted, FutureRevision, Strategy
 from etcdmeta.errors import HistoryCompacted, InvalidInput, NotFound, RecordUnreadable, StoreClosed, Unavailable
 from etcdmeta.model.entities import ClusterRecord, ShardGroup, ShardOwner
+from etcdmeta.model.size_record import REPORT_COMMAND
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_record
@@ -37,21 +38,28 @@ class HistoryFilter(NamedTuple):
     actors: Collection[str] | None = None
     """Authors, with or without the " via AGENT" and " as USER" that follow their names."""
     commands: Sequence[str] = ()
-    """Names of commands, or their beginnings."""
+    """Names of commands, or their beginnings. Without any, the nodes' reports of sizes are left out."""
     since: int | None = None
     """Nanoseconds since 1970, inclusive, by the clock of the operation's author; ``until`` likewise."""
     until: int | None = None
     touching: Sequence[TouchedKey] = ()
     """An entry matches if it touched any of these. See `touched_keys`."""
+    with_sizes: bool = False
+    """Whether the reports of sizes match without ``commands``."""
 
     def matches(self, entry: HistoryEntry) -> bool:
         return (
             (self.actors is None or is_among(entry.actor, self.actors))
-            and (not self.commands or entry.command.startswith(tuple(self.commands)))
+            and self._matches_command(entry.command)
             and (self.since is None or entry.time >= self.since)
             and (self.until is None or entry.time <= self.until)
             and (not self.touching or any(key.matches_entry(entry) for key in self.touching))
         )
+
+    def _matches_command(self, name: str) -> bool:
+        if self.commands:
+            return name.startswith(tuple(self.commands))
+        return self.with_sizes or name != REPORT_COMMAND
 
     def encoded_pattern(self) -> bytes:
         """A regular expression that every matching entry contains, so that most others need not be decoded."""

@@ -481,7 +481,7 @@ class MetaStore(CommandMethods):
         ``operation_id``: only this operation. The other filters are explained in `HistoryFilter`; `touched_keys`
         creates the values for ``touching``. Only the newest 200 entries have a generation. Raises `Unavailable`.
         """
-        history_filter = HistoryFilter(actors, commands, since, until, touching)
+        history_filter = HistoryFilter(actors, commands, since, until, touching, with_sizes=operation_id is not None)
         deadline = self.internal.deadline(timeout)
         snapshot = self._cache.wait_for_first_snapshot(deadline)
         return read_history(self._strategy, self._keyspace, snapshot, limit, operation_id, deadline, history_filter)

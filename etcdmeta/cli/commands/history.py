@@ -112,6 +112,8 @@ def history(
 
     Times are by the clock of the machine that issued the operation. An operation is shown as void if its result was
     unknown at first, and it is proven that it did not happen.
+
+    The nodes' reports of sizes are shown only with --command 'report sizes'.
     """
     actors = frozenset(actor) if actor else None
     commands = tuple(command or ())

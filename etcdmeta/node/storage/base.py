@@ -22,7 +22,8 @@ class BaseStorage(ABC):
     """Keeps the rows of shards on one machine. Derive from `ColumnStorage` or `ShardStorage`.
 
     The methods may block. The node calls them in threads of its own, and any call may come in another thread. Calls for
-    the same shard never overlap. Calls for different shards do, and `shards` and `answer_query` may come at any time.
+    the same shard never overlap. Calls for different shards do. `shards`, `shard_bytes` and `answer_query` may come at
+    any time.
 
     Raise `ShardDamaged` if the files of a shard are missing or unreadable. Its text is shown to operators. The node
     then copies the shard anew, or builds it again from its valid rows. Raise `PointsRefused` for rows that no node
@@ -53,6 +54,14 @@ class BaseStorage(ABC):
         """Delete all files of a shard, if there are any."""
 
     # --- Optional methods
+
+    def shard_bytes(self, shard_id: int) -> int | None:  # noqa: ARG002 - overrides use it
+        """Return how many bytes the shard's files have, without those that were set aside. Screens and plans use it.
+
+        Be quick, and read no rows. This overlaps all other calls, even `drop`. None, or any exception, only means that
+        the size is unknown.
+        """
+        return None
 
     def answer_query(self, query: ShardQuery) -> Any:  # noqa: ARG002 - overrides use it
         """Return the answer to one part of `DatabaseNode.query`, as any Arrow table or stream.

@@ -69,6 +69,7 @@ class CheckedStorage:
         """Shards that have never had rows, and that a read could not create because the disk was full."""
         self._failed: set[int] = set()
         self._next_recorded: list[int] = []
+        self._changed: dict[int, bool] = {}
         self._listings = Throttle()
         self._forms: dict[int, RowShard | ColumnShard] = {}
         self._storages: dict[type, AnyStorage] = {type(storage): storage}
@@ -125,6 +126,13 @@ class CheckedStorage:
     def unfinished_rescue(self, shard_id: int) -> Path:
         """The name of the shard's file in `rescued` until it is complete. A crash may leave it behind."""
         return self.rescued.file(shard_id).with_suffix(".unfinished")
+
+    def take_changed(self) -> dict[int, bool]:
+        """The shards whose files may have changed since the last call, with False for those that were dropped.
+
+        This does not block, and may overlap all other methods.
+        """
+        return dict(self._changed.popitem() for _ in range(len(self._changed)))
 
     def count_opened(self) -> int:
         return len(self._has_rows)
@@ -336,6 +344,7 @@ class CheckedStorage:
         self._set_aside.add(shard_id)
         self._kept_aside.add(shard_id)
         self.storage.set_aside(shard_id)
+        self._changed[shard_id] = True
 
     def discard(self, shard_id: int) -> None:
         """Removes a damaged shard without saving any row."""
@@ -397,6 +406,7 @@ class CheckedStorage:
     def _drop_rows(self, shard_id: int) -> None:
         self.unfinished_rescue(shard_id).unlink(missing_ok=True)
         self.storage.drop(shard_id)
+        self._changed[shard_id] = False
         self.rescued.remove(shard_id)
         self._set_aside.remove(shard_id)
         self._kept_aside.discard(shard_id)
@@ -414,6 +424,7 @@ class CheckedStorage:
     def _record(self, shard_id: int) -> None:
         self._recorded.add(shard_id)
         self._has_rows[shard_id] = True
+        self._changed[shard_id] = True  # A salvage fills the shard without this class, and ends here.
 
     @contextmanager
     def _noticing_damage(
@@ -436,6 +447,9 @@ class CheckedStorage:
             else:
                 raise
             raise self._report(shard_id, reason) from error
+        finally:
+            if not is_reading:
+                self._changed[shard_id] = True
 
     def _has_vanished(self, shard_id: int) -> bool:
         """False if that is unknown. On a full disk each write fails, and must not list all shards."""
@@ -450,4 +464,5 @@ class CheckedStorage:
     def _report(self, shard_id: int, reason: str) -> ShardDamaged:
         self._on_damage(shard_id, reason)  # It raises if the whole disk is missing, which is no damage.
         self._failed.add(shard_id)
+        self._changed[shard_id] = True
         return ShardDamaged(reason, value=shard_id)

@@ -43,6 +43,7 @@ from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.storage.room import require_room
 from etcdmeta.node.storage.salvage import Steps, has_valid_rows, read_valid_page, salvage
 from etcdmeta.node.storage.scan_end import ScanEnd
+from etcdmeta.node.storage.sizes import LocalSizes
 from etcdmeta.node.storage.slices import RangeSlices
 from etcdmeta.node.storage.turns import Purpose
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
@@ -66,7 +67,7 @@ class LocalShards:
 
     ``on_damage`` gets the id of each shard that turns out to be damaged, and the reason. ``on_failure`` is called for
     any other error of the storage. Both run in a thread. ``reports`` learns whether the storage hangs. For
-    ``require_disk``, see `StorageCalls`.
+    ``require_disk`` and ``on_duration``, see `StorageCalls`.
     """
 
     def __init__(
@@ -78,12 +79,14 @@ class LocalShards:
         on_failure: Callable[[], None] = lambda: None,
         require_disk: Callable[[], None] = lambda: None,
         times: NodeTimes = DEFAULT_TIMES,
+        on_duration: Callable[[str, float], None] = lambda _method, _seconds: None,
     ) -> None:
         self._times = times
         self._checked = CheckedStorage(storage, on_damage)
-        self._calls = StorageCalls(reports, on_failure, times, require_disk)
+        self._calls = StorageCalls(reports, on_failure, times, require_disk, on_duration)
         self.queries = QueryCalls(storage, self._calls, times)
         self.deletions = LocalDeletions(self._checked, self._calls, self._make_erasure, times)
+        self.sizes = LocalSizes(self._checked, require_disk, times)
         self._newest_times: dict[int, int] = {}
         """By shard id, the greatest time of a row that this process has stored."""
         self._stored_at: dict[int, float] = {}
@@ -96,10 +99,12 @@ class LocalShards:
         self._calls.close()
         self.queries.close()
         self.deletions.close()
+        self.sizes.close()
 
     def join(self) -> None:
         """Blocks until no call of the storage is running. Any thread may call this after `close`."""
         self._calls.join()
+        self.sizes.join()
 
     def has_columns(self, shard_id: int) -> bool:
         """Whether the storage keeps the shard as columns, as far as that is known without a call."""
@@ -412,6 +417,10 @@ class LocalShards:
 
     async def list_ids(self) -> list[int]:
         return sorted(await self._list(self._checked.list_ids))
+
+    async def measure(self, shard_id: int) -> int | None:
+        """See `LocalSizes.measure`."""
+        return await self.sizes.measure(shard_id)
 
     async def watch_files(self) -> None:
         """Looks at each shard once, and then for files that vanish, so that damage shows before a request finds it.

@@ -144,6 +144,14 @@ class ParquetStorage(ColumnStorage):
         matches = (_FOLDER_NAME.fullmatch(path.name) for path in self.folder.iterdir())
         return {int(match["id"]) for match in matches if match}
 
+    def shard_bytes(self, shard_id: int) -> int:
+        total = self._sqlite.shard_bytes(shard_id)
+        with suppress(FileNotFoundError), os.scandir(self.shard_path(shard_id)) as files:
+            for file in files:
+                with suppress(FileNotFoundError):  # A compaction may be running.
+                    total += file.stat().st_size
+        return total
+
     def drop(self, shard_id: int) -> None:
         self._sqlite.drop(shard_id)
         self.drop_parquet_files(shard_id)

@@ -1,0 +1,132 @@
+"""`LocalSizes`: asks the storage how large its shards are, and remembers that until their files change."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TypeVar
+
+from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.size_record import to_size
+from etcdmeta.node.storage.base import BaseStorage
+from etcdmeta.node.storage.calls import make_stopping_refusal, submit_call
+from etcdmeta.node.storage.checked import CheckedStorage
+from etcdmeta.node.storage.threads import StorageThreads
+from etcdmeta.node.times import NodeTimes
+
+log = logging.getLogger("etcdmeta.node")
+
+T = TypeVar("T")
+
+_UNCHANGED_SHARDS_PER_LOOK = 50
+"""A storage may compact by itself, so all shards are measured in turn. An idle node with many must stay idle."""
+_MAX_THREADS = 2
+"""One is for `measure`, which must not wait for the first look at all shards."""
+
+
+class LocalSizes:
+    """Belongs to one event loop. For ``require_disk``, see `StorageCalls`.
+
+    The calls have threads of their own, and take no turns. So they delay no write, and if one fails or hangs, that is
+    neither damage nor a problem of the storage.
+    """
+
+    def __init__(self, checked: CheckedStorage, require_disk: Callable[[], None], times: NodeTimes) -> None:
+        self._checked = checked
+        self._require_disk = require_disk
+        self._times = times
+        self._threads = StorageThreads(_MAX_THREADS)
+        self._is_closed = False
+        self._is_slow = False
+        """A call for `measure` has run out of time, and has not returned yet."""
+        self._sizes: dict[int, int | None] = {}
+        """It is replaced and never changed, because callers keep it."""
+        self._next_in_turn: list[int] = []
+        self._logged_errors: set[type] = set()
+
+    @property
+    def can_measure(self) -> bool:
+        """Whether the storage has `BaseStorage.shard_bytes`. An older one may use that name for a number."""
+        method = getattr(type(self._checked.storage), "shard_bytes", None)
+        return callable(method) and method is not BaseStorage.shard_bytes
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._threads.close()
+
+    def join(self) -> None:
+        """Blocks until no call is running. Any thread may call this after `close`."""
+        self._threads.join()
+
+    async def measure(self, shard_id: int) -> int | None:
+        """The bytes of one shard at this moment. None if that is unknown, for whatever reason."""
+        if not self.can_measure or self._is_slow:
+            return None
+        try:
+            result = self._submit(partial(self._ask_storage, shard_id))
+        except ShardUnavailable:
+            return None
+        await asyncio.wait([result], timeout=self._times.hang)
+        if not result.done():
+            self._is_slow = True
+            result.add_done_callback(self._on_late_return)
+            return None
+        return None if result.cancelled() else result.result()
+
+    async def measure_all(self) -> Mapping[int, int | None]:
+        """See `ShardTransfer.measure_shards`. Calls must not overlap. Raises `ShardUnavailable`."""
+        return await self._submit(self._look)
+
+    def _submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        if self._is_closed:
+            raise make_stopping_refusal()
+        return submit_call(self._threads, work)
+
+    def _on_late_return(self, _result: object) -> None:
+        self._is_slow = False
+
+    # --- In a thread
+
+    def _look(self) -> Mapping[int, int | None]:
+        try:
+            self._require_disk()
+            self._update()
+            self._require_disk()  # In an empty mount point, all shards would seem to be gone.
+        except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
+            # The list of changed shards is lost, so the next look begins anew.
+            self._sizes, self._next_in_turn = {}, []
+            raise ShardUnavailable("the storage cannot list its shards") from error
+        return self._sizes
+
+    def _update(self) -> None:
+        changed = self._checked.take_changed()
+        gone = {shard_id for shard_id, may_have_files in changed.items() if not may_have_files}
+        due = set(changed)
+        if not self._next_in_turn:
+            listed = self._checked.list_ids()
+            gone = (due | self._sizes.keys()) - listed
+            due |= listed.difference(self._sizes)
+            self._next_in_turn = sorted(listed)
+        due |= self._sizes.keys() & self._next_in_turn[-_UNCHANGED_SHARDS_PER_LOOK:]
+        del self._next_in_turn[-_UNCHANGED_SHARDS_PER_LOOK:]
+
+        measured = {shard_id: self._ask_storage(shard_id) for shard_id in due - gone if not self._is_closed}
+        if self._is_closed:
+            raise make_stopping_refusal()
+        if gone or not measured.items() <= self._sizes.items():
+            self._sizes = self._sizes | measured
+            for shard_id in gone:
+                self._sizes.pop(shard_id, None)
+
+    def _ask_storage(self, shard_id: int) -> int | None:
+        try:
+            return to_size(self._checked.storage.shard_bytes(shard_id))
+        except FileNotFoundError:
+            return None  # The call may overlap a drop or a compaction. The shard is measured again after those.
+        except BaseException as error:
+            if type(error) not in self._logged_errors:
+                self._logged_errors.add(type(error))
+                log.warning("the size of shard %d is unknown: shard_bytes() has failed", shard_id, exc_info=error)
+            return None
