@@ -23,6 +23,8 @@ from etcdmeta.cache.builder import SnapshotLoader
 from etcdmeta.consensus.base import DelegatingStrategy, MemberStatus, Strategy, WatchStream
 from etcdmeta.durable_files import replace_file
 from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, InvalidAddress, StoreClosed, Unavailable
+from etcdmeta.model.outages import PEERS_ENDPOINT as PEERS_ENDPOINT  # noqa: PLC0414 - it belongs to the strategy
+from etcdmeta.model.outages import describe_failure
 from etcdmeta.reading import read_json
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
@@ -202,8 +204,6 @@ def can_use_etcd(config: AgentConfig, endpoints: Sequence[str], cluster_id: int,
 
 # --- Following another agent while etcd is unreachable.
 
-PEERS_ENDPOINT = "peers"
-"""The endpoint of a `FallbackStrategy` that represents all other agents."""
 ETCD_CHECK_INTERVAL_SECONDS = 5.0
 """Interval of the checks whether etcd is reachable again, while the agent follows a peer."""
 ETCD_CHECK_TIMEOUT_SECONDS = 1.0
@@ -345,7 +345,7 @@ class FallbackStrategy:
                     return peer
                 problems.append(f"{address} does not reach etcd either")
             except EtcdMetaError as error:
-                problems.append(f"{address}: {error.message}")
+                problems.append(describe_failure(address, error))
             peer.close()
         raise Unavailable(
             f"cannot reach etcd or an agent that reaches it ({'; '.join(problems) or 'no other agent is known'})",

@@ -23,6 +23,7 @@ from etcdmeta.cache.messages import Action
 from etcdmeta.cache.state import FollowerCounters
 from etcdmeta.errors import EtcdMetaError, PermissionDenied, Unauthenticated, Unavailable
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.outages import PEERS_ENDPOINT, name_endpoint
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.keys import RecordKind, prefix_end
@@ -192,7 +193,7 @@ class MemberConnection:
 
     def member_error(self, what: str) -> Unavailable:
         """An error of the current member. ``what`` follows its name in the message."""
-        return Unavailable(f"{self.endpoint} {what}", value=self.endpoint)
+        return Unavailable(f"{name_endpoint(self.endpoint)} {what}", value=self.endpoint)
 
     def count_member_error(self, counter: str, what: str) -> Unavailable:
         """The same as `member_error`, and increments a counter."""
@@ -240,8 +241,10 @@ class UpstreamFreshness:
         if response.live:
             self.problem = self._stale_since = None
         elif self.problem is None:
+            is_peer = self._endpoint == PEERS_ENDPOINT
+            agent = name_endpoint(self._endpoint) if is_peer else f"the agent {self._endpoint}"
             self.problem = Unavailable(
-                f"the agent {self._endpoint} has no connection to etcd",
+                f"{agent} has no connection to etcd",
                 value=self._endpoint,
                 remedy="reads return the agent's last snapshot meanwhile; see `etcdmeta agent status`",
             )
@@ -428,8 +431,8 @@ def cancel_error(response: RawWatchResponse, endpoint: str) -> EtcdMetaError:
     reason = response.cancel_reason
     for words, error, remedy in _CANCEL_REASONS:
         if words in reason.lower():
-            return error(f"{endpoint} cancelled the watch: {reason}", value=endpoint, remedy=remedy)
-    return Unavailable(f"{endpoint} cancelled the watch: {reason or 'no reason given'}", value=endpoint)
+            return error(f"{name_endpoint(endpoint)} cancelled the watch: {reason}", value=endpoint, remedy=remedy)
+    return Unavailable(f"{name_endpoint(endpoint)} cancelled the watch: {reason or 'no reason given'}", value=endpoint)
 
 
 # --- Comparing ephemeral keys with etcd

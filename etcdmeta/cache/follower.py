@@ -68,7 +68,7 @@ from etcdmeta.cache.state import (
     follower_state,
 )
 from etcdmeta.errors import ClusterDestroyed, ConfigurationInvalid, EtcdMetaError, SchemaTooNew, Unavailable
-from etcdmeta.model.outages import combine_failures
+from etcdmeta.model.outages import combine_failures, name_endpoint
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.transaction import RawHeader
 
@@ -384,7 +384,8 @@ class Follower:
 
     def _refuse_older(self, revision: int, known: int) -> None:
         """The member lags behind another one that was used before (F10)."""
-        text = f"{self._connection.endpoint} answered at revision {revision}, after revision {known} had been seen"
+        member = name_endpoint(self._connection.endpoint)
+        text = f"{member} answered at revision {revision}, after revision {known} had been seen"
         self._connection.count_and_warn("older", text)
         self._switch_member(self._connection.member_error("answers with older data than was seen before"))
 

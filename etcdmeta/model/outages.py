@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
 from etcdmeta.errors import EtcdMetaError, NotEtcd, Unavailable
 from etcdmeta.model.health import format_seconds
 
 MAJORITY_RULE = "etcd has a leader only while a majority of its members run and reach each other"
+PEERS_ENDPOINT = "peers"
+"""The endpoint of an agent's `FallbackStrategy` that represents all other agents. It is not an address."""
 NO_MAJORITY = "etcd has no majority"
 RESTORED_DATA = "the data shown is from a restored etcd; see `etcdmeta health`"
 
@@ -19,6 +21,7 @@ class Silence(Enum):
 
     TIMED_OUT = auto()
     FIRST_START = auto()  # nothing listens at the default endpoint
+    NO_CONNECTION = auto()  # the connection to another node has failed, or has ended too early
 
 
 def note_silence(error: Unavailable, silence: Silence) -> Unavailable:
@@ -30,6 +33,25 @@ def note_silence(error: Unavailable, silence: Silence) -> Unavailable:
 def silence_of(error: EtcdMetaError) -> Silence | None:
     """What `note_silence` has noted in this process."""
     return getattr(error, "_silence", None)
+
+
+def name_endpoint(endpoint: str) -> str:
+    """An endpoint as the subject of a sentence."""
+    return "the other agent" if endpoint == PEERS_ENDPOINT else endpoint
+
+
+def describe_failure(endpoint: str, error: EtcdMetaError) -> str:
+    """The error's message, with the endpoint in front unless the message names it."""
+    return error.message if endpoint in error.message else f"{endpoint}: {error.message}"
+
+
+def describe_unreachable(server: str, endpoints: Sequence[str], problem: EtcdMetaError | None) -> str:
+    """``cannot reach etcd: db-1:2379 refused the connection``. The endpoints are listed if the problem names none."""
+    addresses = [endpoint for endpoint in endpoints if endpoint != PEERS_ENDPOINT]
+    cause = f": {problem.message}" if problem else ""
+    if any(address in cause for address in addresses):
+        return f"cannot reach {server}{cause}"
+    return f"cannot reach {server} at {', '.join(addresses)}{cause}"
 
 
 def timed_out(message: str, endpoint: str) -> Unavailable:

@@ -14,7 +14,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError, NotInitialised, Unavailable
 from etcdmeta.model.health import Health
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.outages import MAJORITY_RULE, Silence, silence_of
+from etcdmeta.model.outages import MAJORITY_RULE, Silence, describe_failure, silence_of
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.text import format_age
@@ -72,10 +72,7 @@ def _judge_agents(found: ClusterHealth) -> Iterator[tuple[Health, str]]:
 
 
 def _format_problems(problems: Mapping[str, EtcdMetaError]) -> str:
-    return "; ".join(
-        error.message if error.message.startswith(f"{endpoint} ") else f"{endpoint}: {error.message}"
-        for endpoint, error in problems.items()
-    )
+    return "; ".join(describe_failure(endpoint, error) for endpoint, error in problems.items())
 
 
 def _advise_on_endpoints(found: ClusterHealth) -> list[Advice]:

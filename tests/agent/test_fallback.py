@@ -140,6 +140,7 @@ def test_a_peer_without_etcd_is_not_followed(group: AgentGroup) -> None:
     agent.store.wait_for(lambda snapshot: snapshot.find_database("news"))
     second.link.disconnect()
     wait_until(lambda: agent.store.freshness().state is FollowerState.STALE, "no agent is followed")
+    assert PEERS_ENDPOINT not in str(agent.store.freshness().problem)
     age = agent.store.freshness().age
     wait_until(lambda: agent.store.freshness().age > age, "its age grows")
     assert agent.store.snapshot().find_database("news") is not None

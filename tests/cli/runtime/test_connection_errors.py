@@ -10,6 +10,7 @@ from threading import Thread
 
 import pytest
 
+from etcdmeta import MetaStore, errors
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.embedded import Cluster, TlsFiles
 from etcdmeta.embedded.ports import PortLease
@@ -128,7 +129,17 @@ def test_an_agent_that_is_down_is_not_called_etcd(cli, request):
     lease = PortLease("127.0.0.1", 1)
     request.addfinalizer(lease.release)
     result = cli("db", "list", "--endpoints", f"agent://127.0.0.1:{lease.ports[0]}", "--timeout", "200ms")
-    assert "cannot reach an agent at" in result.err
+    assert "cannot reach an agent" in result.err
+
+
+@pytest.mark.parametrize(("scheme", "count"), [("", 1), ("", 2), ("agent://", 1)])
+def test_an_address_is_named_once(request, scheme, count):
+    lease = PortLease("127.0.0.1", count)
+    request.addfinalizer(lease.release)
+    addresses = [f"127.0.0.1:{port}" for port in lease.ports]
+    with pytest.raises(errors.Unavailable, match="cannot reach") as raised:
+        MetaStore.open(scheme + ",".join(addresses), timeout=0.3)
+    assert max(map(raised.value.message.count, addresses)) == 1
 
 
 class _WebRequestHandler(BaseHTTPRequestHandler):
