@@ -9,9 +9,10 @@ from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.names import check_name, format_policy, pluralize
-from etcdmeta.model.retention import check_durations, normalise_group_duration
+from etcdmeta.model.retention import FOREVER, check_durations, normalise_group_duration
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
+from etcdmeta.model.times import MAX_TIME, format_time
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_name_ref, encode_record
@@ -105,7 +106,7 @@ class AlterPolicy(Command):
     ``mod(db/D/info)``.
     Writes: ``rp/P/info``; for a new name it deletes ``name/E1`` and writes ``name/E2``; for a new default
     ``db/D/info``.
-    Result: ``database_id``, ``policy_id``.
+    Result: ``database_id``, ``policy_id``. A notice says if longer groups keep the new durations from taking effect.
     Errors: `DatabaseNotFound`, `PolicyNotFound`, `PolicyExists` (the new name is taken), and those of `CreatePolicy`.
     Source: InfluxDB 1.x, ALTER RETENTION POLICY, and the rename in its meta client.
     """
@@ -139,9 +140,11 @@ class AlterPolicy(Command):
             return unchanged(f"policy {self.name!r} already has these settings", result)
         if update:
             builder.update(keys.policy_info(database.id, policy.id), policy.record, **update)
-        return builder.build(
-            f"altered policy {self.name!r} of database {self.database!r}: {', '.join(changed)}", result
-        )
+        notices = []
+        if "duration" in update or "group_duration" in update:
+            notices = _describe_long_groups(policy, policy.record.model_copy(update=update), context.now)
+        summary = f"altered policy {self.name!r} of database {self.database!r}: {', '.join(changed)}"
+        return builder.build(summary, result, notices=notices)
 
     def _changed_settings(self, record: RetentionPolicy) -> dict[str, Any]:
         duration = record.duration if self.duration is None else self.duration
@@ -177,6 +180,31 @@ class AlterPolicy(Command):
         builder.require_absent(new_key)
         builder.delete(old_key)
         builder.put(new_key, encode_name_ref(policy.id))
+
+
+def _describe_long_groups(policy: PolicyView, altered: RetentionPolicy, now: int) -> list[str]:
+    """Returns notices about the groups that will take new points for longer than a new group would."""
+    groups = [
+        group
+        for group in policy.groups_between(now, MAX_TIME)
+        if group.effective_end - max(group.start, now) > altered.group_duration
+    ]
+    if not groups:
+        return []
+    subject = f"shard group {groups[0].id} still takes"
+    if len(groups) > 1:
+        subject = f"{pluralize(len(groups), 'shard group')} still take"
+    end = format_time(max(group.effective_end for group in groups))
+    arguments = quote_arguments(format_policy(policy.database.name, altered.name), options="--at now")
+    notices = [
+        f"{subject} points until {end}; to begin groups of {altered.group_duration.influxql()} now: "
+        f"`etcdmeta group truncate {arguments}`"
+    ]
+    if altered.duration != FOREVER:
+        # Retention goes by the original end, because a truncated group may already have points up to there.
+        expiry = format_time(min(groups[0].end + altered.duration, MAX_TIME))
+        notices.append(f"the points in shard group {groups[0].id} expire only at {expiry}, even if you truncate it")
+    return notices
 
 
 class SetDefaultPolicy(Command):

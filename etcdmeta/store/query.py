@@ -18,7 +18,7 @@ from etcdmeta.commands.database import DropDatabase
 from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.commands.leftovers import DiscardShardFiles, MarkShardDropped
-from etcdmeta.commands.policy import DropPolicy
+from etcdmeta.commands.policy import AlterPolicy, DropPolicy
 from etcdmeta.commands.query import DropContinuousQuery
 from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.commands.user import CreateUser, SetPassword
@@ -89,6 +89,8 @@ class StatementExecutor:
                 check_same_password(self.store.verify_password, action.user, action.password, timeout)
             case CreateSubscription() if not changed:  # the only CREATE that InfluxDB does not let one repeat
                 raise SubscriptionExists(outcomes[0].summary, value=action.name, remedy="drop it first")
+            case AlterPolicy():
+                warnings = outcomes[0].notices
             case DropShard() if not commands:
                 return StatementResult(summary=f"shard {action.shard_id} does not exist")
             case DropShard() if not self.store.snapshot().group_of_shard(action.shard_id).is_deleted:

@@ -173,7 +173,7 @@ def truncate(
     """End shard groups early: later points go to new groups. Asks for confirmation.
 
     Groups that already end by then, deleted groups and truncated groups do not change. --undo works as long as no
-    other group covers the time that was cut off.
+    other group covers the time that was cut off. A truncated group expires no sooner than before.
     """
     database, name = parse_policy(policy) if policy else (None, None)
     if undo:

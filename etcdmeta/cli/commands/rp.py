@@ -105,7 +105,8 @@ def alter(
 ) -> None:
     """Change a retention policy. Existing shard groups do not change.
 
-    Asks for confirmation if a shorter duration lets shard groups expire.
+    Asks for confirmation if a shorter duration lets shard groups expire. A shorter --shard-duration takes effect when
+    the existing groups end; `group truncate` ends them now.
     """
     database, name = parse_full_policy(policy)
     if (new_name, duration, replicas, shard_duration, shards_per_group) == (None,) * 5 and not default:
