@@ -1,8 +1,12 @@
 """Labels, times, durations and addresses as people type them."""
 
+import math
+
 import pytest
 
 from etcdmeta import MetaStore
+from etcdmeta.admin.leftovers import prepare_file_deletion
+from etcdmeta.cli.runtime.parse import parse_patience
 from etcdmeta.commands.join import JoinNode
 from etcdmeta.commands.node import AddNode
 from etcdmeta.errors import InvalidInput
@@ -75,12 +79,27 @@ def test_unclear_and_impossible_values_change_nothing(etcd_cli, store):
         ("node start-maintenance 1 --for INF", "cannot be INF"),
         ("node start-maintenance 1 --for 30ms", "30m or 2h"),
         ("shard status --max-age 30", "30s"),
+        ("cluster delete-files --yes --shard -1", "not a valid shard id"),
+        (f"cluster release-files --yes --shard {2**64}", "not a valid shard id"),
+        *((f"shard verify --patience {time}", "at least 1s") for time in ("0", "-1", "nan", "30ms")),
+        ("cluster merge --patience soon", "duration"),
     ]:
         result = etcd_cli(*command.split())
         assert (result.code, advice in result.err) == (2, True), (command, result)
     assert store.read_consistent().generation == before
     assert etcd_cli("db", "create", "n", "--duration", "0", "--shard-duration", "86400000000000").code == 0
     assert str(store.read_consistent().policy("n", "autogen").group_duration) == "24h0m0s"
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("30s", 30), ("2m", 120), ("30", 30), ("1.5", 1.5), ("inf", math.inf)])
+def test_patience_is_a_duration_or_seconds(text, seconds):
+    assert parse_patience(text) == seconds
+
+
+def test_patience_takes_a_unit_and_the_library_checks_ids(etcd_cli, store):
+    assert etcd_cli("shard", "verify", "--patience", "30s").code == 0
+    with pytest.raises(InvalidInput):
+        prepare_file_deletion(store, shards=[-1])
 
 
 SPELLINGS = [

@@ -13,9 +13,10 @@ from etcdmeta.admin.hold import incomplete_merge, prepare_file_release, prepare_
 from etcdmeta.admin.leftovers import prepare_file_deletion
 from etcdmeta.cli.commands.cluster import app, make_listing
 from etcdmeta.cli.display.next_steps import next_lines
-from etcdmeta.cli.runtime.app import DRY_RUN, YES, subcommand
+from etcdmeta.cli.runtime.app import DRY_RUN, YES, Patience, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.exit_codes import PartlyDone
+from etcdmeta.cli.runtime.parse import parse_patience
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
@@ -26,6 +27,12 @@ from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.kept_files import make_files_listing
 from etcdmeta.report.leftover_files import LEFTOVER_COLUMNS, PROBLEM_COLUMN, advise_on_leftovers, make_leftover_rows
 from etcdmeta.report.leftover_notices import describe_released_files
+from etcdmeta.report.parse import parse_id
+
+OnlyShards = Annotated[
+    list[int] | None,
+    typer.Option(metavar="ID", parser=partial(parse_id, what="shard"), help="Only this shard; can be repeated."),
+]
 
 
 @subcommand(
@@ -73,7 +80,7 @@ def files(session: CliSession) -> None:
 def delete_files(
     session: CliSession,
     nodes: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="Id or host. Default: all.")] = None,
-    shard: Annotated[list[int] | None, typer.Option(metavar="ID", help="Only this shard; can be repeated.")] = None,
+    shard: OnlyShards = None,
     discard: Annotated[
         bool, typer.Option("--discard", help="Skip the hand-over, and give up the points that the owners lack.")
     ] = False,
@@ -102,11 +109,10 @@ def delete_files(
 )
 def merge(
     session: CliSession,
-    patience: Annotated[
-        float, typer.Option(metavar="SECONDS", min=1, help="How long to wait for a node that does not answer.")
-    ] = PATIENCE_SECONDS,
+    patience: Patience = f"{PATIENCE_SECONDS:g}s",
 ) -> None:
     """After a restore, give owners the points of all copies."""
+    seconds = parse_patience(patience)
     snapshot, info = session.read_snapshot()
     require_mergeable(snapshot)
     if not snapshot.is_held:
@@ -119,7 +125,7 @@ def merge(
             status = merge_copies(
                 session.store(),
                 report=lambda status: meter.update(status.done, status.total),
-                patience=patience,
+                patience=seconds,
                 timeout=session.remaining_seconds(),
             )
         snapshot, info = session.read_snapshot()
@@ -153,7 +159,7 @@ def release_files(
     nodes: Annotated[
         list[str] | None, typer.Argument(metavar="[NODE]...", help="Id or host. Default: all that have reported.")
     ] = None,
-    shard: Annotated[list[int] | None, typer.Option(metavar="ID", help="Only this shard; can be repeated.")] = None,
+    shard: OnlyShards = None,
 ) -> None:
     """Give up the files that nodes keep after a restore."""
     timeout = session.remaining_seconds()

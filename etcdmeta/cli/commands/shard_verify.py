@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import time
-from typing import Annotated
-
-import typer
 
 from etcdmeta.admin.verification import PATIENCE_SECONDS, verify_shards
 from etcdmeta.cli.commands.shard import app
 from etcdmeta.cli.commands.shard_options import OptionalShardIds
 from etcdmeta.cli.runtime import exit_codes
-from etcdmeta.cli.runtime.app import subcommand
+from etcdmeta.cli.runtime.app import Patience, subcommand
+from etcdmeta.cli.runtime.parse import parse_patience
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.report.verification import VerificationProgress, make_verification_listing
 
@@ -28,11 +26,10 @@ _SECONDS_BETWEEN_NOTES = 10.0
 def verify(
     session: CliSession,
     ids: OptionalShardIds = None,
-    patience: Annotated[
-        float, typer.Option(metavar="SECONDS", min=1, help="How long to wait for a node that does not answer.")
-    ] = PATIENCE_SECONDS,
+    patience: Patience = f"{PATIENCE_SECONDS:g}s",
 ) -> int:
     """Compare the copies of shards, and fill their gaps."""
+    seconds = parse_patience(patience)
     store, noted_at = session.store(), time.monotonic()
 
     def show(progress: VerificationProgress) -> None:
@@ -44,7 +41,7 @@ def verify(
             session.note(progress.describe())
 
     try:
-        result = verify_shards(store, ids or None, report=show, patience=patience, timeout=session.remaining_seconds())
+        result = verify_shards(store, ids or None, report=show, patience=seconds, timeout=session.remaining_seconds())
     finally:
         session.status_line.draw("")
     _, info = session.read_snapshot()

@@ -414,3 +414,4 @@ YES = _global_option("--yes -y", "Do not ask for confirmation.", bool)
 Force = Annotated[bool, typer.Option("--force", help="Override the rule that forbids this; requires --reason.")]
 Reason = Annotated[str, typer.Option("--reason", metavar="TEXT", help="Why this is done; stored in the history.")]
 ExitCode = Annotated[bool, typer.Option("--exit-code", help="Exit with 10, 11 or 12 if the result is not ok.")]
+Patience = Annotated[str, typer.Option(metavar="DURATION", help="How long to wait for a node that does not answer.")]

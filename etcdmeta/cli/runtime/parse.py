@@ -1,13 +1,15 @@
-"""Parses arguments that only commands accept: policies, weights and sizes."""
+"""Parses arguments that only commands accept: policies, weights, sizes and waiting times."""
 
 from __future__ import annotations
 
+import math
 import re
 import secrets
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from etcdmeta.errors import InvalidInput, InvalidName
+from etcdmeta.model.durations import SECOND, parse_typed_duration
 from etcdmeta.model.names import quote_name
 from etcdmeta.report.parse import parse_policy
 
@@ -61,6 +63,22 @@ def parse_shards_per_group(text: str | None) -> int | None:
         rule="a shard group has a whole number of shards, and at least 1",
         remedy="give such a number, or auto for as many as the nodes and their weights need",
     )
+
+
+def parse_patience(text: str) -> float:
+    """Parse ``--patience`` into seconds. A number without a unit is seconds. Raises `InvalidInput`."""
+    try:
+        seconds = float(text)
+    except ValueError:
+        seconds = parse_typed_duration(text, allow_forever=False) / SECOND
+    if math.isnan(seconds) or seconds < 1:
+        raise InvalidInput(
+            f"invalid value for --patience: {text[:60]!r}",
+            value=text[:60],
+            rule="a node gets at least 1s to answer",
+            remedy="write it as 30s or 2m",
+        )
+    return seconds
 
 
 def new_random_id() -> int:
