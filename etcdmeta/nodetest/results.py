@@ -11,7 +11,7 @@ from etcdmeta.model.names import pluralize
 
 _POINTS_SHOWN = 3
 
-RuleStatus = Literal["passed", "failed", "not run", "not tested", "not offered"]
+RuleStatus = Literal["passed", "failed", "not run", "not tested", "not offered", "timed out"]
 
 
 class RuleBroken(Exception):
@@ -36,7 +36,7 @@ class RuleResult:
     """The outcome of one scenario.
 
     - ``name``: for ``only``. ``rule``: what the node must do. ``manual``: the command and heading that explain it.
-    - ``seconds``: None if it was not run, because an earlier rule is broken.
+    - ``seconds``: None if it was not run, because an earlier rule is broken or has timed out.
     - ``steps``: what the test did. ``problem``: what went wrong then, or why the rule is "not tested" or
       "not offered".
     - ``points``: the acknowledged points that are missing or have an old or deleted value, in line protocol.
@@ -54,10 +54,14 @@ class RuleResult:
 
 @dataclass(frozen=True, slots=True)
 class NodeTestResult:
-    """``logs``: after a failure, the folder with the logs and files of all nodes. Otherwise it is deleted, and None."""
+    """``logs``: after a failure, the folder with the logs and files of all nodes. Otherwise it is deleted, and None.
+
+    ``timed_out``: the time was over before all rules were tested.
+    """
 
     rules: tuple[RuleResult, ...]
     logs: Path | None
+    timed_out: bool = False
 
     @property
     def failure(self) -> RuleResult | None:
@@ -74,11 +78,14 @@ class NodeTestResult:
 
     @property
     def passed(self) -> bool:
-        """Whether no rule is broken. Some may be `not_tested`."""
-        return self.failure is None
+        """Whether the test has ended in time, and no rule is broken. Some may be `not_tested`."""
+        return self.failure is None and not self.timed_out
 
     def __str__(self) -> str:
         """The verdict; after a failure with all that is needed to find the cause."""
+        if self.timed_out:
+            passed = sum(result.status == "passed" for result in self.rules)
+            return f"The node passed {passed} of {pluralize(len(self.rules), 'rule')} before the time was over."
         failure = self.failure
         if failure is None:
             return self._describe_success()

@@ -26,6 +26,7 @@ def run_node_test(
     only: Collection[str] = (),
     timeout: float = DEFAULT_TIMEOUT_SECONDS,
     on_progress: Callable[[str], None] = lambda _: None,
+    on_timeout: Callable[[NodeTestResult], None] = lambda _: None,
 ) -> NodeTestResult:
     """Start an etcd and three nodes on loopback, and play one scenario for each rule, until one fails.
 
@@ -34,6 +35,7 @@ def run_node_test(
     - ``only``: the names of the rules to test; by default all.
     - ``timeout``: seconds for everything. With more, the test also gives the nodes more time for each step.
     - ``on_progress``: gets a line for people before each scenario.
+    - ``on_timeout``: gets the results up to then, before `WaitTimedOut` is raised.
 
     Raises `ConfigurationInvalid` if the command is invalid or its nodes do not start, `EtcdNotInstalled`, and
     `WaitTimedOut`. All processes have ended when this returns or raises.
@@ -54,9 +56,14 @@ def run_node_test(
             except RuleBroken as broken:
                 are_logs_needed = True
                 raise _did_not_start(broken, folder) from None
-            except WaitTimedOut:
-                are_logs_needed = True
-                raise _too_slow(stage, timeout) from None
+            except WaitTimedOut:  # The nodes were still starting.
+                results, timed_out = tuple(map(_not_run, scenarios)), True
+            else:
+                timed_out = any(result.status == "timed out" for result in results)
+        if timed_out:
+            are_logs_needed = True
+            on_timeout(NodeTestResult(results, folder, timed_out=True))
+            raise _too_slow(stage, timeout)
         are_logs_needed = any(result.status == "failed" for result in results)
         return NodeTestResult(results, folder if are_logs_needed else None)
     finally:
@@ -82,13 +89,17 @@ def _play_all(
 ) -> tuple[RuleResult, ...]:
     results: list[RuleResult] = []
     for number, scenario in enumerate(scenarios, 1):
-        manual = f'`etcdmeta help {scenario.page}`, under "{scenario.heading}"'
-        result = RuleResult(scenario.name, scenario.rule, manual, "not run")
-        if not any(earlier.status == "failed" for earlier in results):
+        result = _not_run(scenario)
+        if not any(earlier.status in ("failed", "timed out") for earlier in results):
             on_progress(f"rule {number} of {len(scenarios)}: {scenario.name}")
             result = _play(stage, scenario, result)
         results.append(result)
     return tuple(results)
+
+
+def _not_run(scenario: Scenario) -> RuleResult:
+    manual = f'`etcdmeta help {scenario.page}`, under "{scenario.heading}"'
+    return RuleResult(scenario.name, scenario.rule, manual, "not run")
 
 
 def _play(stage: Stage, scenario: Scenario, result: RuleResult) -> RuleResult:
@@ -99,6 +110,8 @@ def _play(stage: Stage, scenario: Scenario, result: RuleResult) -> RuleResult:
     except RuleBroken as broken:
         problem = broken.problem if broken.points else f"{broken.problem} ({_list_ids(stage)})"
         result = replace(result, status="failed", problem=problem, points=broken.points)
+    except WaitTimedOut as error:
+        result = replace(result, status="timed out", problem=error.message)
     except NotTestable as reason:
         result = replace(result, status="not tested", problem=str(reason))
     except NotOffered as reason:

@@ -14,6 +14,7 @@ import pytest
 
 from etcdmeta.errors import ConfigurationInvalid, WaitTimedOut
 from etcdmeta.nodetest import run_node_test
+from etcdmeta.nodetest.stage import Stage
 from tests.agent.client import wait_until
 from tests.docs.pages import ROOT, CommandLine
 
@@ -127,5 +128,29 @@ def test_a_node_that_does_not_start(temporary):
 
 @pytest.mark.long
 def test_a_node_that_hangs_does_not_hang_the_test():
+    results = []
     with pytest.raises(WaitTimedOut, match="its last step: start the nodes"):
-        run_node_test([sys.executable, "-c", "import signal; signal.pause()", *EMBEDDED], timeout=4)
+        run_node_test(
+            [sys.executable, "-c", "import signal; signal.pause()", *EMBEDDED], timeout=4, on_timeout=results.append
+        )
+    (result,) = results
+    assert (result.passed, {rule.status for rule in result.rules}) == (False, {"not run"})
+
+
+@pytest.mark.long
+def test_the_results_are_printed_when_the_time_is_over(temporary, monkeypatch):
+    begin = Stage.begin_scenario
+
+    def begin_without_time(stage, name):
+        begin(stage, name)
+        if name == "merge":
+            stage._deadline = 0
+
+    monkeypatch.setattr(Stage, "begin_scenario", begin_without_time)
+    terminal = CommandLine({})
+    rules = "--only routing --only merge --only token"
+    printed = terminal.run(f"etcdmeta node test --timeout 280s {rules} {shlex.join(FOREIGN)}")
+    assert terminal.exit_code == 124
+    [logs] = temporary.iterdir()
+    for text in ("routing passed", "merge timed out", "token not run", "passed 1 of 3 rules before", str(logs)):
+        assert text in " ".join(printed.split())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -38,7 +39,7 @@ code is 10 if a rule is broken; then the logs are kept. `etcdmeta help node-test
 
 
 class RuleItem(Item, kind="NodeTestList", plural="rules"):
-    """The outcome of the scenario for one rule: passed, failed, not run, not tested or not offered."""
+    """The outcome of the scenario for one rule: passed, failed, timed out, not run, not tested or not offered."""
 
     name: str
     status: str
@@ -78,10 +79,19 @@ def check_node(
     previous = signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up, as after Ctrl-C
     try:
         result = run_node_test(
-            command, only=only or (), timeout=timeout or DEFAULT_TIMEOUT_SECONDS, on_progress=session.note
+            command,
+            only=only or (),
+            timeout=timeout or DEFAULT_TIMEOUT_SECONDS,
+            on_progress=session.note,
+            on_timeout=partial(_print_result, session),
         )
     finally:
         signal.signal(signal.SIGTERM, previous)
+    _print_result(session, result)
+    return 0 if result.passed else DEGRADED
+
+
+def _print_result(session: CliSession, result: NodeTestResult) -> None:
     items = [
         RuleItem.of(rule, seconds=rule.seconds and round(rule.seconds, 1), problem=rule.problem or None)
         for rule in result.rules
@@ -96,7 +106,6 @@ def check_node(
     output.print_listing(Listing(RuleItem, items, _COLUMNS, summary=summary))
     if output.is_table:
         output.print_lines(["", *_fit_verdict(session, result)])
-    return 0 if result.passed else DEGRADED
 
 
 def _fit_verdict(session: CliSession, result: NodeTestResult) -> list[str]:
