@@ -69,7 +69,7 @@ x-agent: &agent
     ETCDMETA_CLUSTER: ${ETCDMETA_CLUSTER:-default}
     # All nodes share this machine's disk. If that were nearly full, no plan would find a target.
     ETCDMETA_DISK_REPORT: "off"
-  depends_on:
+  depends_on: &after-etcd
     etcd-1: {condition: service_healthy}
     etcd-2: {condition: service_healthy}
     etcd-3: {condition: service_healthy}
@@ -110,8 +110,13 @@ services:
             "127.0.0.1:${ETCDMETA_NODE_PORT_1:-18088}:8088"]
     volumes: ["agent-1:/var/lib/etcdmeta"]
 
+  # Nodes are numbered in the order in which they join. Each waits for the one before it, so that agent-2 becomes n2.
+  # To start one without those before it, add --no-deps.
   agent-2:
     <<: *agent
+    depends_on:
+      <<: *after-etcd
+      agent-1: {condition: service_healthy}
     command: [--data-dir=/var/lib/etcdmeta, "--host=agent-2:8088", "--listen=0.0.0.0:8188", "--advertise=agent-2:8188",
               "--metrics=0.0.0.0:9188", --insecure]
     networks: [access-2, agents, etcd]
@@ -121,6 +126,9 @@ services:
 
   agent-3:
     <<: *agent
+    depends_on:
+      <<: *after-etcd
+      agent-2: {condition: service_healthy}
     command: [--data-dir=/var/lib/etcdmeta, "--host=agent-3:8088", "--listen=0.0.0.0:8188", "--advertise=agent-3:8188",
               "--metrics=0.0.0.0:9188", --insecure]
     networks: [access-3, agents, etcd]

@@ -128,6 +128,11 @@ def others(name: str) -> list[str]:
     return [peer for peer in AGENTS if peer != name]
 
 
+def test_nodes_have_the_numbers_of_their_containers(agents: Compose) -> None:
+    with open_store(agents) as store:
+        assert [store.snapshot().node(f"{name}:8088").id for name in AGENTS] == [1, 2, 3]
+
+
 def test_the_comment_of_the_file_leads_to_the_status_page(agents):
     name, command = re.search(r"docker compose exec (\S+) (etcdmeta user .+)", HEADER).groups()
     run_in(agents, name, f"echo secret | {command} --password-file -")
