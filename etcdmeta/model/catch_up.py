@@ -9,6 +9,9 @@ from etcdmeta.errors import RecordUnreadable
 from etcdmeta.model.entities import Node, Shard, ShardOwner, StorageProblemKind
 from etcdmeta.model.snapshot import Snapshot
 
+NO_ANSWER = "missed writes (no answer)"
+"""The reason of a mark if the owner was silent, or could not be reached. It is stored, so it must not change."""
+
 
 class NoCatchUp(StrEnum):
     """The reasons, with those first that last longest. Each value completes "does not catch up, because …"."""

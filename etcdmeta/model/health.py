@@ -24,7 +24,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
-from etcdmeta.model.catch_up import is_unwanted_copy
+from etcdmeta.model.catch_up import NO_ANSWER, is_unwanted_copy
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import (
     CopyProgress,
@@ -37,6 +37,7 @@ from etcdmeta.model.entities import (
     ShardOwner,
     StorageProblem,
 )
+from etcdmeta.model.names import format_size
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import MAX_TIME
@@ -122,9 +123,9 @@ class OwnerDetails(NamedTuple):
 
     ``progress`` is that of the current attempt to copy the shard, if there is one. ``down_since`` is when the node was
     seen to go down (nanoseconds), None if unknown. ``stalled``: the owner is copying, and has made no progress for
-    `COPY_STALL_TIMEOUT` although its node is not down. ``catching_up``: see `can_catch_up`; false also for a first
-    copy to a node that is being emptied. ``database_problem``: set if its node is down because of its database.
-    ``storage_problem``: the worst one that its node reports, unless the node is down.
+    `COPY_STALL_TIMEOUT` although its node is not down, and does not wait for disk space. ``catching_up``: see
+    `can_catch_up`; false also for a first copy to a node that is being emptied. ``database_problem``: set if its node
+    is down because of its database. ``storage_problem``: the worst one that its node reports, unless the node is down.
     """
 
     record: ShardOwner
@@ -161,6 +162,20 @@ class OwnerDetails(NamedTuple):
     def is_up(self) -> bool:
         """Whether the owner's node may be running."""
         return self.availability in _MAY_BE_UP
+
+    @property
+    def gave_no_answer(self) -> bool:
+        """Whether it was marked because it did not answer, and has not begun to catch up.
+
+        A node that has crashed looks like this until its lease ends.
+        """
+        is_waiting = self.condition == CATCHING_UP and self.status == OwnerStatus.FAILED
+        return is_waiting and self.record.reason == NO_ANSWER and not self.storage_problem
+
+    @property
+    def missing_bytes(self) -> int:
+        """For how much more space on its node's disk the copy waits. 0 if it does not wait for that."""
+        return self.progress.missing_bytes if self.progress is not None and self.is_up else 0
 
     @property
     def node_state(self) -> str:
@@ -405,9 +420,11 @@ class ShardStatusBuilder:
             if progress is not None and progress.attempt != owner.attempt:
                 progress = None  # it belongs to an earlier attempt
             last = _last_progress(owner, progress)
-            if last is not None and availability in _MAY_BE_UP and not self._stale:
+            lacks_space = progress is not None and progress.missing_bytes > 0
+            should_advance = availability in _MAY_BE_UP and not self._stale and not lacks_space
+            if last is not None and should_advance:
                 stalled = self._now - last > COPY_STALL_TIMEOUT
-            if progress is not None and (stalled or self._stale or availability not in _MAY_BE_UP):
+            if progress is not None and (stalled or not should_advance):
                 progress = progress.model_copy(update={"bytes_per_second": None})  # nor is the time left known
         return OwnerDetails(
             owner,
@@ -479,6 +496,8 @@ class ShardStatusBuilder:
         if condition == CATCHING_UP:
             if not ready and owner.status == OwnerStatus.FAILED:
                 return f"{node} must catch up, and has no source"
+            if owner.gave_no_answer:
+                return f"{node} did not answer, must catch up"
             if owner.catch_up_failure:
                 return f"{node} is catching up, last try failed ({owner.catch_up_failure})"
             return f"{node} is catching up{self._describe_copy(owner)}"
@@ -515,6 +534,8 @@ class ShardStatusBuilder:
             source = self.availability.get(owner.source, NodeAvailability.GONE)
             if source not in _MAY_BE_UP:
                 text += f", which is {source}"
+        if details.missing_bytes:
+            text += f", waits for {format_size(details.missing_bytes)} of disk space on n{owner.node_id}"
         if details.stalled:
             text += f", no progress{self._format_time_since(_last_progress(owner, details.progress))}"
         return text

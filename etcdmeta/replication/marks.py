@@ -8,9 +8,11 @@ from collections.abc import Callable, Sequence
 from etcdmeta.commands.base import MAX_REASON_BYTES, Command
 from etcdmeta.commands.replication import Mark, MarkMissedWrites
 from etcdmeta.commands.shard import FailOwner, SetOwnerStatus
-from etcdmeta.errors import CommandTooLarge, UnknownCommand
+from etcdmeta.errors import CommandTooLarge, ShardUnavailable, UnknownCommand
+from etcdmeta.model.catch_up import NO_ANSWER
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.outages import silence_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.store import MetaStore
@@ -59,6 +61,15 @@ def _commands_for_old_agents(mark: Mark, owner: ShardOwner, reason: str) -> list
     stay = SetOwnerStatus(shard_id=mark.shard_id, node_id=owner.node_id, status=OwnerStatus.ACTIVE)
     fail = FailOwner(shard_id=mark.shard_id, node_id=owner.node_id, reason=reason, attempt=mark.attempt)
     return [stay, fail] if owner.status == OwnerStatus.LEAVING else [fail]
+
+
+def describe_failed_send(error: BaseException) -> str:
+    """The reason for a mark. It has at most the type of the error, whose text may contain secrets."""
+    if isinstance(error, ConnectionError | TimeoutError):
+        return NO_ANSWER
+    if isinstance(error, ShardUnavailable):
+        return NO_ANSWER if silence_of(error) else "missed writes (cannot store)"
+    return f"missed writes ({type(error).__name__})"
 
 
 def format_reason(error: BaseException) -> str:

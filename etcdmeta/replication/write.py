@@ -18,12 +18,13 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.replication import Mark
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.catch_up import NO_ANSWER
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import AnySeries, MissingGroup, Route
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.replication.groups import check_group_is_allowed, create_groups, is_beyond_retention
 from etcdmeta.replication.lateness import Lateness
-from etcdmeta.replication.marks import commit_marks
+from etcdmeta.replication.marks import commit_marks, describe_failed_send
 from etcdmeta.replication.parts import Part
 from etcdmeta.replication.sends import P, Send, SendMonitor, check_positive
 from etcdmeta.replication.tickets import make_destination, require_trusted
@@ -246,21 +247,21 @@ class Write(Generic[P]):
     # --- Rule 2: mark, then start again
 
     def _why_mark(self, part: Part[P], owner: ShardOwner) -> str:
-        """Empty if the owner is not at fault. It has only the type of an error, whose text may contain secrets."""
+        """The reason for the owner's record. Empty if the owner is not at fault."""
         send = part.sends.get(owner.node_id)
         if send is None:
-            return "no answer"
+            return NO_ANSWER
         if isinstance(send.error, errors.StaleRoute) and send.to not in part.checked:
             return ""
         lateness = self._monitor.find_lateness(send)
         if lateness is Lateness.SILENT:
             self._monitor.on_silence(send, self._snapshot)
-            return "stores nothing" if send.refusals else "no answer"
+            return "missed writes (stores nothing)" if send.refusals else NO_ANSWER
         if lateness is Lateness.FAR_BEHIND:
-            return "far behind"
+            return "missed writes (far behind)"
         if send.error is None:
             return ""
-        return "cannot store" if isinstance(send.error, errors.ShardUnavailable) else type(send.error).__name__
+        return describe_failed_send(send.error)
 
     def update_metadata(self) -> None:
         """Between two rounds: mark owners, create groups, and bring the cache up to date."""
@@ -273,7 +274,7 @@ class Write(Generic[P]):
             return
         for (node_id, why), marks in self._marks.items():
             with self._noting_errors(marks.values()):
-                commit_marks(self._store, node_id, list(marks), f"missed writes ({why})", self._begin_call)
+                commit_marks(self._store, node_id, list(marks), why, self._begin_call)
         doubtful = [part for part in self._open_parts() if part not in marked and self._may_be_misrouted(part)]
         if doubtful:
             with self._noting_errors(doubtful):

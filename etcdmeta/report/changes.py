@@ -7,7 +7,7 @@ from typing import Any
 from etcdmeta.cache.changes import Change, display_name
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import CopyProgress, Liveness, Node, Record, Shard, ShardGroup, ShardOwner
-from etcdmeta.model.names import mask_destination
+from etcdmeta.model.names import format_size, mask_destination
 from etcdmeta.model.times import format_time
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.report.items import Item, Time
@@ -61,6 +61,8 @@ def describe_change(change: Change) -> str:
             return f"node {change.where}{' is live' * (before is None)}: {news}"
         case "liveness", _, _:
             return f"node {change.where} {_LIVENESS_VERBS[change.action]}"
+        case "progress", CopyProgress(missing_bytes=missing), CopyProgress(missing_bytes=0) if missing:
+            return f"copy of {change.where}: has disk space again"
         case "progress", _, CopyProgress():
             return f"copy of {change.where}: {_format_progress(after)}"
         case "progress", _, _:
@@ -125,6 +127,8 @@ def _format_shards(group: ShardGroup) -> str:
 
 
 def _format_progress(progress: CopyProgress) -> str:
+    if progress.missing_bytes:
+        return f"waits for {format_size(progress.missing_bytes)} of disk space"
     if progress.bytes_done is None or not progress.bytes_total:
         return "started"
     return f"{100 * progress.bytes_done // progress.bytes_total} %"

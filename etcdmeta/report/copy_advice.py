@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
@@ -13,13 +13,16 @@ from etcdmeta.model.health import (
     OwnerDetails,
     ShardStatus,
 )
-from etcdmeta.model.moves import PlannedMove
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.leftover_files_rules import find_listed_leftovers
+from etcdmeta.model.moves import PlannedMove, find_active_moves
+from etcdmeta.model.names import format_size, pluralize
 from etcdmeta.model.other_etcd import find_move_away
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.advice import Advice, find_target_nodes
+from etcdmeta.report.leftover_notices import format_delete_on_nodes, name_shards
+from etcdmeta.report.silent_nodes import find_silent_nodes
 
 
 def restart_blocked_copies(status: ShardStatus, plans: Sequence[PlannedMove], targets: set[int]) -> Iterator[Advice]:
@@ -40,12 +43,43 @@ def restart_blocked_copies(status: ShardStatus, plans: Sequence[PlannedMove], ta
 
 
 def wait_for_copies(status: ShardStatus) -> list[Advice]:
-    """Offer to wait if the shard is being copied, and none of the copies is blocked."""
+    """Offer to wait if the shard is being copied, and none of the copies is blocked or waits for disk space."""
     copies, sources = list(filter(_gets_copy, status.owners)), list_serving_owners(status)
-    if not copies or any(_is_blocked(owner, sources) for owner in copies):
+    if not copies or any(_is_blocked(owner, sources) or owner.missing_bytes for owner in copies):
         return []
     goal = "ok" if status.ready + len(copies) == status.wanted else "active"
     return [Advice(f"etcdmeta shard wait {status.shard_id} --for {goal}")]
+
+
+def advise_on_missing_space(snapshot: Snapshot, statuses: Iterable[ShardStatus], max_nodes: int) -> Iterator[Advice]:
+    """Yield the ways out for the first ``max_nodes`` of the nodes on which copies wait for disk space."""
+    by_node: defaultdict[int, dict[int, OwnerDetails]] = defaultdict(dict)
+    for status in statuses:
+        for owner in status.owners:
+            # A storage problem has its own advice, and must end first.
+            if owner.missing_bytes and not owner.storage_problem and not status.is_deleted:
+                by_node[owner.node_id][status.shard_id] = owner
+    for node_id in sorted(by_node)[:max_nodes]:
+        yield from _make_space(snapshot, node_id, by_node[node_id])
+
+
+def _make_space(snapshot: Snapshot, node_id: int, waiting: Mapping[int, OwnerDetails]) -> Iterator[Advice]:
+    """``waiting``: the node's copies that wait, by shard id."""
+    # Each copy compares itself with the same free space, so their amounts do not add up.
+    amount = format_size(max(owner.missing_bytes for owner in waiting.values()))
+    if len(waiting) > 1:
+        amount = f"at least {amount}"
+    yield Advice(
+        remark=f"n{node_id} ({snapshot.node(node_id).host}) waits for {amount} of disk space to copy "
+        f"{name_shards(waiting)}. Free space there, or enlarge the disk. It then continues by itself."
+    )
+    if former := find_listed_leftovers(snapshot, node_id):
+        yield Advice(format_delete_on_nodes([node_id]), f"frees the files of {pluralize(len(former), 'former shard')}")
+    for shard_id, owner in waiting.items():
+        # A plan would begin its copy again, and an owner that catches up has most of the data.
+        if not owner.catching_up and not find_unsettled_plans(find_active_moves(snapshot, shard_id)):
+            yield Advice(f"etcdmeta shard cancel {shard_id} {node_id}", "only to give up this copy")
+            return
 
 
 def cancel_copy(status: ShardStatus, owner: OwnerDetails, plans: Iterable[PlannedMove]) -> Advice:
@@ -109,12 +143,19 @@ def advise_on_catching_up(
                 by_node.setdefault(owner.node_id, []).append((status, owner))
                 if owner.catch_up_failure:
                     failures_by_node[owner.node_id][owner.catch_up_failure] += number
+    silent = find_silent_nodes(snapshot, (status for owned in by_node.values() for status, _ in owned))
     advice, repairs, unaided = [], [], []
     for node_id, owned in sorted(by_node.items()):
         node = snapshot.node(node_id)
         needs = (_find_help_to_catch_up(snapshot, status, owner) for status, owner in owned)
         if needed := next(filter(None, needs), None):
             advice.append(needed)
+        elif node_id in silent and not any(owner.record.keeps_failing_by_itself for _, owner in owned):
+            text = (
+                f"n{node_id} ({node.host}) does not answer, and has missed writes: check that its database runs and "
+                "can be reached. After a crash, a node still counts as live for some seconds."
+            )
+            advice.append(Advice(remark=text))
         elif failures := failures_by_node[node_id]:
             text = (
                 f"n{node_id} ({node.host}) could not catch up at {pluralize(failures.total(), 'shard')}: "
@@ -125,7 +166,7 @@ def advise_on_catching_up(
             repairs += [
                 Advice(f"etcdmeta shard repair {s.shard_id}", f"replaces n{node_id}") for s in islice(hopeless, 1)
             ]
-        elif not any(owner.stalled for _, owner in owned):
+        elif not any(owner.stalled or owner.missing_bytes for _, owner in owned):
             is_damaged = any(owner.record.damage for _, owner in owned)
             what = "has a damaged copy, which heals" if is_damaged else "missed writes and catches up"
             condition = "" if snapshot.is_live(node_id) else " if its database runs"

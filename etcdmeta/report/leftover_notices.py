@@ -13,7 +13,7 @@ from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.health import format_seconds
-from etcdmeta.model.leftover_files_rules import DEFAULT_GRACE, Origin, can_hand_over, find_leftovers
+from etcdmeta.model.leftover_files_rules import Origin, can_hand_over, find_leftovers
 from etcdmeta.model.moves import MoveState, find_live_shard, move_state
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import MovePlan, PlanState
@@ -29,6 +29,8 @@ ShardsByNode = Mapping[int, Collection[int]]
 
 DELETE_FILES = "etcdmeta cluster delete-files"
 _UNTIL_PRUNED = "until retention removes the records of the groups, in one to two days"
+_UNREPORTED_PERIOD = "a day by default"
+_ENDLESS_PERIOD = "until an operator deletes them"
 _MAX_NODE_ARGUMENTS = 5
 
 
@@ -175,22 +177,26 @@ def _describe(
 
 def _describe_grace(snapshot: Snapshot, node_ids: Collection[int], start: int | None) -> str:
     """``for 24 h, until 2026-11-24T10:00:00Z``. ``start``: when the grace period begins, None if that is unknown."""
-    by_text: dict[str, list[int]] = defaultdict(list)
+    by_period: dict[str, list[int]] = defaultdict(list)
     for node_id in sorted(node_ids):
-        record = snapshot.leftovers(node_id)
-        grace = DEFAULT_GRACE if record is None else record.grace
-        if grace is None:
-            text = "until an operator deletes them"
-        elif record is None:
-            text = "for the grace period, a day by default"
-        elif start is None:
-            text = f"for {format_seconds(grace / SECOND)}"
-        else:
-            text = f"for {format_seconds(grace / SECOND)}, until {format_time_to_second(start + grace)}"
-        by_text[text].append(node_id)
-    if len(by_text) == 1:
-        return next(iter(by_text))
-    return " and ".join(f"{text} ({name_nodes(nodes)})" for text, nodes in by_text.items())
+        by_period[_describe_period(snapshot, node_id, start)].append(node_id)
+    if len(by_period) != 1:
+        periods = "; ".join(f"{name_nodes(nodes)}: {period}" for period, nodes in by_period.items())
+        return f"for each node's grace period ({periods})"
+    (period,) = by_period
+    if period == _UNREPORTED_PERIOD:
+        return f"for the grace period, {period}"
+    return period if period == _ENDLESS_PERIOD else f"for {period}"
+
+
+def _describe_period(snapshot: Snapshot, node_id: int, start: int | None) -> str:
+    record = snapshot.leftovers(node_id)
+    if record is None:
+        return _UNREPORTED_PERIOD
+    if record.grace is None:
+        return _ENDLESS_PERIOD
+    length = format_seconds(record.grace / SECOND)
+    return length if start is None else f"{length}, until {format_time_to_second(start + record.grace)}"
 
 
 def _describe_wait_for_pruning(snapshot: Snapshot, files: ShardsByNode) -> str:

@@ -29,7 +29,7 @@ from etcdmeta.model.health import (
     shown_status,
 )
 from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
-from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.names import format_policy, format_size, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
@@ -385,6 +385,8 @@ def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> 
         found.append(f"Its source n{owner.record.source} {problem}; {alternative}.")
     if owner.progress is None:
         found.append("It has not reported any progress.")
+    elif owner.missing_bytes:
+        found.append(f"It waits for {format_size(owner.missing_bytes)} of disk space on n{owner.node_id}.")
     elif owner.stalled:
         found.append(f"It has reported no progress for {format_seconds((now - owner.progress.updated) / SECOND)}.")
     return tuple(found)

@@ -9,6 +9,7 @@ from functools import lru_cache
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress
 from etcdmeta.model.health import NodeAvailability, OwnerDetails, TotalCopyProgress, format_seconds
+from etcdmeta.model.names import format_size as format_size  # noqa: PLC0414 - screens get all formats here
 from etcdmeta.model.times import format_time
 
 
@@ -16,18 +17,6 @@ def list_some(names: Sequence[object], most: int = 5) -> str:
     """``1, 2, 3``; if there are more than ``most`` names, ``1, 2, 3, 4, 5 and 7 more``."""
     more = f" and {len(names) - most:,} more" if len(names) > most else ""
     return ", ".join(map(str, names[:most])) + more
-
-
-def format_size(count: int | None) -> str:
-    """``512 B``, ``12 MiB``, ``1.4 GiB``; "" for None."""
-    if count is None:
-        return ""
-    value = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
-        if value < 1024:
-            return f"{value:.1f} {unit}" if value < 10 and unit != "B" else f"{value:.0f} {unit}"
-        value /= 1024
-    return f"{value:.1f} PiB"
 
 
 def format_rate(bytes_per_second: int | None) -> str:

@@ -358,6 +358,15 @@ def test_read_turns_to_another_owner_in_the_middle_of_a_point(site, is_local):
     assert set(scanned_by) == set(shard.owners)
 
 
+def test_a_read_of_a_damaged_shard_gives_its_advice_once(site):
+    shard = site.create_shard(replicas=1, points=3)
+    del shard.owners[0].storage.rows[shard.id]
+    for node in (shard.owners[0], shard.others[0]):
+        with pytest.raises(errors.ShardUnavailable, match="damaged") as raised:
+            list(node.read(shard.database))
+        assert str(raised.value).count("shard explain") == 1
+
+
 @pytest.mark.parametrize("is_local", [True, soak(False)])
 def test_part_of_a_shard_is_not_returned_as_the_whole(site, is_local):
     shard = site.create_shard(replicas=1, points=25)

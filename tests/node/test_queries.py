@@ -182,8 +182,9 @@ def test_damage_is_no_smaller_answer(site, answer_with, fault):
         owner.storage.rows[shard.id].clear()
     else:
         answer_with([owner], report)
-    with pytest.raises(errors.ShardUnavailable, match="damaged"):
+    with pytest.raises(errors.ShardUnavailable, match="damaged") as raised:
         ask(shard.others[0], shard.database)
+    assert str(raised.value).count("shard explain") == 1
     site.wait_for(lambda now: now.shard(shard.id).owner(owner.node_id).damage)
 
 

@@ -71,6 +71,10 @@ PHASES = {
     "paused": (lambda: with_plan(filling(), PlanState.PAUSED), ["plan apply 3", DELETE_1]),
     "moved": (lambda: with_leftovers(filling()), [DELETE_1]),
     "too few moved": (lambda: with_leftovers(filling(n1=99), shards=(61,)), [DELETE_1, REBALANCE, AGAIN]),
+    "one has moved, one not": (
+        lambda: with_leftovers(filling(n2=95)),
+        ["cluster delete-files 1 2", REBALANCE, AGAIN],
+    ),
     "being deleted": (lambda: with_leftovers(filling(), due=tuple(range(61, 71))), ["cluster files"]),
     "not handed over": (lambda: with_leftovers(filling(), problem="no answer"), ["cluster files"]),
     "just deleted": (lambda: fill(with_leftovers(filling(), shards=()), {1: 93}, revision=1), ["Look again"]),

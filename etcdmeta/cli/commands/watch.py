@@ -14,7 +14,7 @@ from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.runtime.app import single_command, subcommand
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.errors import InvalidInput, Unavailable, WaitTimedOut
-from etcdmeta.model.entities import Liveness
+from etcdmeta.model.entities import CopyProgress, Liveness
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.report.changes import ChangeItem, describe_change
 from etcdmeta.report.listing import SnapshotInfo
@@ -95,6 +95,9 @@ def _is_shown(change: Change, kinds: frozenset[str]) -> bool:
         return change.kind in kinds
     if change.kind == "liveness" and isinstance(change.before, Liveness) and isinstance(change.after, Liveness):
         return not change.before.has_same_problems(change.after)
+    if isinstance(change.after, CopyProgress):
+        has_waited = isinstance(change.before, CopyProgress) and change.before.missing_bytes > 0
+        return has_waited != (change.after.missing_bytes > 0)
     return change.kind != "progress"
 
 

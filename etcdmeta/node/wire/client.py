@@ -24,6 +24,7 @@ from pydantic import ValidationError
 
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
+from etcdmeta.model.outages import Silence, note_silence
 from etcdmeta.node.owner_deletions import TombstonesFirst
 from etcdmeta.node.queries import Answering
 from etcdmeta.node.wire import encoding, questions
@@ -139,7 +140,8 @@ class NodeClient:
                 raise PathUnknown from error
             if body_type == encoding.COLUMNS_TYPE and was_turned_away:
                 raise ColumnsUnknown from error
-            raise ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}") from error
+            failure = ShardUnavailable(f"no complete answer from {to.host}: {_describe(error)}")
+            raise note_silence(failure, Silence.NO_CONNECTION) from error
 
     def _note_answer(self, to: Destination, response: ClientResponse, body_type: str) -> None:
         if encoding.DELETIONS_HEADER in response.headers:
@@ -217,7 +219,7 @@ def as_remote_errors(convert: _ConvertError = remote_error) -> Iterator[None]:
     try:
         yield
     except EtcdMetaError as error:
-        raise convert(error.reason, str(error)) from error
+        raise convert(error.reason, encoding.format_error(error)) from error
 
 
 def _describe(error: Exception) -> str:

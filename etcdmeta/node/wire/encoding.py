@@ -142,6 +142,11 @@ async def receive_page(stream: StreamReader) -> bytes:
     return await stream.readexactly(length)
 
 
+def format_error(error: errors.EtcdMetaError) -> str:
+    """The text for the node that has asked. About damage, that node gives its own advice, once for all owners."""
+    return error.message if isinstance(error, errors.ShardDamaged) else str(error)
+
+
 def encode_error(error: errors.EtcdMetaError, status: HTTPStatus | None = None) -> web.Response:
     """``{"error": "…"}``, as InfluxDB answers. Its clients repeat a write after 5xx, and discard it after 4xx."""
     cause = error
@@ -152,7 +157,7 @@ def encode_error(error: errors.EtcdMetaError, status: HTTPStatus | None = None) 
     headers = {REASON_HEADER: error.reason}
     if is_busy(error):
         headers = {REASON_HEADER: errors.NodeBusy.reason, "Retry-After": str(_RETRY_AFTER_SECONDS)}
-    return web.json_response({"error": str(error)}, status=status, headers=headers)
+    return web.json_response({"error": format_error(error)}, status=status, headers=headers)
 
 
 def is_busy(error: errors.EtcdMetaError) -> bool:

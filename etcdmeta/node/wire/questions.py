@@ -82,7 +82,7 @@ def encode_answer(answer: pa.Table) -> Iterator[bytes]:
 
 
 def encode_failure(error: EtcdMetaError) -> bytes:
-    return _ERROR + _encode(_ErrorBody(reason=error.reason, error=str(error)))
+    return _ERROR + _encode(_ErrorBody(reason=error.reason, error=encoding.format_error(error)))
 
 
 async def receive_answer(stream: StreamReader) -> Answering:
