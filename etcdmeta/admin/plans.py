@@ -14,7 +14,7 @@ from etcdmeta.admin.plan_reporter import RUNNING_STATES, PlanReporter
 from etcdmeta.errors import EtcdMetaError, NodeOwnsShards, PlanConflict, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import ZONE_LABEL, Node
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
+from etcdmeta.model.plans import MovePlan, PlanKind, PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission
@@ -134,7 +134,8 @@ class PlanRun:
         for plan in sorted(self.plans, key=lambda plan: plan.state == PlanState.RUNNING):
             if plan.state != PlanState.DONE:
                 raise PlanConflict(
-                    f"plan {plan.id} ({plan.kind}) is {plan.state}" + (f": {plan.note}" if plan.note else ""),
+                    f"plan {plan.id} ({name_kind(plan.kind)}) is {plan.state}"
+                    + (f": {plan.note}" if plan.note else ""),
                     value=plan.id,
                     remedy="make a new plan" if plan.has_ended else f"to continue it: `{resume_command(plan)}`",
                 )

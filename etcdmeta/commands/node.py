@@ -29,7 +29,7 @@ from etcdmeta.model.entities import Node
 from etcdmeta.model.health import NodeCondition, condition_of
 from etcdmeta.model.labels import format_label_change, show_label
 from etcdmeta.model.names import canonical_address, check_node_address, is_same_address
-from etcdmeta.model.plans import PlanState
+from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.shares import MAX_WEIGHT, MIN_WEIGHT
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -419,7 +419,7 @@ class UndrainNode(Command):
         for plan in snapshot.plans():
             if plan.state in {PlanState.RUNNING, PlanState.PAUSED} and node.id in plan.subjects:
                 raise PlanConflict(
-                    f"plan {plan.id} ({plan.kind}) is {plan.state} and moves everything away from node {node.id}",
+                    f"plan {plan.id} ({name_kind(plan.kind)}) is {plan.state} and moves everything away from node {node.id}",
                     value=plan.id,
                     rule="a node can be undrained when no active plan drains it",
                     remedy=f"`etcdmeta node undrain {node.id} --abort` aborts the plan first",

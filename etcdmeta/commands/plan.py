@@ -53,6 +53,7 @@ from etcdmeta.model.plans import (
     PlanLimits,
     PlanState,
     check_plan_transition,
+    name_kind,
 )
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
@@ -160,7 +161,7 @@ class CreatePlan(Command):
         _put_pages(builder, plan_id, 0, moves)
         _delete_oldest_ended(builder, snapshot)
         return builder.build(
-            f"plan {plan_id}: {self.kind}, {_format_move_count(self.total)}",
+            f"plan {plan_id}: {name_kind(self.kind)}, {_format_move_count(self.total)}",
             {"plan_id": plan_id, "state": str(plan.state), "pages": _count_pages(len(moves))},
         )
 
@@ -532,7 +533,7 @@ def _change_state(
     changed = plan.model_copy(update={"note": "", **update, "state": state, "changed_at": now})
     builder.update(keys.plan(plan.id), changed)
     note = f": {changed.note}" if changed.note and state not in {PlanState.DONE, PlanState.RUNNING} else ""
-    summary = f"plan {plan.id} ({plan.kind}) is {state}; it was {plan.state}{note}{extra_summary}"
+    summary = f"plan {plan.id} ({name_kind(plan.kind)}) is {state}; it was {plan.state}{note}{extra_summary}"
     return builder.build(summary, _result(changed))
 
 
@@ -565,7 +566,7 @@ def _check_conflicts(snapshot: Snapshot, plan: MovePlan, moves: Iterable[Move], 
         drained = sorted(set(nodes_to_change) & set(other.subjects)) if plan.undoes else ()
         if drained:
             raise PlanConflict(
-                f"plan {other.id} ({other.kind}) is {other.state} and drains node {drained[0]}",
+                f"plan {other.id} ({name_kind(other.kind)}) is {other.state} and drains node {drained[0]}",
                 value=other.id,
                 rule="undoing a plan puts shards back on its nodes, so no other active plan may drain them",
                 remedy=f"wait until plan {other.id} ends, or abort it, and make a new plan",
@@ -574,7 +575,7 @@ def _check_conflicts(snapshot: Snapshot, plan: MovePlan, moves: Iterable[Move], 
             is_shared = any((move.shard_id, node_id) in changed_owners for node_id in (move.from_node, move.to_node))
             if is_shared and move_state(snapshot, move) not in SETTLED_MOVE_STATES:
                 raise PlanConflict(
-                    f"plan {other.id} ({other.kind}) is {other.state} and moves shard {move.shard_id} "
+                    f"plan {other.id} ({name_kind(other.kind)}) is {other.state} and moves shard {move.shard_id} "
                     f"from node {move.from_node} to node {move.to_node}",
                     value=other.id,
                     rule="no two active plans move the same owner of a shard",

@@ -98,7 +98,7 @@ class FinishCopy(Command):
         check_attempt(edit, owner, self.attempt)
         if owner.serves:
             return edit.unchanged(
-                f"node {owner.node_id} has already finished attempt {owner.attempt} to copy shard {edit.shard.id}",
+                f"node {owner.node_id} has already finished its copy of shard {edit.shard.id}",
                 owner,
             )
         if owner.status == OwnerStatus.FAILED:
@@ -198,9 +198,12 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
         updated=now,
     )
     edit.builder.create(progress)
-    return edit.build(
-        f"node {target} copies shard {shard.id} from node {source}, attempt {attempt}", edit.owner(target)
-    )
+    owner = edit.owner(target)
+    summary = f"node {target} copies shard {shard.id} from node {source}"
+    if owner.retries:
+        # People count the tries of this copy. The stored attempt is a fencing token, which all owners share.
+        summary += f", attempt {owner.retries + 1}"
+    return edit.build(summary, owner)
 
 
 def _count_retries(edit: ShardEdit, owner: ShardOwner) -> int:
@@ -238,7 +241,7 @@ def finish_copy(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
     check_owner_transition(owner.status, OwnerStatus.ACTIVE)
     edit.delete_progress(owner)
     edit.set_status(owner, OwnerStatus.ACTIVE)
-    summary = f"node {owner.node_id} is now an active owner of shard {edit.shard.id} (attempt {owner.attempt})"
+    summary = f"node {owner.node_id} is now an active owner of shard {edit.shard.id}"
     if owner.damage:
         edit.put_owner(owner.node_id, damage="", damage_accepted=False, healing_problem="")
         summary += "; its damaged copy has healed"

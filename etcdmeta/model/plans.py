@@ -32,6 +32,11 @@ class PlanKind(StrEnum):
     UNDO = "undo"
 
 
+def name_kind(kind: PlanKind | str) -> str:
+    """What the screens call a plan of this kind. Stored records and JSON have the kind's value."""
+    return "drain" if kind == PlanKind.DECOMMISSION else str(kind)
+
+
 class PlanState(StrEnum):
     """The life cycle of a plan::
 

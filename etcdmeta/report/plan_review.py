@@ -11,7 +11,7 @@ from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
 from etcdmeta.model.moves import MoveState, find_silent_targets, may_copy, move_state
 from etcdmeta.model.names import format_policy, pluralize
-from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState
+from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanState, name_kind
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState, OwnerStatus
@@ -77,7 +77,7 @@ def describe_cause(snapshot: Snapshot, plan: PlanDraft | MovePlan, moves: Sequen
             return "shards have more or fewer copies than their policy wants"
         case PlanKind.UNDO:
             return f"it undoes plan {plan.undoes}"
-    return f"all shards must leave {_list_nodes(plan.subjects)}" if plan.subjects else str(plan.kind)
+    return f"all shards must leave {_list_nodes(plan.subjects)}" if plan.subjects else name_kind(plan.kind)
 
 
 def _describe_imbalance(snapshot: Snapshot, moves: Sequence[Move]) -> str:
@@ -188,9 +188,9 @@ MAX_NAMED_SHARDS = 5
 def abort_question(snapshot: Snapshot, plan: MovePlan) -> str:
     """Return a sentence about what an abort does, for `confirm`.
 
-    ``this aborts plan 3 (decommission of node 1): 12 of 40 moves done, 2 copies will be cancelled``.
+    ``this aborts plan 3 (drain of node 1): 12 of 40 moves done, 2 copies will be cancelled``.
     """
-    kind = str(plan.kind)
+    kind = name_kind(plan.kind)
     if plan.subjects:
         kind += f" of {'node' if len(plan.subjects) == 1 else 'nodes'} {', '.join(map(str, plan.subjects))}"
     if not plan.is_active:

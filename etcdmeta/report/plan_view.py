@@ -26,7 +26,7 @@ from etcdmeta.model.moves import (
     move_state,
 )
 from etcdmeta.model.names import format_policy, pluralize
-from etcdmeta.model.plans import ENDED_PLAN_STATES, Move, MovePlan, PlanLimits, PlanState
+from etcdmeta.model.plans import ENDED_PLAN_STATES, Move, MovePlan, PlanLimits, PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.layout import LeftOutShard, PlanDraft
 from etcdmeta.placement.obstacles import find_obstacles
@@ -137,7 +137,7 @@ def make_plan_listing(
         plans,
         columns=(
             Column("PLAN", lambda plan: plan.id, right=True),
-            Column("KIND", lambda plan: plan.kind),
+            Column("KIND", lambda plan: name_kind(plan.kind)),
             Column("STATE", lambda plan: "blocked" if plan.obstacles else plan.state),
             Column("MOVES", lambda plan: plan.moves, right=True),
             Column("DONE", _count_done, right=True),
@@ -410,7 +410,11 @@ def describe_other_plans(snapshot: Snapshot, draft: PlanDraft) -> list[str]:
 
 def _describe_plan(snapshot: Snapshot, plan_id: int) -> str:
     plan = snapshot.find_plan(plan_id)
-    return f"plan {plan_id}" if plan is None else f"plan {plan_id} ({plan.kind}, {pluralize(plan.moves, 'move')})"
+    return (
+        f"plan {plan_id}"
+        if plan is None
+        else f"plan {plan_id} ({name_kind(plan.kind)}, {pluralize(plan.moves, 'move')})"
+    )
 
 
 # --- Progress

@@ -56,7 +56,7 @@ from etcdmeta.report.plan_review import describe_left_out
     "drain",
     YES,
     DRY_RUN,
-    epilog="The work is done by a plan (decommission); plan show, plan pause, plan abort and plan undo accept it. "
+    epilog="The work is done by a plan; plan show, plan pause, plan abort and plan undo accept it. "
     "Ctrl-C: the plan continues on an agent; if this command did the work, the plan is paused. The same command "
     "continues it.\n\nExit code: 0 the nodes own no shards any more, 8 some shards could not be moved.",
 )
@@ -172,7 +172,7 @@ def replace(
     "remove",
     YES,
     DRY_RUN,
-    epilog="If the node owns shards, a plan (decommission) first moves them to other nodes, and this command waits "
+    epilog="If the node owns shards, a plan first moves them to other nodes, and this command waits "
     "for it. The same command continues after an interrupt; node undrain --abort cancels the removal. With --force "
     "--reason TEXT, the shards are not moved, and lose the node as an owner.\n\nExit code: 0 removed, 4 refused, 8 "
     "stopped before the end.",

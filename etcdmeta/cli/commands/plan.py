@@ -40,7 +40,7 @@ from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import Health, format_seconds
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import PlanState
+from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import plan_decommission, plan_rebalance, plan_replication, plan_undo
 from etcdmeta.report.leftover_notices import describe_cancelled_files
@@ -352,7 +352,7 @@ def verify_lines(
     facts = [pluralize(plan.moves, "move")]
     facts += [f"{counts[condition]:,} {condition}" for condition in reversed(MoveCondition) if counts[condition]]
     verdict_text = str(verdict).upper()
-    headline = f"{verdict_text}  plan {plan.id} ({plan.kind}) is {plan.state}: {', '.join(facts)}"
+    headline = f"{verdict_text}  plan {plan.id} ({name_kind(plan.kind)}) is {plan.state}: {', '.join(facts)}"
     first, *more = wrap_text(headline, options.width)
     lines = [options.paint(verdict_text, HEALTH_COLOURS[verdict]) + first[len(verdict_text) :], *more]
     if verdict is Health.UNKNOWN:

@@ -27,7 +27,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.moves import move_state
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
+from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import PlanDraft
@@ -247,7 +247,7 @@ def _print_result(session: CliSession, plans: Sequence[MovePlan], *, count_moves
             facts += describe_move_counts(plan, counts)
         note = f": {plan.note}" if plan.note else ""
         session.output.print_message(
-            f"plan {plan.id} ({plan.kind}) is {plan.state}{note}; {', '.join(facts)} (generation {snapshot.generation})"
+            f"plan {plan.id} ({name_kind(plan.kind)}) is {plan.state}{note}; {', '.join(facts)} (generation {snapshot.generation})"
         )
         if plan.state not in RUNNING_STATES and not plan.has_ended:
             session.note(f"to continue it: `{resume_command(plan)}`")

@@ -13,7 +13,7 @@ from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii, wrap_text
 from etcdmeta.model.disks import AMPLE_ROOM_UP_TO
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.plans import ENDED_PLAN_STATES, PlanKind, PlanState
+from etcdmeta.model.plans import ENDED_PLAN_STATES, PlanKind, PlanState, name_kind
 from etcdmeta.report.disks import ABOVE_HIGH, HIGH, format_disk_cell
 from etcdmeta.report.listing import MIN_REASON_WIDTH, Column
 from etcdmeta.report.plan_balance import BalanceItem, NodeBalanceItem, ZoneBalanceItem
@@ -79,10 +79,10 @@ def headline(plan: MovePlanItem) -> str:
     """``plan 3 (rebalance) is running: 40 moves, 12 done, 4 copying, 24 waiting``."""
     moves = pluralize(plan.moves, "move")
     if plan.id is None:
-        return f"draft of a plan ({plan.kind}), not stored: {moves}"
+        return f"draft of a plan ({name_kind(plan.kind)}), not stored: {moves}"
     counts = describe_move_counts(plan, plan.move_states or {})
     state = f"{plan.state}, but blocked" if plan.obstacles else plan.state
-    return f"plan {plan.id} ({plan.kind}) is {state}: {', '.join([moves, *counts])}"
+    return f"plan {plan.id} ({name_kind(plan.kind)}) is {state}: {', '.join([moves, *counts])}"
 
 
 def _header(plan: MovePlanItem, options: RenderOptions) -> list[str]:
