@@ -22,11 +22,13 @@ from etcdmeta.copies.copy_requests import (
     is_useless,
     replacement_source,
 )
+from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
 from etcdmeta.copies.file_inventory import FileInventory
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
-from etcdmeta.copies.retries import Retries
+from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.copies.transfer_calls import copy_shard
-from etcdmeta.errors import InvalidInput, StoreClosed
+from etcdmeta.errors import CopyCancelled, InvalidInput, StoreClosed
+from etcdmeta.model.names import format_size
 from etcdmeta.model.returning import find_returning_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.listeners import Publication
@@ -51,7 +53,10 @@ class Copier(NodeJob):
         self._reporting_result: set[CopyKey] = set()
         """Copies whose result is being committed. They are not cancelled when the metadata shows that result."""
         self._retries: Retries[CopyKey] = Retries(context.times.first_retry, context.times.longest_retry)
-        """Copies that are still requested after their task has ended, because their result was not accepted."""
+        """Copies that are still requested after their task has ended: it found no room, or its result was refused."""
+        self._room = CopyRoom(context)
+        self._free_bytes = 0
+        """As reported at the last step. If they rise, copies that have found no room try again at once."""
         context.reservations.on_release(self.wake)
 
     def notice(self, publication: Publication) -> Urgency:
@@ -65,7 +70,9 @@ class Copier(NodeJob):
         if self._context.gate is not None and snapshot.has_unaccepted_restore:
             requested = {}  # the gates of the sources would refuse
         self._last_reports = {key: at for key, at in self._last_reports.items() if key in requested}
-        self._retries.keep_only(lambda key, _: key in requested)
+        disk = snapshot.disk_usage(self._context.node_id)
+        self._free_bytes = 0 if disk is None else disk.free_bytes
+        self._retries.keep_only(lambda key, retry: key in requested and not _has_more_room(retry, self._free_bytes))
         for key, task in self._running.items():
             if key not in requested and key not in self._reporting_result:
                 cancel_once(task)
@@ -94,7 +101,8 @@ class Copier(NodeJob):
         self._context.reservations.release(copy.shard.id)
         if task.cancelled():
             return
-        self._retries.note_failure(copy.key, time.monotonic())  # the next step forgets it if the request has ended
+        # The next step forgets it if the request has ended.
+        self._retries.note_failure(copy.key, time.monotonic(), circumstances=self._free_bytes)
         error = task.exception()
         if error is not None and not isinstance(error, StoreClosed):
             log.error("copying shard %d ended with an unexpected error", copy.shard.id, exc_info=error)
@@ -167,7 +175,6 @@ class Copier(NodeJob):
 
     async def _copy_and_commit(self, snapshot: Snapshot, copy: RequestedCopy) -> None:
         context, shard_id = self._context, copy.shard.id
-        log.info("copying shard %d from node %d, attempt %d", shard_id, copy.source, copy.attempt)
         reporter = ProgressReporter(
             context.store,
             copy,
@@ -178,17 +185,22 @@ class Copier(NodeJob):
             fence=context.commits.require_fence,
             interval=context.times.progress,
         )
-        failure = await self._fetch(snapshot, copy, reporter)
+        claim = Claim.of(snapshot, copy, context.node_id)
+        failure = await self._fetch(snapshot, copy, reporter, claim)
         if damage := context.find_damage(shard_id):
             await self._commit_damage(copy, damage)
         elif failure is None:
             await context.commits.commit(FinishCopy(shard_id=shard_id, node_id=context.node_id, attempt=copy.attempt))
         elif reporter.cancelled is not None:
             log.info("%s", reporter.cancelled.message)
+        elif claim.missing:
+            await self._report_wait(copy, reporter, claim)
         else:
             await self._commit_failure(copy, failure)
 
-    async def _fetch(self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter) -> BaseException | None:
+    async def _fetch(
+        self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim
+    ) -> BaseException | None:
         """Returns why that has failed. Raises `StoreClosed`."""
         context = self._context
         try:
@@ -198,7 +210,7 @@ class Copier(NodeJob):
             if context.gate is None:
                 await self._inventory.require_replaceable(copy.shard.id)
             if not context.find_damage(copy.shard.id):
-                await copy_shard(context, snapshot, copy, reporter.report)
+                await self._copy_within_room(snapshot, copy, reporter, claim)
         except StoreClosed:
             raise
         except asyncio.CancelledError as error:
@@ -212,6 +224,26 @@ class Copier(NodeJob):
             if reporter.last_report_at is not None:
                 self._last_reports[copy.key] = reporter.last_report_at
         return None
+
+    async def _copy_within_room(
+        self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim
+    ) -> None:
+        async def transfer(report: Report) -> None:
+            log.info("copying shard %d from node %d, attempt %d", copy.shard.id, copy.source, copy.attempt)
+            await reporter.report_wait(claim.done, claim.expected, missing_bytes=0)
+            await copy_shard(self._context, snapshot, copy, report)
+
+        if copy.owner(self._context.node_id).damage:
+            # Healing takes the place of the damaged files, which the transfer may delete only when it needs the space.
+            await transfer(reporter.report)
+        else:
+            await self._room.run(claim, transfer, reporter.report)
+
+    async def _report_wait(self, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim) -> None:
+        """The attempt goes on after a pause. Meanwhile its place is free for a smaller copy."""
+        with suppress(CopyCancelled):
+            if await reporter.report_wait(claim.done, claim.expected, claim.missing):
+                log.warning("the copy of shard %d waits for %s of space", copy.shard.id, format_size(claim.missing))
 
     async def _commit_damage(self, copy: RequestedCopy, damage: str) -> None:
         """Only an attempt that begins after the damaged parts were removed can make the copy complete."""
@@ -242,6 +274,10 @@ class Copier(NodeJob):
                 await context.commits.commit(fail, *then)
                 return
         await context.commits.commit(plain, *then)
+
+
+def _has_more_room(retry: Retry, free_bytes: int) -> bool:
+    return isinstance(retry.circumstances, int) and free_bytes > retry.circumstances
 
 
 def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:

@@ -24,6 +24,7 @@ from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
 
 _MAX_TRIES = 3
+_NOTABLE_PART = 0.1
 _CALL_TIMEOUT_SECONDS = 3.0
 
 
@@ -71,7 +72,19 @@ class ProgressReporter:
             self.last_report_at = self._monotonic()  # before the write, so that concurrent calls do not write, too
             await asyncio.to_thread(self.write, done, total)
 
-    def write(self, done: int | None, total: int | None) -> None:
+    async def report_wait(self, done: int | None, total: int | None, missing_bytes: int) -> bool:
+        """Write that the copy waits for space, or with 0 that it does not. Returns whether that was news.
+
+        A wait can last for days while writes change the disk all the time, so small changes are left out.
+        """
+        stored = self._store.latest().progress(self._copy.shard.id, self._node_id)
+        stored_missing = 0 if stored is None else stored.missing_bytes
+        is_news = abs(missing_bytes - stored_missing) > _NOTABLE_PART * stored_missing
+        if is_news:
+            await asyncio.to_thread(self.write, done, total, missing_bytes)
+        return is_news
+
+    def write(self, done: int | None, total: int | None, missing_bytes: int = 0) -> None:
         """Write the progress now. Raises `CopyCancelled`. Other errors are ignored, because the next report follows."""
         now, rate = self._monotonic(), None
         if self._last_written is not None and done is not None and self._last_written[1] is not None:
@@ -89,8 +102,9 @@ class ProgressReporter:
             attempt=self._copy.attempt,
             bytes_done=done,
             bytes_total=total,
-            bytes_per_second=rate,
+            bytes_per_second=None if missing_bytes else rate,
             updated=self._progressed_at,
+            missing_bytes=missing_bytes,
         )
         try:
             self._put(record)

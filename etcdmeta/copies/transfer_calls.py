@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_requests import RequestedCopy
+from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
 from etcdmeta.copies.pace import Pace
 from etcdmeta.copies.shard_transfer import CopyJob, CopySource
 from etcdmeta.model.files_after_restore_rules import MergeStep
@@ -15,8 +15,6 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.tickets import MERGE_TOKEN, make_destination
 
 log = logging.getLogger(__name__)
-
-_Report = Callable[[int | None, int | None], Awaitable[None]]
 
 _WAYS_TO_READ_THE_TICKET = {
     "ticket",  # job.ticket, dataclasses.replace(job) and dataclasses.asdict(job)
@@ -40,7 +38,7 @@ class _ObservedJob(CopyJob):
         return super().__getattribute__(name)
 
 
-async def copy_shard(context: JobContext, snapshot: Snapshot, copy: RequestedCopy, report: _Report) -> None:
+async def copy_shard(context: JobContext, snapshot: Snapshot, copy: RequestedCopy, report: Report) -> None:
     """Raises whatever the transfer does.
 
     A transfer that ignores the ticket is logged. Its copy counts, because a correct one can make an equal ticket.
@@ -67,7 +65,11 @@ async def merge_shard(context: JobContext, step: MergeStep) -> None:
     group, shard = snapshot.group_of_shard(step.shard_id), snapshot.shard(step.shard_id)
     source = _find_source(snapshot, step.source)
     ticket = make_destination(snapshot, group, shard, step.source).ticket._replace(token=MERGE_TOKEN)
-    await context.transfer.copy(CopyJob(shard, group, source, 0, _with_pace(context, _no_report), ticket))
+
+    async def merge(report: Report) -> None:
+        await context.transfer.copy(CopyJob(shard, group, source, 0, _with_pace(context, report), ticket))
+
+    await CopyRoom(context).run(Claim(shard.id, is_new=False), merge, _no_report)
     context.finished_copies += 1
 
 
@@ -76,7 +78,7 @@ def _find_source(snapshot: Snapshot, node_id: int) -> CopySource:
     return CopySource(node_id, "" if node is None else node.host, "" if liveness is None else liveness.agent_address)
 
 
-def _with_pace(context: JobContext, report: _Report) -> _Report:
+def _with_pace(context: JobContext, report: Report) -> Report:
     pace = Pace(context.count_writes, context.times)
 
     async def report_and_yield(done: int | None, total: int | None) -> None:

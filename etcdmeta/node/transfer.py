@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncGenerator, Collection, Coroutine
+from collections.abc import AsyncGenerator, Collection, Coroutine, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -51,6 +51,13 @@ class RowTransfer(ShardTransfer):
     @property
     def can_delete_points(self) -> bool:
         return not self._shards.deletions.find_missing_method()
+
+    @property
+    def can_measure_shards(self) -> bool:
+        return self._shards.sizes.can_measure
+
+    async def measure_shards(self) -> Mapping[int, int | None]:
+        return await _run_on(self._loop, self._shards.sizes.measure_all())
 
     async def copy(self, job: CopyJob) -> None:
         await _run_on(self._loop, self._copy(job))
@@ -105,7 +112,7 @@ class RowTransfer(ShardTransfer):
         if tombstones:
             await self._shards.deletions.add(job.shard.id, tombstones)
             async for _ in self._shards.deletions.await_erasure(job.shard.id):
-                await job.report(done, None)
+                await self._report(job, done)
 
     async def _copy_rows(self, job: CopyJob, pages: Pages) -> int:
         """Returns their bytes."""
@@ -118,8 +125,21 @@ class RowTransfer(ShardTransfer):
                 # The rows are added to the shard, because routers already write to it.
                 await merge(job.shard.id, rows)
                 done += count_text_bytes(rows)
-                await job.report(done, None)
+                await self._report(job, done)
         return done
+
+    async def _report(self, job: CopyJob, text_bytes: int) -> None:
+        """Only the bytes on this disk can be compared with the source's size, which is that of compressed files.
+
+        An owner that catches up has most of those already. So it reports what it has received, without a total.
+        """
+        owner = job.shard.owner(self._node_id)
+        has_most = owner is None or owner.serves or (owner.is_catching_up and owner.has_served and not owner.damage)
+        stored = None if has_most else await self._shards.measure(job.shard.id)
+        if stored is None:
+            await job.report(text_bytes, None)
+        else:
+            await job.report(stored, self._store.latest().copy_size(job.shard.id, job.source.node_id))
 
     async def _fetch(self, job: CopyJob, source: Destination, *, has_tombstones: bool) -> Pages:
         """The rows of the ranges in which the source differs. Empty pages show that the comparison makes progress."""

@@ -1,0 +1,140 @@
+"""A copy waits before it fills its node's disk, and continues by itself when there is room."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from etcdmeta.copies.copying import ShardTransfer
+from etcdmeta.copies.times import CopyTimes
+from etcdmeta.errors import CopyCancelled
+from etcdmeta.model.disks import room_for_missed_writes
+from etcdmeta.model.entities import DiskUsage, Liveness
+from etcdmeta.model.size_record import SizeReport
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
+from etcdmeta.records.transaction import Put
+from tests.copies.shard_files import copying_node, rig_with_files
+from tests.rigs.waiting import TIMEOUT
+from tests.store.conftest import runs_on
+
+STEP = 20
+# Only more free space can end a pause of this length.
+TIMES = CopyTimes(check=0.01, first_retry=10 * TIMEOUT, longest_retry=10 * TIMEOUT)
+
+
+class Target(ShardTransfer):
+    """Node 2, with 700 of 1,000 bytes in use. ``sizes``: the real ones, by shard id."""
+
+    def __init__(self, place, sizes, reported):
+        self.place, self.sizes, self.stored, self.total = place, sizes, {}, 1000
+        report = SizeReport(node_id=1, page=0, shards=tuple(reported), sizes=tuple(reported.values()))
+        place.world.commit(Put(keys.sizes(1, 0), encode_record(report)))
+        self.report_disk()
+        for shard_id in sizes:
+            place.store.begin_copy(shard_id, 1, 2)
+
+    def report_disk(self):
+        used = 700 + sum(self.stored.values())
+        disk = DiskUsage(used_bytes=used, free_bytes=self.total - used)
+        liveness = Liveness(node_id=2, instance=1, since=1, disk=disk)
+        self.place.world.commit(Put(keys.liveness(2), encode_record(liveness)))
+        self.place.nodes[2].store.wait_for(lambda now: now.disk_usage(2) == disk, TIMEOUT)
+
+    def enlarge(self):
+        self.total = 2000
+        self.report_disk()
+
+    def wait_until_waiting(self, shard_id=1):
+        """Returns the missing bytes."""
+        store = self.place.store
+        store.wait_for(lambda now: (found := now.progress(shard_id, 2)) and found.missing_bytes, TIMEOUT)
+        return store.latest().progress(shard_id, 2).missing_bytes
+
+    async def copy(self, job):
+        while (done := self.stored.get(job.shard.id, 0)) < self.sizes[job.shard.id]:
+            self.stored[job.shard.id] = done + STEP
+            self.report_disk()
+            await self.after_step(job, done + STEP)
+
+    async def after_step(self, job, done):
+        await job.report(done, None)
+
+    async def drop(self, shard_id):
+        self.stored.pop(shard_id, None)
+
+    async def shards(self):
+        return list(self.stored)
+
+
+class Silent(Target):
+    """Never reports. It would take its next step much later."""
+
+    async def after_step(self, job, done):
+        if done == 220:
+            await asyncio.Event().wait()
+
+
+class Swallowing(Target):
+    async def copy(self, job):
+        with suppress(CopyCancelled):
+            await super().copy(job)
+
+
+class Measuring(Target):
+    async def measure_shards(self):
+        return dict(self.stored)
+
+
+@runs_on("agent")
+def test_a_copy_that_cannot_fit_takes_neither_space_nor_the_place_of_a_smaller_one(world, tmp_path):
+    place, sizes = rig_with_files(world, tmp_path, shards=2), {1: 400, 2: 20}
+    target = Target(place, sizes, reported=sizes)
+    with copying_node(place, 2, target, at_once=1, times=TIMES):
+        assert target.wait_until_waiting() == 150
+        place.wait_status(2, OwnerStatus.ACTIVE, 2)
+        assert target.stored == {2: 20}
+        target.enlarge()
+        place.wait_status(2, OwnerStatus.ACTIVE, 1)
+
+
+@pytest.mark.parametrize(("kind", "reported"), [(Target, {}), (Target, {1: 10}), (Silent, {}), (Swallowing, {})])
+def test_a_copy_of_unknown_or_wrong_size_stops_and_continues_its_attempt(local, tmp_path, kind, reported):
+    place = rig_with_files(local, tmp_path)
+    target = kind(place, {1: 400}, reported)
+    attempt = place.store.latest().shard(1).owner(2).attempt
+    with copying_node(place, 2, target, times=TIMES):
+        target.wait_until_waiting()
+        assert target.stored == {1: 220}
+        target.enlarge()
+        place.wait_status(2, OwnerStatus.ACTIVE, 1)
+    assert target.stored == {1: 400}
+    assert place.store.latest().shard(1).owner(2).attempt == attempt
+
+
+def test_of_two_copies_that_fit_only_alone_the_older_one_is_completed(local, tmp_path):
+    place, sizes = rig_with_files(local, tmp_path, shards=2), {1: 240, 2: 240}
+    target = Target(place, sizes, reported=sizes)
+    with copying_node(place, 2, target, times=TIMES):
+        target.wait_until_waiting(2)
+        place.wait_status(2, OwnerStatus.ACTIVE, 1)
+    assert target.stored == {1: 240}
+
+
+def test_files_of_an_earlier_attempt_need_no_new_room(local, tmp_path):
+    place = rig_with_files(local, tmp_path)
+    target = Measuring(place, {1: 240}, reported={1: 240})
+    target.stored[1] = 200
+    target.report_disk()
+    with copying_node(place, 2, target, times=TIMES):
+        place.wait_status(2, OwnerStatus.ACTIVE, 1)
+    assert target.stored == {1: 240}
+
+
+@pytest.mark.parametrize(
+    ("total", "free", "has_room"),
+    [(10**12, 10**10, True), (10**12, 10**8, False), (40 * 10**6, 3 * 10**6, True), (40 * 10**6, 10**6, False)],
+)
+def test_an_owner_catches_up_until_its_disk_is_nearly_full(total, free, has_room):
+    assert (room_for_missed_writes(DiskUsage(used_bytes=total - free, free_bytes=free)) > 0) == has_room
