@@ -40,6 +40,7 @@ from etcdmeta.errors import (
     WaitTimedOut,
 )
 from etcdmeta.model.epochs import ID_MARGIN
+from etcdmeta.model.outages import describe_unreachable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.store.actors import add_etcd_user
@@ -306,7 +307,7 @@ class MetaStore(CommandMethods):
                 raise problem
             server = "an agent" if isinstance(self._strategy, DelegatingStrategy) else "etcd"
             raise Unavailable(
-                f"cannot reach {server} at {endpoints}" + (f": {problem.message}" if problem else ""),
+                describe_unreachable(server, self._strategy.endpoints, problem),
                 value=endpoints,
                 rule=problem.rule if problem else None,
                 remedy=(problem and problem.remedy) or "check the endpoints, and that a majority of the members runs",

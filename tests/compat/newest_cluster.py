@@ -15,8 +15,9 @@ from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, Repo
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.shard import FailOwner
+from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
-from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, OtherEtcdReport, StorageProblem
+from etcdmeta.model.entities import ClockReport, DiskUsage, Liveness, NodeLoad, OtherEtcdReport, StorageProblem
 from etcdmeta.placement import plan_decommission
 from etcdmeta.records import codec, keys
 from etcdmeta.records.codec import encode_record
@@ -48,6 +49,7 @@ def fill_newest_cluster(store):
     _restore(store)
     _verify_shards(store)
     _list_leftovers(store)
+    store.execute(ReportSizes(node_id=1, epoch=store.snapshot().position.epoch, pages=(0,), shards=(1,), sizes=(9,)))
     _write_directly(store)
 
 
@@ -114,6 +116,7 @@ def _describe_agent(node_id):
         database_unchecked=True,
         clock_report=ClockReport(question=1, answered_revision=1, offset=DAY, is_corrected=True),
         other_etcd=OtherEtcdReport(node_ids=(9,), is_successor=True),
+        load=NodeLoad(points_written_per_second=9, points_read_per_second=8, refused_fraction=0.5, waits_for=(2,)),
     )
 
 
@@ -121,7 +124,10 @@ def _write_directly(store):
     """Writes what only an agent, a recovery, a plan with five failed copies, a full disk, or a later release leaves."""
     snapshot = store.snapshot()
     plan, member = snapshot.plans()[-1], snapshot.node("member:8088")
+    progress = snapshot.progress(*next(iter(snapshot.tables.progress)))
+    progress_key = keys.progress(progress.database_id, progress.policy_id, progress.shard_id, progress.node_id)
     records = {
+        progress_key: encode_record(progress.model_copy(update={"missing_bytes": 10**6})),
         keys.CLUSTER: encode_record(snapshot.cluster.model_copy(update={"ledger_lost_at": 1})),
         keys.node(2): encode_record(snapshot.node(2).model_copy(update={"copies_failed_at": NOW})),
         keys.plan(plan.id): encode_record(plan.model_copy(update={"relieved": {2: 10**9}})),

@@ -1,4 +1,4 @@
-"""Adds "Damaged copies" and "Share rows" of etcdmeta/docs/languages.md to `node.py`. It must not import etcdmeta.
+"""Adds the optional parts of etcdmeta/docs/languages.md to `node.py`. It must not import etcdmeta.
 
 A shard's file has one line for each row, and then one with their number. Each line begins with its checksum.
 """
@@ -47,7 +47,10 @@ class CheckedNode(Node):
             damaged, self.unreported = encode_damage(self.damaged), {}
         declared = {"can_salvage": True, "can_share": True, "verify_every_seconds": self.verify_every_seconds}
         has_ended = threading.Event()
-        with super().open_tasks(damaged=damaged, **declared) as stream, ThreadPoolExecutor(1) as thread:
+        with (
+            super().open_tasks(damaged=damaged, can_measure=True, **declared) as stream,
+            ThreadPoolExecutor(1) as thread,
+        ):
             next(stream)  # from its first message on, the agent takes reports
             thread.submit(self.keep_reporting, stream, has_ended)
             try:
@@ -91,6 +94,9 @@ class CheckedNode(Node):
             with self.gate("salvage", task.salvage.ticket) as shard_id:
                 self.salvage(shard_id)
             return {}
+        if task.HasField("measure_shards"):
+            shard_ids = self.shards()
+            return {"shard_ids": shard_ids, "shard_bytes": [self.measure(shard_id) for shard_id in shard_ids]}
         return super().do_task(task, cancelled)
 
     def copy(self, task, cancelled):
@@ -153,6 +159,12 @@ class CheckedNode(Node):
             self.store_ids(self.stored - {shard_id})
             super().drop(shard_id)
             self.end_damage(shard_id)
+
+    def measure(self, shard_id):
+        try:
+            return (self.folder / f"{shard_id}.shard").stat().st_size
+        except OSError:
+            return -1
 
     def check_file(self, shard_id):
         """The valid rows, and what is wrong with the file."""

@@ -59,6 +59,16 @@ def test_damage_that_is_found_during_a_salvage_is_not_forgotten(etcd_store, owne
     assert etcd_store.read_consistent().verification(1) is None  # it has not declared that it can share
 
 
+def test_the_agent_commits_the_sizes_that_a_node_has_measured(etcd_store, owner, caplog):
+    call, floor = owner
+    stream = call("WatchTasks", floor=floor, can_measure=True)
+    for sizes in ([5], [4096, -1, 0]):
+        task = next_task(stream, "measure_shards")
+        call("FinishTask", task_id=task.id, succeeded=True, shard_ids=[1, 8, 9], shard_bytes=sizes)
+    assert etcd_store.wait_for(lambda snapshot: snapshot.copy_sizes(1)) == {1: 4096, 9: 0}
+    assert "1 shard_bytes for 3 shard_ids" in caplog.text
+
+
 def test_a_node_gets_no_task_that_it_has_not_declared(etcd_store, owner):
     call, floor = owner
     etcd_store.execute(ReportDamage(shard_id=1, node_id=1, reason="reported by a later version of the node"))

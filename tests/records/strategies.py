@@ -18,6 +18,7 @@ from etcdmeta.model.entities import (
     ImportState,
     Liveness,
     Node,
+    NodeLoad,
     OtherEtcdReport,
     Record,
     RestoreNotice,
@@ -34,6 +35,7 @@ from etcdmeta.model.files_after_restore_record import FileReport, MergeState
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
+from etcdmeta.model.size_record import SizeReport
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege, SubscriptionMode
 from etcdmeta.model.verification_record import FileCheck, Finding, Verification, VerificationAnswer, VerifiedSpan
 
@@ -238,6 +240,13 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         discarded=st.lists(ids, max_size=3).map(tuple),
         grace=_optional(times),
     ),
+    SizeReport: st.builds(
+        SizeReport,
+        node_id=ids,
+        page=ids,
+        shards=st.lists(ids, max_size=3).map(tuple),
+        sizes=st.lists(ids, max_size=3).map(tuple),
+    ),
     Liveness: st.builds(
         Liveness,
         node_id=ids,
@@ -250,6 +259,9 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         agent_address=words,
         metrics_address=_optional(words),
         database_unchecked=st.booleans(),
+        load=_optional(
+            st.builds(NodeLoad, points_written_per_second=st.floats(0, 1e9), refused_fraction=st.floats(0, 1))
+        ),
         clock_report=_optional(
             st.builds(ClockReport, question=ids, answered_revision=times, offset=times, is_corrected=st.booleans())
         ),
@@ -278,6 +290,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         bytes_done=_optional(ids),
         bytes_total=_optional(ids),
         bytes_per_second=_optional(ids),
+        missing_bytes=ids,
         updated=times,
     ),
 }

@@ -51,6 +51,7 @@ TABLE: list[tuple[bytes, bytes, RecordRef]] = [
     (keys.file_report(A), b"state/files/" + HEX_A, (RecordKind.FILE_REPORT, (A,))),
     (keys.verification(A), b"state/verification/" + HEX_A, (RecordKind.VERIFICATION, (A,))),
     (keys.leftovers(A), b"state/leftovers/" + HEX_A, (RecordKind.LEFTOVERS, (A,))),
+    (keys.sizes(A, B), b"state/sizes/" + HEX_A + b"/" + HEX_B, (RecordKind.SIZES, (A, B))),
     (keys.import_(A), b"state/import/" + HEX_A, (RecordKind.IMPORT, (A,))),
     (keys.liveness(A), b"state/live/" + HEX_A, (RecordKind.LIVENESS, (A,))),
     (

@@ -23,3 +23,9 @@ def without_patience(times):
         yield
     finally:
         object.__setattr__(times, "hang", hang)
+
+
+def quick_size_times():
+    """With these, a node reports each change of its sizes at once."""
+    waits = ("measure", "idle_measure", "sizes_at_rest", "size_period", "first_retry", "longest_retry")
+    return patient_times(**dict.fromkeys(waits, 0.03))

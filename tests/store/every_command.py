@@ -74,6 +74,7 @@ from etcdmeta.commands.shard import (
     RemoveOwner,
     SetOwnerStatus,
 )
+from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
@@ -432,5 +433,6 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
         AnswerFileCheck(node_id=1, request=1),
         ReportFinding(node_id=1, epoch=1, shard_id=1, at=NOW, lacking=2, sent_rows=900),
         ReportVerified(node_id=1, epoch=1, revision=1, at=NOW, spans=((1, 3, NOW),)),
+        ReportSizes(node_id=1, epoch=1, pages=(0, 1), shards=(1,), sizes=(4096,)),
     ),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from typing import NamedTuple
 
@@ -51,7 +51,13 @@ class RemoteTransfer(ShardTransfer):
     """Turns each call into a task of ``node.proto``, and waits for its result. ``send`` must not block."""
 
     def __init__(
-        self, store: MetaStore, node_id: int, send: Callable[[pb.Task], object], *, can_share: bool = False
+        self,
+        store: MetaStore,
+        node_id: int,
+        send: Callable[[pb.Task], object],
+        *,
+        can_share: bool = False,
+        can_measure: bool = False,
     ) -> None:
         self.open_tasks: dict[int, OpenTask] = {}
         """By id. Any thread may take one out, and set its result."""
@@ -60,11 +66,17 @@ class RemoteTransfer(ShardTransfer):
         self._node_id = node_id
         self._send = send
         self._can_share = can_share
+        self._can_measure = can_measure
 
     @property
     def can_share(self) -> bool:
         """Whether the database has declared the task."""
         return self._can_share
+
+    @property
+    def can_measure_shards(self) -> bool:
+        """Whether the database has declared the task."""
+        return self._can_measure
 
     async def copy(self, job: CopyJob) -> None:
         source, ticket = job.source, str(job.ticket)
@@ -76,6 +88,13 @@ class RemoteTransfer(ShardTransfer):
 
     async def shards(self) -> Collection[int]:
         return list((await self._run(pb.Task(list_shards=pb.Task.ListShards()))).shard_ids)
+
+    async def measure_shards(self) -> Mapping[int, int | None]:
+        result = await self._run(pb.Task(measure_shards=pb.Task.MeasureShards()))
+        shard_ids, sizes = result.shard_ids, result.shard_bytes
+        if len(sizes) != len(shard_ids):
+            raise Refused(f"the database reports {len(sizes)} shard_bytes for {len(shard_ids)} shard_ids")
+        return {shard_id: None if size < 0 else size for shard_id, size in zip(shard_ids, sizes, strict=True)}
 
     async def salvage(self, shard_id: int) -> None:
         await self._run(pb.Task(salvage=pb.Task.Salvage(shard_id=shard_id, ticket=self._make_own_ticket(shard_id))))

@@ -86,7 +86,9 @@ class TaskMethods:
         def send(task: pb.Task) -> None:
             loop.call_soon_threadsafe(outbox.put_nowait, task)
 
-        transfer = RemoteTransfer(self._store, node_id, send, can_share=request.can_share)
+        transfer = RemoteTransfer(
+            self._store, node_id, send, can_share=request.can_share, can_measure=request.can_measure
+        )
         damage_gate = RemoteDamageGate(node_id) if request.can_salvage else None
         if damage_gate is not None:
             _add_damage(damage_gate, request.damaged)

@@ -1,0 +1,102 @@
+"""What a node reports about its sizes, and when it stays quiet. On real etcd, through an agent."""
+
+import logging
+
+import pytest
+
+from etcdmeta.commands.cluster import SetReadOnly
+from etcdmeta.commands.sizes import ReportSizes
+from etcdmeta.model.size_record import MAX_NUMBER
+from tests.copies.test_older_agent import make_unknown, rig
+from tests.rigs.times import quick_size_times
+from tests.rigs.waiting import wait_until
+
+__all__ = ["rig"]
+
+
+class Disk:
+    """Makes a node of the rig measure, and starts it."""
+
+    def __init__(self, node, sizes):
+        self.node, self.sizes, self.looks = node, sizes, 0
+        node.measure_shards = self.measure
+        node.start(times=quick_size_times())
+
+    async def measure(self):
+        self.looks += 1
+        return dict(self.sizes)
+
+    def wait_for_looks(self):
+        enough = self.looks + 3
+        wait_until(lambda: self.looks >= enough)
+
+    def wait_for_report(self, expected):
+        wait_until(lambda: self.node.store.latest().copy_sizes(self.node.id) == expected)
+
+
+@pytest.fixture
+def node(rig, monkeypatch):
+    """It owns the shards 1 to 3, and node 2 owns none."""
+    node = rig.populate(nodes=2, shards=3).nodes[1]
+    monkeypatch.setattr(type(node), "can_measure_shards", True)
+    return node
+
+
+def count_reports(rig):
+    return len(rig.store.history(commands=[ReportSizes.NAME]))
+
+
+def test_an_idle_node_commits_nothing_even_after_a_restart(rig, node):
+    disk = Disk(node, {1: 100, 2: None, 900: 7, MAX_NUMBER + 1: 7})
+    disk.wait_for_report({1: 100, 3: 0, 900: 7})
+    disk.wait_for_looks()
+    node.stop()
+    Disk(node, disk.sizes).wait_for_looks()
+    assert count_reports(rig) == 1
+
+
+def test_a_start_corrects_the_sizes_of_a_lost_disk_and_of_another_storage(node):
+    many = {MAX_NUMBER - number: MAX_NUMBER for number in range(20_000)} | {1: 10, 2: 20, 3: 30}
+    disk = Disk(node, many)
+    disk.wait_for_report(many)
+    node.stop()
+    Disk(node, {}).wait_for_report({1: 0, 2: 0, 3: 0})
+    node.stop()
+    node.can_measure_shards = False
+    node.start()
+    disk.wait_for_report({})
+
+
+def test_a_new_copy_is_listed_when_it_is_complete(rig, node):
+    node.hangs = True
+    attempt = rig.store.begin_copy(1, 1, 2).last_attempt
+    disk = Disk(rig.nodes[2], {1: 50, 900: 7})
+    disk.wait_for_report({900: 7})
+    rig.store.finish_copy(1, 2, attempt)
+    disk.wait_for_report({1: 50, 900: 7})
+    rig.store.drop_database("d")
+    disk.sizes = {}
+    disk.wait_for_report({})
+
+
+def test_reports_wait_quietly_for_an_older_agent_and_a_read_only_cluster(rig, node, caplog):
+    with pytest.MonkeyPatch.context() as older:
+        refused = make_unknown(older, ReportSizes)
+        disk = Disk(node, {1: 100})
+        wait_until(lambda: len(refused) > 1)
+        rig.store.execute(SetReadOnly(read_only=True))
+    assert count_reports(rig) == 0
+    rig.store.execute(SetReadOnly(read_only=False))
+    disk.wait_for_report({1: 100, 2: 0, 3: 0})
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING and "sizes" in record.message]
+
+
+def test_after_a_failure_the_last_sizes_stay_and_reports_go_on_in_a_held_cluster(rig, node):
+    disk = Disk(node, {1: 100})
+    disk.wait_for_report({1: 100, 2: 0, 3: 0})
+    disk.sizes = None
+    disk.wait_for_looks()
+    assert count_reports(rig) == 1
+    rig.store.accept_restore()
+    disk.sizes = {1: 200}
+    disk.wait_for_report({1: 200, 2: 0, 3: 0})
